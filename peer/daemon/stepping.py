@@ -247,7 +247,10 @@ class Stepping:
             self._send(machine, Offer(origin.step, state.numel()))
         key = ExchangeKey(origin.step, STATE_PHASE)
         handles = {j: self._transport.exchange(j, key, state, None, atomic=False) for j in machines}
-        await wait_for(handles, COPY_SECONDS + state.numel() / COPY_BYTES)
+        began = self.now
+        lost = await wait_for(handles, COPY_SECONDS + state.numel() / COPY_BYTES)
+        if lost is None and self.steps.leading is not None:
+            self.steps.leading.wire.link_speed = len(machines) * state.numel() / max(self.now - began, 1e-6)
 
     def _receive_offer(self, peer: int, offer: Offer) -> None:
         self._offers[peer] = offer

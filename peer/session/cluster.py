@@ -114,6 +114,7 @@ class Cluster:
         self.gradients.agreement = Agreement(
             lambda: 0.0 if whole_batches else self.batches.digest / 2**32, print_notice
         )
+        self._local_steps = local_steps
         self._local = LocalSteps(local_steps, self.gradients, _Exchange(self)) if local_steps > 1 else None
         if self._local is None:
             self.gradients.is_alone = self._add_alone
@@ -379,7 +380,7 @@ class Cluster:
         if self._has_begun or not self.is_connected:
             return
         self._has_begun = True
-        self._send(channel.Begin(self._kind, self._whole_seconds))
+        self._send(channel.Begin(self._kind, self._local_steps * self._whole_seconds))
         if self.num_others + 1 < self._min_peers and not self._connection.poll(PATIENT_SECONDS):
             print_notice(f"waiting until {self._min_peers} machines are connected, at most two minutes")
         while (message := self._receive()) is not None:

@@ -94,6 +94,7 @@ class Lead:
     can_rest: whether machines rest if the steps are faster without them.
     outbox: the messages to send, each with the number of the machine.
     is_away: whether the loop of this machine makes steps alone, which the lead does not see. Other machines must not join then.
+    wire: the format of large vectors.
     can_donate: whether the loop of this machine can send its state before the first step. It can't while it waits for this step."""
 
     def __init__(
@@ -125,7 +126,7 @@ class Lead:
         self._num_unseen = 0  # steps that the loop of this machine has made alone since the last one
         self._speeds = Speeds()
         self._team = Team()
-        self._wire = Wire()
+        self.wire = Wire()
         self._closed_at = now
         self._resting: set[int] = set()
         self._woken: set[int] = set()  # machines that have rested, and join again
@@ -298,7 +299,7 @@ class Lead:
         elif self._pending and self.machines.keys() <= self._pending.keys():
             self._go_back()
         elif closing is not None and self._have >= closing.weights.keys():
-            self._wire.add(closing.size[0], now - self._closed_at, now - self._opened_at)
+            self.wire.add(closing.size[0], now - self._closed_at, now - self._opened_at)
             self._finish(None, now)
         elif closing is None and self._gradients:
             awaited = [slot for slot, machine in self.machines.items() if machine.is_awaited]
@@ -359,7 +360,8 @@ class Lead:
         receivers = tuple(slot for slot in self.machines if slot not in weights)
         first = next(iter(self._gradients.values()))
         size = first.num_elements, first.about.num_exact
-        self._closing, self._have = Close(self.origin.step, attempt, weights, receivers, size, self._wire.name), set()
+        self.wire.begin(size[0], max(gradient.seconds for gradient in self._gradients.values()))
+        self._closing, self._have = Close(self.origin.step, attempt, weights, receivers, size, self.wire.name), set()
         self.outbox += [(slot, self._closing) for slot in (*weights, *receivers)]
 
     def _repeat(self, lost: int, now: float) -> None:
@@ -473,16 +475,19 @@ class Lead:
             self.outbox += [(slot, Wake()) for slot in self._resting]
             self._resting.clear()
             return ()
+        exchanging = 0.0  # of a large vector, if no exchange was repeated
+        if self._closing is not None and self._closing.attempt % MAX_ATTEMPTS == 0:
+            exchanging = now - self._closed_at
         if (
             not self._can_rest
-            or self._num_steps < FIRST_STEPS
+            or (self._num_steps < FIRST_STEPS and not self._team.is_hopeless(exchanging))
             or self._pending
             or len(everyone := self.machines.keys() | self._resting) == 1
         ):
             return ()
         computing = max(gradient.seconds for gradient in self._gradients.values())
         duration = (now - self._opened_at) / (1 + self._num_unseen)
-        size = self._team.add(len(speeds), len(everyone), duration, computing, now)
+        size = self._team.add(len(speeds), len(everyone), duration, computing, now, exchanging)
         if size is None:
             # Machines that are always late only cost time.
             late = tuple(slot for slot in self.machines if slot not in speeds)

@@ -31,6 +31,9 @@ FEW_STEPS: Final = 3
 FEW_SECONDS: Final = 5.0
 #: The first steps of a team do not count, because a new size of batches is slower at first.
 TEAM_WARM_UP: Final = 3
+#: One machine continues alone if a single exchange takes so many times as long as its whole step alone, and so many seconds at least.
+HOPELESS: Final = 2.0
+HOPELESS_SECONDS: Final = 2.0
 #: Fewer machines are tried if a step takes more than this fraction of the time that one machine needs alone. If that time is unknown, they
 #: are tried if more than a fraction of a step is not computation.
 USEFUL: Final = 0.7
@@ -110,12 +113,18 @@ class Team:
         self._since: float | None = None  # when the present comparison of teams began
         self._num_compared = 0  # steps since then
 
-    def add(self, size: int, num_all: int, seconds: float, computing: float, now: float) -> int | None:
+    def is_hopeless(self, exchanging: float) -> bool:
+        """Return whether exchanges that take so many seconds can't make the steps shorter, no matter how many machines take part."""
+        return exchanging > max(HOPELESS_SECONDS, HOPELESS * min(self.alone_seconds.values(), default=math.inf))
+
+    def add(
+        self, size: int, num_all: int, seconds: float, computing: float, now: float, exchanging: float = 0.0
+    ) -> int | None:
         """Record a step of a team. Return the size of the next team if it changes now, otherwise None. If it is greater than the present
         one, all machines must take part again.
 
         num_all: the number of machines, including those that rest. seconds: the duration of the step. computing: how long the slowest
-        machine has computed."""
+        machine has computed. exchanging: how long the machines have exchanged a large vector."""
         if self._retry_at is not None and now >= self._retry_at:
             self._pause = min(2 * self._pause, MAX_RETRY_SECONDS)
             return self._return_to(num_all)
@@ -124,6 +133,10 @@ class Team:
         self._since = now - seconds if self._since is None else self._since
         self._num_compared += 1
         self._steps.append((seconds, computing))
+        if size > 1 and self.is_hopeless(exchanging):
+            self.seconds[size], self._before = seconds, size
+            self._steps.clear()
+            return 1
         counted = self._steps[TEAM_WARM_UP:]
         measured = sum(each for each, _ in counted)
         num_enough, enough = (FEW_STEPS, FEW_SECONDS) if len(counted) < TEAM_STEPS else (TEAM_STEPS, TEAM_SECONDS)
@@ -175,15 +188,28 @@ def choose(size: int, speeds: Mapping[int, float], copies: Collection[int] = ())
 
 
 class Wire:
-    """Chooses the format in which machines send large vectors. name: `fp32`, or `int8` on slow links.
+    """Chooses the format in which machines send large vectors. name: `fp32`, or `int8` on slow links. link_speed: how many bytes a machine
+    has sent in a second, if this is known before the first exchange.
 
     Rounding takes time too, so `int8` stays only if the exchanges get shorter."""
 
     def __init__(self) -> None:
         self.name = "fp32"
+        self.link_speed = math.inf
         self._seconds: deque[tuple[float, float]] = deque(maxlen=STEPS_OF_WIRE)
         self._exact_seconds: float | None = None  # how long an exchange with `fp32` has taken
         self._is_decided = False
+
+    def begin(self, num_elements: int, computing: float) -> None:
+        """Choose the format of the first exchange. computing: how long the machines have computed."""
+        sending = 8 * num_elements / self.link_speed  # each machine sends two vectors
+        is_first = self._exact_seconds is None and not self._seconds
+        if is_first and num_elements >= MIN_ROUNDED and self._is_slow(num_elements, sending, sending + computing):
+            self.name, self._exact_seconds = "int8", sending
+
+    @staticmethod
+    def _is_slow(num_elements: int, sending: float, step_seconds: float) -> bool:
+        return num_elements * 4 / max(sending, 1e-6) < SLOW_BYTES and sending > SENDING * step_seconds
 
     def add(self, num_elements: int, seconds: float, step_seconds: float) -> None:
         """Record how long the machines have exchanged vectors, and how long the whole step has taken."""
@@ -192,7 +218,7 @@ class Wire:
             return
         sending, whole = (median(column) for column in zip(*self._seconds, strict=True))
         if self._exact_seconds is None:
-            if num_elements * 4 / max(sending, 1e-6) < SLOW_BYTES and sending > SENDING * whole:
+            if self._is_slow(num_elements, sending, whole):
                 self.name, self._exact_seconds = "int8", sending
                 self._seconds.clear()
         else:

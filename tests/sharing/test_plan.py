@@ -41,6 +41,25 @@ def test_a_team_that_is_much_too_slow_makes_only_a_few_steps() -> None:
     assert sizes == [8, 4, 2, 1]
 
 
+def test_an_exchange_that_takes_longer_than_several_steps_happens_only_once() -> None:
+    team = Team()
+    team.alone_seconds = {0: 0.9, 1: 1.0}
+    assert team.add(4, 4, 15.5, 0.3, 15.5, exchanging=15.0) == 1
+    assert not team.is_hopeless(1.7)
+    team.alone_seconds.clear()
+    assert not team.is_hopeless(15.0), "one machine alone may be even slower"
+
+
+@pytest.mark.parametrize(
+    ("computing", "link_speed", "name"), [(0.3, 12e6, "int8"), (600.0, 12e6, "fp32"), (0.3, 1e9, "fp32")]
+)
+def test_the_first_exchange_on_a_slow_link_is_rounded_too(computing: float, link_speed: float, name: str) -> None:
+    wire = Wire()
+    wire.link_speed = link_speed
+    wire.begin(25_000_000, computing)
+    assert wire.name == name
+
+
 def test_on_slow_links_vectors_are_rounded_if_this_saves_time() -> None:
     for sending in ({"fp32": 8.0, "int8": 2.0}, {"fp32": 2.0, "int8": 8.0}, {"fp32": 0.1, "int8": 0.01}):
         wire = Wire()
