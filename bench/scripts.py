@@ -16,7 +16,9 @@ from __future__ import annotations
 
 import argparse
 import json
+import math
 import os
+import secrets
 import signal
 import statistics
 import subprocess
@@ -24,11 +26,12 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Literal, TypeAlias
 
+import slow_links
 from result_file import ResultFile
 from results_page import insert
 
@@ -44,7 +47,7 @@ PAUSE_SECONDS = 5.0
 #: How many seconds after the first step a machine is paused.
 PAUSED_AFTER = 1.0
 
-Method: TypeAlias = Literal["alone", "grapevine", "ddp", "links", "slow links"]
+Method: TypeAlias = Literal["alone", "grapevine", "ddp", "links", "slow links", "ddp, slow links"]
 Result: TypeAlias = dict[str, Any]
 
 
@@ -55,7 +58,7 @@ class Run:
     name: its text in the table.
     script: the script in bench/workloads, and its arguments. `{peer}` becomes the number of the machine.
     method: `grapevine` starts all machines with one command. With `links`, each has a daemon of its own, and they are connected over the
-    loopback interface. With `slow links`, these connections have MBIT.
+    loopback interface. With `slow links`, each is a host of its own with a link of MBIT (slow_links.py).
     goal: how many times as fast as alone it should be, or another text.
     threads: of one machine alone.
     options: more options for `grapevine run`.
@@ -69,6 +72,10 @@ class Run:
     threads: int = 1
     options: str = ""
     fault: Literal["", "pause", "kill"] = ""
+
+    @property
+    def has_slow_links(self) -> bool:
+        return self.method.endswith("slow links")
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,8 +103,12 @@ def commands(run: Run, script: Sequence[str], address: str) -> list[list[str]]:
             return [[*torchrun, *script]]
         case "grapevine":
             return [[python, "-m", "grapevine", "run", "--local", str(run.machines), "--metrics-port", "-1", *script]]
-    slow = [str(HERE / "slow_link.py"), str(MBIT)]
-    grapevine = [python, *(slow if run.method == "slow links" else ["-m", "grapevine"]), "run", "--metrics-port", "-1"]
+        case "ddp, slow links":
+            host, port = address.split(":")
+            common = [f"MASTER_ADDR={host}", f"MASTER_PORT={port}", f"WORLD_SIZE={run.machines}"]
+            common.append(f"GLOO_SOCKET_IFNAME={slow_links.INTERFACE}")
+            return [["env", *common, f"RANK={number}", python, *script] for number in range(run.machines)]
+    grapevine = [python, "-m", "grapevine", "run", "--metrics-port", "-1", "--secret-file", "secret"]
     options = ["--join", address, "--min-peers", str(run.machines), *run.options.split()]
     numbered = [[word.replace("{peer}", str(number)) for word in script] for number in range(run.machines)]
     return [[*grapevine, *options, *each] for each in numbered]
@@ -135,14 +146,19 @@ def execute(run: Run, seed: int, is_quick: bool) -> Result | None:
     """Run a script once. Return what it has printed, and the duration of the whole command. Return None if it fails."""
     script, *arguments = run.script.split()
     words = [str(HERE / "workloads" / script), *arguments, "--seed", str(seed)]
-    with tempfile.TemporaryDirectory() as name:
+    network: AbstractContextManager[list[list[str]]] = nullcontext([[]] * run.machines)
+    if run.has_slow_links:
+        network = slow_links.hosts(run.machines, MBIT)
+    with tempfile.TemporaryDirectory() as name, network as hosts:
         folder = Path(name)
+        (folder / "secret").touch(0o600)
+        (folder / "secret").write_text(secrets.token_hex(16))
         if run.fault:
             words += ["--pids", name, *(["--machine", "{peer}"] if run.method != "ddp" else [])]
         if is_quick:
             words += ["--steps", "60" if run.fault else "12"]
-        address = free_address()
-        all_commands = commands(run, words, address)
+        address = f"{slow_links.address(0)}:7000" if run.has_slow_links else free_address()
+        all_commands = [[*host, *each] for host, each in zip(hosts, commands(run, words, address), strict=False)]
         began = time.monotonic()
         with started(all_commands, run, folder) as machines:
             with suppress(TimeoutError):
@@ -212,19 +228,32 @@ def times(part: Part, results: Sequence[Sequence[Result]]) -> str:
     return "\n".join(lines)
 
 
-def times_with_slow_links(part: Part, results: Sequence[Sequence[Result]]) -> str:
-    """Return the table of `times` with one more row: the time of DDP. It is calculated, because its links can't be emulated.
+def times_to_target(part: Part, results: Sequence[Sequence[Result]]) -> str:
+    """Return a table with the usual duration of a step, and the time from the first step to the target loss."""
+    lines = [
+        f"| {part.title} | a step | to the target loss | goal | final loss | with start |",
+        "|---|--:|--:|--:|--:|--:|",
+    ]
+    for run, found in zip(part.runs, results, strict=True):
+        if not found:
+            continue
+        step = statistics.median(one["seconds"] / one["steps"] for one in found)
+        reached, loss, whole = (median(found, name) or 0.0 for name in ("reached", "loss", "whole"))
+        cells = f"{reached:.0f} s | {run.goal} | {loss:.4f} | {whole:.0f} s" if reached < math.inf else "– | | – | –"
+        lines.append(f"| {run.name} | {step:.2f} s | {cells} |")
+    return "\n".join(lines)
 
-    In each step, a machine sends and receives 2 (N - 1) / N gradients with 4 bytes for each value. The calculation assumes that it
-    computes at the same time, which is the best case for DDP."""
-    table, alone = times(part, results), results[0]
-    seconds, steps = median(alone, "seconds"), median(alone, "steps")
-    if seconds is None or steps is None:
-        return table
-    machines, size = part.runs[1].machines, int(part.runs[0].script.split("--ballast ")[1].split()[0])
-    transfer = 2 * (machines - 1) / machines * 4 * size / (MBIT * 1e6 / 8)
-    ddp = steps * max(seconds / steps / machines, transfer)
-    return f"{table}\n| {machines} machines, torch DDP (calculated) | {ddp:.1f} s | {seconds / ddp:.2f} | | | |"
+
+def parts_of_speeds(part: Part, results: Sequence[Sequence[Result]]) -> str:
+    """Return a table with the part of the sum of all speeds that the machines reach together."""
+    head = "times as fast as the fastest | part of the sum of the speeds | goal | the same with DDP, calculated"
+    lines = [f"| {part.title} | {head} |", "|---|--:|--:|--:|--:|"]
+    for run, found in zip(part.runs, results, strict=True):
+        lines += [
+            f"| {run.name} | {one['gain']:.2f} | {one['part']:.2f} | {run.goal} | {one['blocking']:.2f} |"
+            for one in found
+        ]
+    return "\n".join(lines)
 
 
 def pauses(part: Part, results: Sequence[Sequence[Result]]) -> str:
@@ -273,12 +302,14 @@ def losses(part: Part, results: Sequence[Sequence[Result]]) -> str:
 LOOP = "loop.py --sample-ms 2 --steps 120"
 ONE_SLOW = f"{LOOP} --machine {{peer}} --slowness 1 1 1 10"
 #: The paused machine must return before the end, so this training takes longer.
-PAUSED = "loop.py --sample-ms 2 --steps 480"
+PAUSED = "loop.py --sample-ms 2 --steps 300"
 SHORT = "loop.py --task recurrent --steps 500"
 FASHION = "loop.py --task fashion --batch 16 --steps 2000"
 LARGE = "loop.py --ballast 25000000 --steps 100"
 SUMS = [("1,000", 1000, ""), ("25M", 25_000_000, "50 ms")]
-SLOW_LINKS = "loop.py --sample-ms 7.8 --steps 60 --ballast"
+LINKS_1M = "loop.py --sample-ms 7.8 --ballast 1000000 --steps 40"
+LINKS_25M = "loop.py --sample-ms 7.8 --ballast 25000000 --idle"
+TO_TARGET = f"{LINKS_25M} --steps 98 --target-loss 0.5"
 
 
 def both_ways(script: str, machines: int, goal: str) -> list[Run]:
@@ -288,14 +319,6 @@ def both_ways(script: str, machines: int, goal: str) -> list[Run]:
         Run(f"{machines} machines", script, machines=machines, goal=goal),
         Run(f"{machines} machines, torch DDP", script, "ddp", machines),
     ]
-
-
-def slow_links(size: int, goal: str) -> list[Run]:
-    """Return the runs with slow links. size: the number of parameters."""
-    script = f"{SLOW_LINKS} {size}"
-    runs = [Run("one machine alone", script, "alone"), Run("4 machines", script, "slow links", 4, goal)]
-    rarely = Run("4 machines, `--local-steps 16`", script, "slow links", 4, options="--local-steps 16")
-    return [*runs, rarely] if size > 10**7 else runs
 
 
 PARTS = {
@@ -339,8 +362,34 @@ PARTS = {
         [Run(f"{name} parameters", f"sum.py --size {size}", "alone", goal=goal) for name, size, goal in SUMS],
         costs,
     ),
-    "links-1m": Part(f"links of {MBIT} Mbit/s, 1M parameters", slow_links(10**6, "above 1.0"), times_with_slow_links),
-    "links-25m": Part(f"links of {MBIT} Mbit/s, 25M parameters", slow_links(25 * 10**6, "1.0"), times_with_slow_links),
+    "links-1m": Part(
+        f"links of {MBIT} Mbit/s, 1M parameters, steps of 0.5 s",
+        [
+            Run("one machine alone", LINKS_1M, "alone"),
+            Run("4 machines", LINKS_1M, "slow links", 4, "above 1.0 and DDP"),
+            Run("4 machines, torch DDP", LINKS_1M, "ddp, slow links", 4),
+        ],
+        times,
+    ),
+    "links-25m": Part(
+        f"links of {MBIT} Mbit/s, 25M parameters, steps of 0.5 s",
+        [
+            Run("one machine alone", TO_TARGET, "alone"),
+            Run("4 machines", TO_TARGET, "slow links", 4, "as alone"),
+            Run("4 machines, `--local-steps 16`", TO_TARGET, "slow links", 4, "sooner", options="--local-steps 16"),
+            Run("4 machines, torch DDP, only 3 steps", f"{LINKS_25M} --steps 3 --warm-up 1", "ddp, slow links", 4),
+        ],
+        times_to_target,
+    ),
+    "simulator": Part(
+        "simulator, speeds of 1 to 10",
+        [
+            Run(f"{peers} machines", f"simulated.py --peers {peers}", "alone", goal="0.85")
+            for peers in (2, 4, 8, 16, 32, 64)
+        ],
+        parts_of_speeds,
+        repeats=1,  # every run has the same result
+    ),
     "faults": Part(
         "4 machines, five seeds",
         [
@@ -356,7 +405,7 @@ PARTS = {
 
 def key(run: Run, number: int) -> str:
     """Return the key of a run in the result file. Parts with the same run share its results."""
-    slow = f" {MBIT} Mbit/s" if run.method == "slow links" else ""
+    slow = f" {MBIT} Mbit/s" if run.has_slow_links else ""
     words = [
         run.method + slow,
         str(run.machines),
@@ -375,6 +424,9 @@ def measure(saved: dict[str, Result], add: Callable[[str, Result], None], part: 
         for run in part.runs:
             name = key(run, number)
             if name in saved:
+                continue
+            if run.has_slow_links and not slow_links.is_possible():
+                print(f"{name}: left out, because slow links need root and the package iproute2", flush=True)
                 continue
             result = execute(run, number if part.has_seeds else 0, a.quick)
             if result is not None:

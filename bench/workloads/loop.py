@@ -6,7 +6,8 @@
 
 --sample-ms emulates an accelerator: for each sample of its batch, a machine sleeps so long. --slowness multiplies this time, with one
 number for each machine. The last line of the output has the results as JSON: the duration of the training in seconds, and the loss on the
-test data. The duration is that of all steps after the first WARM_UP ones, in which the machines find each other, for all steps.
+test data. The duration is that of all steps after the first ones (--warm-up), in which the machines find each other, for all steps.
+`reached` is the time from the first step until the loss on the test data is below --target-loss.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from __future__ import annotations
 import argparse
 import gzip
 import json
+import math
 import os
 import statistics
 import time
@@ -31,19 +33,22 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 FASHION = Path("/usr/share/datasets/fashion-mnist")
 NUM_TEST = 2048
-WARM_UP = 10
 
 
 class Ballast(nn.Module):
-    """A model with many more parameters, which cost little time. Their mean is added to the first output, so all have a gradient."""
+    """A model with many more parameters, which cost little time. Their mean is added to the first output, so all have a gradient.
 
-    def __init__(self, model: nn.Module, size: int) -> None:
+    is_idle: they are not used, and cost no processor time, as on an accelerator. The machines exchange them all the same."""
+
+    def __init__(self, model: nn.Module, size: int, is_idle: bool) -> None:
         super().__init__()
-        self.model = model
+        self.model, self.is_idle = model, is_idle
         self.ballast = nn.Parameter(torch.zeros(size))
 
     def forward(self, x: Tensor) -> Tensor:
         outputs: Tensor = self.model(x)
+        if self.is_idle:
+            return outputs
         return torch.cat([outputs[:, :1] + self.ballast.mean(), outputs[:, 1:]], 1)
 
 
@@ -87,44 +92,57 @@ def make(task: str, size: int) -> tuple[nn.Module, TensorDataset, TensorDataset]
     return perceptron, *numbers(size, 20)  # type: ignore[return-value]
 
 
-def train(
-    model: nn.Module, optimizer: torch.optim.Optimizer, data: TensorDataset, given: argparse.Namespace
-) -> dict[str, Any]:
-    """Make all steps. Return their number, their duration in seconds, and the median processor time of a step."""
+@torch.no_grad()
+def test_loss(model: nn.Module, test: TensorDataset) -> float:
+    x, y = test.tensors
+    return cross_entropy(model(x), y).item()
+
+
+def train(model: nn.Module, data: TensorDataset, test: TensorDataset, given: argparse.Namespace) -> dict[str, Any]:
+    """Make all steps, and return the results. `processor` is the median processor time of a step."""
+    optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
+    module = DistributedDataParallel(model, find_unused_parameters=given.idle) if dist.is_initialized() else model
     machines = dist.get_world_size() if dist.is_initialized() else 1
     sampler: DistributedSampler[Any] | None = DistributedSampler(data) if machines > 1 else None
     loader = DataLoader(data, given.batch // machines, shuffle=sampler is None, sampler=sampler, drop_last=True)
     schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, given.steps)
     sample_seconds = given.sample_ms / 1000 * given.slowness[given.machine % len(given.slowness)]
     processor, began = [time.process_time()], time.monotonic()
+    first_at, reached = began, math.inf
     while len(processor) <= given.steps:
         if sampler is not None:
             sampler.set_epoch(len(processor))
         for x, y in loader:
             time.sleep(sample_seconds * len(x))
             optimizer.zero_grad()
-            cross_entropy(model(x), y).backward()  # type: ignore[no-untyped-call]
+            cross_entropy(module(x), y).backward()  # type: ignore[no-untyped-call]
             optimizer.step()
             schedule.step()
             processor.append(time.process_time())
-            if len(processor) == WARM_UP + 1:
+            if given.target_loss and reached == math.inf and test_loss(model, test) < given.target_loss:
+                reached = time.monotonic() - first_at
+            if len(processor) == given.warm_up + 1:
                 began = time.monotonic()
             if len(processor) == 2 and given.pids is not None:
                 (given.pids / str(given.machine)).write_text(str(os.getpid()))
             if len(processor) > given.steps:
                 break
-    seconds = (time.monotonic() - began) * given.steps / (given.steps - WARM_UP)
+    seconds = (time.monotonic() - began) * given.steps / (given.steps - given.warm_up)
     per_step = statistics.median(after - before for before, after in pairwise(processor))
-    return {"seconds": seconds, "steps": len(processor) - 1, "processor": per_step}
+    loss = test_loss(model, test)
+    return {"seconds": seconds, "steps": len(processor) - 1, "processor": per_step, "reached": reached, "loss": loss}
 
 
 def options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--task", choices=["numbers", "recurrent", "fashion"], default="numbers")
     parser.add_argument("--steps", type=int, default=200)
+    parser.add_argument("--warm-up", type=int, default=10)
+    parser.add_argument("--target-loss", type=float, default=0.0)
     parser.add_argument("--batch", type=int, default=64)
     parser.add_argument("--sample-ms", type=float, default=0.0)
     parser.add_argument("--ballast", type=int, default=0, help="number of additional parameters")
+    parser.add_argument("--idle", action="store_true", help="the additional parameters are only exchanged")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--machine", type=int, default=int(os.environ.get("RANK", 0)))
     parser.add_argument("--slowness", type=float, nargs="+", default=[1.0])
@@ -139,13 +157,8 @@ def main() -> None:
     torch.manual_seed(given.seed)
     model, training, test = make(given.task, given.batch * min(given.steps, 100))
     if given.ballast:
-        model = Ballast(model, given.ballast)
-    module = DistributedDataParallel(model) if dist.is_initialized() else model
-    results = train(module, torch.optim.AdamW(model.parameters(), lr=3e-3), training, given)
-    model.eval()
-    with torch.no_grad():
-        x, y = test.tensors
-        results["loss"] = cross_entropy(model(x), y).item()
+        model = Ballast(model, given.ballast, given.idle)
+    results = train(model, training, test, given)
     if int(os.environ.get("RANK", 0)) == 0:
         print(json.dumps(results), flush=True)
     if dist.is_initialized():

@@ -1,0 +1,50 @@
+"""Hosts with slow links on this machine. Each is a network namespace of Linux, whose traffic the kernel limits in both directions.
+
+This needs root, and the programs `ip` and `tc` (Debian: iproute2). No traffic leaves the namespaces.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+
+#: The name of each host's network interface.
+INTERFACE = "eth0"
+
+
+def is_possible() -> bool:
+    """Return whether this process can create the hosts."""
+    return shutil.which("tc") is not None and os.geteuid() == 0
+
+
+def address(number: int) -> str:
+    """Return the IP address of a host."""
+    return f"10.79.0.{number + 1}"
+
+
+@contextmanager
+def hosts(count: int, mbit: int) -> Iterator[list[list[str]]]:
+    """Create hosts that exist inside a `with` block. For each of them, yield the words that run a command on it."""
+    switch, *names = (f"grapevine-{os.getpid()}-{name}" for name in ("switch", *range(count)))
+    limit = f"root tbf rate {mbit}mbit burst 64kb latency 50ms"
+    with ExitStack() as created:
+        for name in (switch, *names):
+            _run(f"ip netns add {name}")
+            created.callback(_run, f"ip netns delete {name}")
+        _run(f"ip -n {switch} link add name br0 up type bridge")
+        for number, name in enumerate(names):
+            _run(f"ip -n {switch} link add name port{number} type veth peer name {INTERFACE} netns {name}")
+            _run(f"ip -n {switch} link set port{number} master br0 up")
+            _run(f"ip -n {name} address add {address(number)}/24 dev {INTERFACE}")
+            _run(f"ip -n {name} link set {INTERFACE} up")
+            _run(f"ip -n {name} link set lo up")
+            _run(f"tc -n {switch} qdisc add dev port{number} {limit}")
+            _run(f"tc -n {name} qdisc add dev {INTERFACE} {limit}")
+        yield [["ip", "netns", "exec", name] for name in names]
+
+
+def _run(command: str) -> None:
+    subprocess.run(command.split(), check=True, timeout=30)
