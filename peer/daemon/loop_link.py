@@ -17,7 +17,7 @@ from grapevine.daemon.stepping import Stepping
 from grapevine.exit_codes import ExitCode
 from grapevine.loop import channel
 from grapevine.sharing.events import Begin, Donate, Ended, Event, Failed, Load, Result
-from grapevine.sharing.messages import Gradient, Plan
+from grapevine.sharing.messages import Gradient, Origin, Plan
 from grapevine.sharing.parts import Part
 from grapevine.training.accumulator import Samples
 
@@ -74,8 +74,8 @@ class LoopLink:
             self._on_finished(False)
             return
         match message:
-            case channel.Begin(after, whole_seconds):
-                self.stepping.begin(after, whole_seconds=whole_seconds)
+            case channel.Begin(after, whole_seconds, digest):
+                self.stepping.begin(after, None if digest is None else Origin(0, digest), whole_seconds)
             case channel.Memory(number, path, num_elements):
                 self._vectors[number] = _take(Path(path), num_elements, torch.float32)
             case channel.Step():

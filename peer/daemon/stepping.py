@@ -32,6 +32,10 @@ COPY_SECONDS: Final = 60.0
 COPY_BYTES: Final = 1_000_000
 #: States use the last phase of a step, after all exchanges of gradients.
 STATE_PHASE: Final = 1 << 20
+SEND_STATE: Final = "send the state"
+#: After the end of the training, a peer waits so many seconds for others that need its final state. It checks this after each pause.
+FINAL_SECONDS: Final = 60.0
+FINAL_PAUSE_SECONDS: Final = 0.02
 
 
 class Loop(Protocol):
@@ -123,7 +127,7 @@ class Stepping:
     def saved(self, state: Tensor) -> None:
         """Send the state of the loop, as bytes, to the machines that need it."""
         machines, self._donates_to = self._donates_to, ()
-        self._spawn(self._send_state(state, machines, self._state_of), "send the state")
+        self._spawn(self._send_state(state, machines, self._state_of), SEND_STATE)
 
     def take_report(self) -> tuple[Accumulated, float]:
         """Return (what this loop has computed since the last call, how many seconds it has computed)."""
@@ -138,6 +142,12 @@ class Stepping:
         """The loop has ended normally."""
         self.steps.end(self.now)
         self._handle()
+
+    async def wait_until_needless(self) -> None:
+        """After the end: wait until no other machine needs the final state of this one. A copy that has begun has its own deadline."""
+        until = self.now + FINAL_SECONDS
+        while self.steps.is_needed and (self.now < until or SEND_STATE in [task.get_name() for task in self._tasks]):  # noqa: ASYNC110
+            await asyncio.sleep(FINAL_PAUSE_SECONDS)
 
     # events of the links
 
@@ -247,10 +257,7 @@ class Stepping:
             self._send(machine, Offer(origin.step, state.numel()))
         key = ExchangeKey(origin.step, STATE_PHASE)
         handles = {j: self._transport.exchange(j, key, state, None, atomic=False) for j in machines}
-        began = self.now
-        lost = await wait_for(handles, COPY_SECONDS + state.numel() / COPY_BYTES)
-        if lost is None and self.steps.leading is not None:
-            self.steps.leading.wire.link_speed = len(machines) * state.numel() / max(self.now - began, 1e-6)
+        await wait_for(handles, COPY_SECONDS + len(machines) * state.numel() / COPY_BYTES)
 
     def _receive_offer(self, peer: int, offer: Offer) -> None:
         self._offers[peer] = offer

@@ -31,9 +31,6 @@ from grapevine.transport.base import Transport
 START: Final = Origin()
 #: The kind of all gradients of a task, because it has only one optimizer.
 KIND: Final = "task"
-#: How long a peer that has reached the end of the training waits for others that still need its model, and the pause between two checks.
-FINAL_SECONDS: Final = 20.0
-FINAL_PAUSE_SECONDS: Final = 0.02
 
 
 class TaskSteps:
@@ -122,9 +119,7 @@ class TaskSteps:
     async def finish(self) -> None:
         """End the training of all peers, and wait until none of them needs the model of this one any more."""
         self._stepping.end()
-        until = asyncio.get_running_loop().time() + FINAL_SECONDS
-        while self._steps.is_needed and asyncio.get_running_loop().time() < until:  # noqa: ASYNC110, `Steps` has no events
-            await asyncio.sleep(FINAL_PAUSE_SECONDS)
+        await self._stepping.wait_until_needless()
 
     async def _wait(self) -> None:
         """Wait until something has changed. Raises Stopped if the training ends, and Fatal if this peer can't take part."""

@@ -46,10 +46,11 @@ class Enter(NamedTuple):
 class Begin(NamedTuple):
     """The loop has its model, and reads its first batch now. It waits for `Start` or `Load`. after: the kind of its last gradient.
 
-    whole_seconds: the duration of a step with a whole batch."""
+    whole_seconds: the duration of a step with a whole batch. digest: identifies the state of the loop; None: unknown."""
 
     after: str
     whole_seconds: float
+    digest: int | None
 
 
 class Memory(NamedTuple):

@@ -8,6 +8,7 @@ The daemon is another process (daemon.py), so the process of the loop imports no
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import sys
@@ -115,9 +116,8 @@ class Cluster:
             lambda: 0.0 if whole_batches else self.batches.digest / 2**32, print_notice
         )
         self._local_steps = local_steps
-        self._local = LocalSteps(local_steps, self.gradients, _Exchange(self)) if local_steps > 1 else None
-        if self._local is None:
-            self.gradients.is_alone = self._add_alone
+        self._local = LocalSteps(local_steps, self.gradients, self.allocate, self._average) if local_steps > 1 else None
+        self.gradients.is_alone = self._add_alone
         self.gradients.num_whole = lambda: self.batches.num_whole
         self.gradients.on_refusal = self._refuse
 
@@ -188,9 +188,22 @@ class Cluster:
         if total.weight:
             self.pace.add(time.monotonic() - began, contribution.weight, total.weight, vector.nbytes)
             self.pace.num_missing += max(self.batches.num_whole - total.weight, 0.0)
-            for sentence in self.pace.news():
-                print_notice(sentence)
+            self._report_pace()
         return total
+
+    def _average(self, vector: Tensor, contribution: Contribution) -> Sum | None:
+        """Like `_exchange`, for the change of the model in several local steps."""
+        began = time.monotonic()
+        total = self._exchange(vector, contribution, began - self._computes_since)
+        if total is not None and total.weight:
+            self.pace.add_mean(time.monotonic() - began, self._local_steps, vector.nbytes)
+            self._report_pace()
+        return total
+
+    def _report_pace(self) -> None:
+        self.pace.num_gone = max(self.pace.num_machines - 1 - self.num_others, 0)
+        for sentence in self.pace.news():
+            print_notice(sentence)
 
     def _add_up(self, vector: Tensor, contribution: Contribution, computed: float) -> Sum:
         own = Sum(contribution.weight, contribution.present, contribution.is_finite, contribution.settings)
@@ -210,21 +223,17 @@ class Cluster:
                 print_notice("another machine has completed the training, so this loop ends here, with the final model")
                 raise TrainingComplete
             return SKIPPED
-        if not self._has_begun or not self.is_connected:
-            return own
-        if self._local is not None:
-            self._local.add(contribution.weight)
+        if not self._has_begun or not self.is_connected or self._local is not None:
             return own
         contribution = contribution._replace(has_own_batch=self.batches.problem is not None)
-        return self.exchange(vector, contribution, computed) or own
+        return self._exchange(vector, contribution, computed) or own
 
-    def exchange(self, vector: Tensor, contribution: Contribution, computed: float | None = None) -> Sum | None:
+    def _exchange(self, vector: Tensor, contribution: Contribution, computed: float) -> Sum | None:
         """Replace the vector by the weighted mean of those of all machines. Return None if this machine is alone.
 
         computed: how many seconds this machine has computed since the last exchange."""
         if not self.is_connected or self._is_alone():
             return None
-        computed = time.monotonic() - self._computes_since if computed is None else computed
         memory, samples = self._vectors[vector.data_ptr()], contribution.weight
         num_fetched, num_alone, self._num_alone = self.batches.num_fetched, self._num_alone, 0
         loss = self.gradients.loss if self._loss is None else self._loss
@@ -247,9 +256,13 @@ class Cluster:
         return True
 
     def _add_alone(self, weight: float) -> bool:
-        is_alone = self._is_alone()
+        """Return whether the gradient of this step stays on this machine. If so, count this step."""
+        if self._local is None:
+            is_alone = self._is_alone()
+        elif is_alone := self._takes_part and not self._has_ended:
+            self._local.add(weight)
         if is_alone:
-            self.pace.add(0.0, weight, weight)
+            self.pace.add(0.0, weight, weight if self._local is None else max(weight, self.batches.num_whole))
         return is_alone
 
     def _weight(self) -> float:
@@ -322,11 +335,22 @@ class Cluster:
         if self._must_save:
             self._save()
 
+    def _packed_state(self) -> Tensor:
+        """Return the state of the loop as bytes [n]. Raises StateError and BadSnapshot."""
+        return pack_tree({"training": self.gradients.state(), "batches": json.dumps(self.batches.state())})
+
+    def _digest(self) -> int | None:
+        """Return a number that identifies the state of the loop. Return None if no other machine could have the same state now."""
+        if self.num_others or self._min_peers > 1:
+            with suppress(StateError, BadSnapshot):
+                return int.from_bytes(hashlib.sha256(self._packed_state().numpy().data).digest()[:6])
+        return None
+
     def _save(self) -> None:
         """Write the state of the loop to a file, because another machine needs it."""
         self._must_save = False
         try:
-            packed = pack_tree({"training": self.gradients.state(), "batches": json.dumps(self.batches.state())})
+            packed = self._packed_state()
         except (StateError, BadSnapshot) as error:
             sentence = str(error) if isinstance(error, StateError) else f"the state of this training {error}"
             print_notice(f"another machine can't join: {sentence}")
@@ -380,7 +404,7 @@ class Cluster:
         if self._has_begun or not self.is_connected:
             return
         self._has_begun = True
-        self._send(channel.Begin(self._kind, self._local_steps * self._whole_seconds))
+        self._send(channel.Begin(self._kind, self._local_steps * self._whole_seconds, self._digest()))
         if self.num_others + 1 < self._min_peers and not self._connection.poll(PATIENT_SECONDS):
             print_notice(f"waiting until {self._min_peers} machines are connected, at most two minutes")
         while (message := self._receive()) is not None:
@@ -425,7 +449,6 @@ class Cluster:
                 return message
             if message.num_others != self.num_others:
                 self.num_others = message.num_others
-                self.pace.num_gone = max(self.pace.num_machines - 1 - message.num_others, 0)
                 print_notice(f"connected to {_peers(self.num_others)} now")
 
     def _continue_alone(self, reason: str) -> None:
@@ -434,17 +457,6 @@ class Cluster:
             self.batches.use_part(WHOLE, 0)
             self.pace.use(WHOLE, 1.0, 1)
             print_notice(f"{reason}; the loop continues without the cluster")
-
-
-class _Exchange:
-    """Exchanges vectors that are no gradients."""
-
-    def __init__(self, cluster: Cluster) -> None:
-        self.allocate = cluster.allocate
-        self._cluster = cluster
-
-    def add_up(self, vector: Tensor, contribution: Contribution) -> Sum:
-        return self._cluster.exchange(vector, contribution) or Sum(contribution.weight, 1, True, "")
 
 
 def _peers(num_others: int) -> str:

@@ -59,9 +59,6 @@ log = logging.getLogger("grapevine.peer")
 WAIT_SECONDS, RETRY_SECONDS = 600.0, 0.25
 #: If no machine has answered after so many seconds, a line informs the user about possible reasons.
 SILENT_SECONDS: Final = 10.0
-#: How long a loop that has ended waits at most for machines that still need its final state, and the pause between two checks.
-FINAL_SECONDS: Final = 60.0
-FINAL_PAUSE_SECONDS: Final = 0.02
 
 
 class Session:
@@ -176,8 +173,10 @@ class Session:
             return slot.address_book(bound.address)
 
         def make_stepping(transport: Transport) -> Stepping:
-            can_rest = not self._request.whole_batches
-            steps = Steps(slot.number, self._request.min_peers, can_rest=can_rest, is_copy=number > 0)
+            can_rest, is_slow = not self._request.whole_batches, self._request.local_steps > 1
+            steps = Steps(
+                slot.number, self._request.min_peers, can_rest=can_rest, is_copy=number > 0, has_slow_links=is_slow
+            )
             loop.stepping = Stepping(steps, transport, loop, self._neighbors)
             return loop.stepping
 
@@ -207,9 +206,7 @@ def _report_others(host: Peer, loop: LoopLink, before: int) -> None:
 
 async def _leave(host: Peer, loop: LoopLink) -> None:
     """Leave the cluster after the loop has ended normally, when no other machine needs its final state any more."""
-    until = time.monotonic() + FINAL_SECONDS
-    while loop.stepping.steps.is_needed and time.monotonic() < until:  # noqa: ASYNC110  # no event for the last copy
-        await asyncio.sleep(FINAL_PAUSE_SECONDS)
+    await loop.stepping.wait_until_needless()
     loop.send(Left())
     host.request_stop("the training loop has ended", is_complete=True)
 

@@ -8,21 +8,32 @@ rounded.
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Callable
 
 import torch
 from torch import Tensor
 
 from grapevine.session.gradients import Gradients
-from grapevine.sharing.contribution import Adder, Contribution
+from grapevine.sharing.contribution import Contribution, Sum
 
 
 class LocalSteps:
-    """Averages the models of all machines after every `num_steps` steps of the first optimizer."""
+    """Averages the models of all machines after every `num_steps` steps of the first optimizer.
 
-    def __init__(self, num_steps: int, gradients: Gradients, adder: Adder) -> None:
+    allocate: returns a vector with so many elements. average: replaces this vector by the mean of all machines, and returns None if there
+    are no others."""
+
+    def __init__(
+        self,
+        num_steps: int,
+        gradients: Gradients,
+        allocate: Callable[[int], Tensor],
+        average: Callable[[Tensor, Contribution], Sum | None],
+    ) -> None:
         self._num_steps = num_steps
         self._gradients = gradients
-        self._adder = adder
+        self._allocate = allocate
+        self._average = average
         self._count = 0
         self._samples = 0.0
         self._tensors: list[Tensor] = []
@@ -35,7 +46,7 @@ class LocalSteps:
         if [id(tensor) for tensor in tensors] != [id(tensor) for tensor in self._tensors]:
             self._tensors = tensors
             size = sum(tensor.numel() for tensor in tensors)
-            self._start, self._vector = torch.empty(size, dtype=torch.float32), self._adder.allocate(size)
+            self._start, self._vector = torch.empty(size, dtype=torch.float32), self._allocate(size)
         _read(self._tensors, self._start)
 
     def add(self, samples: float) -> None:
@@ -48,11 +59,11 @@ class LocalSteps:
             return
         self._count += 1
         if self._count == self._num_steps:
-            self._average()
+            self._exchange()
             self.begin()
 
     @torch.no_grad()
-    def _average(self) -> None:
+    def _exchange(self) -> None:
         """Replace the model by the mean of all machines' models."""
         _read(self._tensors, self._vector)
         self._vector.sub_(self._start)
@@ -60,8 +71,8 @@ class LocalSteps:
         if not is_finite:
             self._vector.zero_()
         kind = hashlib.sha256(repr([tensor.shape for tensor in self._tensors]).encode()).hexdigest()[:16]
-        total = self._adder.add_up(self._vector, Contribution(kind, self._samples * is_finite, 1, True, ""))
-        if total.weight and total.present:
+        total = self._average(self._vector, Contribution(kind, self._samples * is_finite, 1, True, ""))
+        if total is not None and total.weight and total.present:
             self._vector.add_(self._start)
             parts = self._vector.split([tensor.numel() for tensor in self._tensors])  # type: ignore[no-untyped-call]
             for tensor, part in zip(self._tensors, parts, strict=True):

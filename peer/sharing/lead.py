@@ -94,7 +94,7 @@ class Lead:
     can_rest: whether machines rest if the steps are faster without them.
     outbox: the messages to send, each with the number of the machine.
     is_away: whether the loop of this machine makes steps alone, which the lead does not see. Other machines must not join then.
-    wire: the format of large vectors.
+    wire: chooses the format of large vectors.
     can_donate: whether the loop of this machine can send its state before the first step. It can't while it waits for this step."""
 
     def __init__(
@@ -127,6 +127,7 @@ class Lead:
         self._speeds = Speeds()
         self._team = Team()
         self.wire = Wire()
+        self._exchanging = 0.0  # how long the next exchange of a large vector takes; 0: unknown
         self._closed_at = now
         self._resting: set[int] = set()
         self._woken: set[int] = set()  # machines that have rested, and join again
@@ -299,7 +300,8 @@ class Lead:
         elif self._pending and self.machines.keys() <= self._pending.keys():
             self._go_back()
         elif closing is not None and self._have >= closing.weights.keys():
-            self.wire.add(closing.size[0], now - self._closed_at, now - self._opened_at)
+            if closing.attempt % MAX_ATTEMPTS == 0:  # otherwise the time includes the wait for a lost machine
+                self._exchanging = self.wire.add(closing.size[0], now - self._closed_at, now - self._opened_at)
             self._finish(None, now)
         elif closing is None and self._gradients:
             awaited = [slot for slot, machine in self.machines.items() if machine.is_awaited]
@@ -360,8 +362,10 @@ class Lead:
         receivers = tuple(slot for slot in self.machines if slot not in weights)
         first = next(iter(self._gradients.values()))
         size = first.num_elements, first.about.num_exact
-        self.wire.begin(size[0], max(gradient.seconds for gradient in self._gradients.values()))
-        self._closing, self._have = Close(self.origin.step, attempt, weights, receivers, size, self.wire.name), set()
+        self._closing, self._have = (
+            Close(self.origin.step, attempt, weights, receivers, size, self.wire.format(size[0])),
+            set(),
+        )
         self.outbox += [(slot, self._closing) for slot in (*weights, *receivers)]
 
     def _repeat(self, lost: int, now: float) -> None:
@@ -475,9 +479,7 @@ class Lead:
             self.outbox += [(slot, Wake()) for slot in self._resting]
             self._resting.clear()
             return ()
-        exchanging = 0.0  # of a large vector, if no exchange was repeated
-        if self._closing is not None and self._closing.attempt % MAX_ATTEMPTS == 0:
-            exchanging = now - self._closed_at
+        exchanging, self._exchanging = self._exchanging, 0.0
         if (
             not self._can_rest
             or (self._num_steps < FIRST_STEPS and not self._team.is_hopeless(exchanging))

@@ -23,7 +23,8 @@ MAX_NUMBER: Final = 1 << 53
 class Origin(NamedTuple):
     """Identifies a state of the model. Two machines with the same origin have the same model.
 
-    step: the number of the next step. term, lead: the lead that made the last step, and its term."""
+    step: the number of the next step. term, lead: the lead that made the last step, and its term. Before the first step,
+    `term` can be a digest of the state. So machines that begin with the same state do not copy it."""
 
     step: int = 0
     term: int = 0

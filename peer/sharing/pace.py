@@ -77,6 +77,12 @@ class Pace:
             largest = 1 / self.num_making_steps if self.is_whole else self._largest
             self._steps.append(_Step(computing, waiting, self._part, largest))
 
+    def add_mean(self, waiting: float, num_steps: int, num_bytes: int) -> None:
+        """Record that this machine has waited so many seconds for the mean of all models, after so many steps without the others."""
+        self._last_at, self._num_bytes = self._last_at + waiting, max(self._num_bytes, num_bytes)
+        for i in range(-min(num_steps, len(self._steps)), 0):
+            self._steps[i] = self._steps[i]._replace(waiting=waiting / num_steps)
+
     @property
     def gain(self) -> float:
         """How many times as fast as the fastest machine alone the cluster is.

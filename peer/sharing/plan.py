@@ -45,12 +45,15 @@ GAIN: Final = 0.95
 RETRY_SECONDS: Final = 15.0
 MAX_RETRY_SECONDS: Final = 60.0
 RETRY_COST: Final = 20.0
+#: To copy the state to one machine that has rested costs about as much as so many exchanges of a large vector.
+COPY_COST: Final = 10.0
 
 #: Vectors are sent with fewer bits if the links transfer fewer bytes in a second, and if this takes more than a part of a step. The
-#: decision is based on so many steps.
+#: decision is based on so many steps, or on one exchange that takes longer than so many seconds.
 SLOW_BYTES: Final = 60e6
 SENDING: Final = 0.1
 STEPS_OF_WIRE: Final = 3
+WIRE_SECONDS: Final = 2.0
 #: Smaller vectors are always sent as they are. Their time consists of delays, which have nothing to do with their size.
 MIN_ROUNDED: Final = 1 << 18
 
@@ -112,6 +115,7 @@ class Team:
         self._retry_at: float | None = None
         self._since: float | None = None  # when the present comparison of teams began
         self._num_compared = 0  # steps since then
+        self._exchanging = 0.0  # how long the last exchange of a large vector has taken
 
     def is_hopeless(self, exchanging: float) -> bool:
         """Return whether exchanges that take so many seconds can't make the steps shorter, no matter how many machines take part."""
@@ -124,7 +128,7 @@ class Team:
         one, all machines must take part again.
 
         num_all: the number of machines, including those that rest. seconds: the duration of the step. computing: how long the slowest
-        machine has computed. exchanging: how long the machines have exchanged a large vector."""
+        machine has computed. exchanging: how long an exchange of a large vector takes."""
         if self._retry_at is not None and now >= self._retry_at:
             self._pause = min(2 * self._pause, MAX_RETRY_SECONDS)
             return self._return_to(num_all)
@@ -132,6 +136,7 @@ class Team:
             return None
         self._since = now - seconds if self._since is None else self._since
         self._num_compared += 1
+        self._exchanging = exchanging if size > 1 else self._exchanging
         self._steps.append((seconds, computing))
         if size > 1 and self.is_hopeless(exchanging):
             self.seconds[size], self._before = seconds, size
@@ -156,7 +161,7 @@ class Team:
             self._before = size
             return size // 2
         if size < num_all:
-            cost = now - self._since - self._num_compared * duration
+            cost = now - self._since - self._num_compared * duration + COPY_COST * (num_all - size) * self._exchanging
             self._retry_at = now + max(self._pause, RETRY_COST * cost)
         self._since, self._num_compared = None, 0
         return None
@@ -188,38 +193,33 @@ def choose(size: int, speeds: Mapping[int, float], copies: Collection[int] = ())
 
 
 class Wire:
-    """Chooses the format in which machines send large vectors. name: `fp32`, or `int8` on slow links. link_speed: how many bytes a machine
-    has sent in a second, if this is known before the first exchange.
+    """Chooses the format in which machines send large vectors. It is `fp32`, or `int8` on slow links.
 
-    Rounding takes time too, so `int8` stays only if the exchanges get shorter."""
+    Rounding takes time too, so `int8` stays only if the exchanges get shorter. has_slow_links: the user has said so, and nothing is
+    measured."""
 
-    def __init__(self) -> None:
-        self.name = "fp32"
-        self.link_speed = math.inf
+    def __init__(self, *, has_slow_links: bool = False) -> None:
+        self._name = "int8" if has_slow_links else "fp32"
         self._seconds: deque[tuple[float, float]] = deque(maxlen=STEPS_OF_WIRE)
         self._exact_seconds: float | None = None  # how long an exchange with `fp32` has taken
-        self._is_decided = False
+        self._is_decided = has_slow_links
 
-    def begin(self, num_elements: int, computing: float) -> None:
-        """Choose the format of the first exchange. computing: how long the machines have computed."""
-        sending = 8 * num_elements / self.link_speed  # each machine sends two vectors
-        is_first = self._exact_seconds is None and not self._seconds
-        if is_first and num_elements >= MIN_ROUNDED and self._is_slow(num_elements, sending, sending + computing):
-            self.name, self._exact_seconds = "int8", sending
+    def format(self, num_elements: int) -> str:
+        """Return the format of a vector with so many elements."""
+        return self._name if num_elements >= MIN_ROUNDED else "fp32"
 
-    @staticmethod
-    def _is_slow(num_elements: int, sending: float, step_seconds: float) -> bool:
-        return num_elements * 4 / max(sending, 1e-6) < SLOW_BYTES and sending > SENDING * step_seconds
-
-    def add(self, num_elements: int, seconds: float, step_seconds: float) -> None:
-        """Record how long the machines have exchanged vectors, and how long the whole step has taken."""
+    def add(self, num_elements: int, seconds: float, step_seconds: float) -> float:
+        """Record how long the machines have exchanged vectors, and how long the whole step has taken. Return how many seconds the next
+        exchange is expected to take."""
         self._seconds.append((seconds, step_seconds))
-        if self._is_decided or num_elements < MIN_ROUNDED or len(self._seconds) < STEPS_OF_WIRE:
-            return
+        is_measured = len(self._seconds) == STEPS_OF_WIRE or seconds > WIRE_SECONDS
+        if self._is_decided or num_elements < MIN_ROUNDED or not is_measured:
+            return seconds
         sending, whole = (median(column) for column in zip(*self._seconds, strict=True))
-        if self._exact_seconds is None:
-            if self._is_slow(num_elements, sending, whole):
-                self.name, self._exact_seconds = "int8", sending
-                self._seconds.clear()
-        else:
-            self.name, self._is_decided = "int8" if sending < self._exact_seconds else "fp32", True
+        if self._exact_seconds is not None:
+            self._name, self._is_decided = "int8" if sending < self._exact_seconds else "fp32", True
+        elif num_elements * 4 / max(sending, 1e-6) < SLOW_BYTES and sending > SENDING * whole:
+            self._name, self._exact_seconds = "int8", sending
+            self._seconds.clear()
+            return seconds / 4
+        return seconds

@@ -38,9 +38,12 @@ from grapevine.sharing.messages import (
     Wake,
     Welcome,
 )
+from grapevine.sharing.plan import Wire
 
-#: A lead is lost if it has sent nothing for so many seconds, although this machine waits for it.
+#: A lead is lost if it has sent nothing for so many seconds, although this machine waits for it. Each time that it was only slow, this
+#: time doubles, up to the limit.
 SILENT_SECONDS: Final = 0.6
+MAX_SILENT_SECONDS: Final = 4.8
 #: How long a machine that begins to train waits for a lead with a lower number.
 FIRST_LEAD_SECONDS: Final = 10.0
 NO_FINAL_MODEL: Final = "the other machines have ended the training, and this one could not copy the model"
@@ -57,9 +60,17 @@ class Steps:
     origin: the state of the model after the last result that this machine has received. None before the start.
     is_member: whether this machine gets the results of the steps.
     min_machines: how many machines must have joined before the first step. can_rest: as in `Lead`. is_copy: as in
-    `Join`."""
+    `Join`. has_slow_links: as in `Wire`."""
 
-    def __init__(self, slot: int, min_machines: int = 1, *, can_rest: bool = True, is_copy: bool = False) -> None:
+    def __init__(
+        self,
+        slot: int,
+        min_machines: int = 1,
+        *,
+        can_rest: bool = True,
+        is_copy: bool = False,
+        has_slow_links: bool = False,
+    ) -> None:
         self.slot = slot
         self.outbox: list[tuple[int, Message]] = []
         self.events: list[Event] = []
@@ -77,6 +88,7 @@ class Steps:
         self.min_machines = min_machines
         self._can_rest = can_rest
         self._is_copy = is_copy
+        self._has_slow_links = has_slow_links
         self._has_begun = False
         self._is_copying = False
         self._has_copy = False  # the state is here, but the loop still computes
@@ -93,6 +105,7 @@ class Steps:
         self._summed: tuple[tuple[int, int], Tensor] | None = None
         self._early: deque[Done] = deque()  # results whose vectors are still on their way
         self._heard_at = 0.0  # the last sign of life of the lead
+        self._silent_seconds = SILENT_SECONDS
         self._silent: int | None = None  # a lead that was lost because it was silent; it may only have been slow
         self._election = Election(slot)
         self._other_lead: tuple[int, Hello] | None = None  # one that this lead has met while its loop trained alone
@@ -155,6 +168,7 @@ class Steps:
         if key not in self._transfers:
             return  # this sum is being repeated
         self._transfers.remove(key)
+        self._heard_at = now
         if vector is not None:
             self._summed = key, vector
         if self.slot in close.weights:
@@ -168,7 +182,7 @@ class Steps:
         """Handle the end of a `Copy`. has_state: whether the host has received the state. Return whether it will be loaded."""
         if not self._is_copying:
             return False  # this machine has missed more steps since then
-        self._is_copying, self._has_copy, self._waits = False, has_state, False
+        self._is_copying, self._has_copy, self._waits, self._heard_at = False, has_state, False, now
         if has_state:
             self.is_member |= self.has_ended  # then no message follows
             self._load()
@@ -227,6 +241,7 @@ class Steps:
         if peer == self.lead:
             self._heard_at = now
         elif peer == self._silent and self.lead is None:
+            self._silent_seconds = min(2 * self._silent_seconds, MAX_SILENT_SECONDS)
             self._follow(peer, self.term, now)
         match message:
             case Hello():
@@ -255,7 +270,7 @@ class Steps:
         elif self._election.next_at is not None and now >= self._election.next_at:
             self._election.repeat(self._members())
             self._report_loss(now)
-        elif self._waits_for_lead() and now >= self._heard_at + SILENT_SECONDS:
+        elif self._waits_for_lead() and now >= self._heard_at + self._silent_seconds:
             assert self.lead is not None
             self._election.ignore(self.lead)
             self._silent = self.lead
@@ -268,9 +283,13 @@ class Steps:
             return self.leading.next_at()
         if self._election.next_at is not None:
             return self._election.next_at
-        return self._heard_at + SILENT_SECONDS if self._waits_for_lead() else None
+        return self._heard_at + self._silent_seconds if self._waits_for_lead() else None
 
     def _waits_for_lead(self) -> bool:
+        """Return whether this machine expects signs of life. On a slow link, they wait for seconds behind the bytes of a large vector. So
+        during a transfer, only the end of the link or the deadline of the transfer shows that the lead is lost."""
+        if self._transfers or self._is_copying:
+            return False
         return self.lead is not None and self._mine is not None and self.is_member and not self.has_ended
 
     # the lead
@@ -367,7 +386,7 @@ class Steps:
         if self.origin is None:
             self.origin = self._loop_origin = Origin(0, self.term, self.slot)
         self.leading = Lead(self.slot, self.term, self.origin, now, self.min_machines, can_rest=self._can_rest)
-        self.leading.can_donate = self._mine is None
+        self.leading.can_donate, self.leading.wire = self._mine is None, Wire(has_slow_links=self._has_slow_links)
         if self.plan is not None:
             self.leading.plan = self.plan
             self.leading.rest(self.links - self.plan.parts.keys())

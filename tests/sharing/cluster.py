@@ -161,6 +161,7 @@ class Cluster:
         exchange_seconds: float = 0.0,
     ) -> None:
         self.exchange_seconds = exchange_seconds
+        self.busy_until = 0.0  # until then, messages wait behind the bytes of large vectors
         self._vectors: dict[tuple[int, int], dict[int, Tensor]] = {}  # of each sum
         self.now = 0.0
         self.random = random.Random(seed)
@@ -233,7 +234,7 @@ class Cluster:
         copy = decode(encode(message))
         assert copy is not None, message
         delay = self.latency * (0.5 + self.random.random())
-        arrives = max(self.now + delay, self._arrives.get((sender, receiver), 0.0))
+        arrives = max(max(self.now, self.busy_until) + delay, self._arrives.get((sender, receiver), 0.0))
         self._arrives[sender, receiver] = arrives
 
         def arrive() -> None:
@@ -254,6 +255,8 @@ class Cluster:
         vectors, until = self._vectors.setdefault(key, {}), self.now + 1.0
         if machine.slot in close.weights:
             vectors[machine.slot] = machine.vector
+        if vectors.keys() >= set(close.owners):
+            self.busy_until = self.now + self.exchange_seconds
 
         def look() -> None:
             missing = [slot for slot in close.owners if slot not in vectors]

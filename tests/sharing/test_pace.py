@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
 from grapevine.sharing.pace import Pace
+from grapevine.sharing.parts import Part
 
 
 @pytest.mark.parametrize(("num_missing", "percent"), [(0, None), (1, None), (80, "20%")])
@@ -25,3 +28,19 @@ def test_the_reason_for_a_small_gain_is_a_machine_that_has_left() -> None:
     assert not [sentence for sentence in pace.summary() if "of them left" in sentence]
     pace.num_gone = 1
     assert [*pace.summary()][-1] == "it is not more because 1 of them left"
+
+
+def test_the_wait_for_the_mean_of_the_models_counts_in_all_local_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Four machines make ten steps of 0.1 s, and then exchange their models for a second."""
+    now = 0.0
+    monkeypatch.setattr("grapevine.sharing.pace.time", SimpleNamespace(monotonic=lambda: now))
+    pace = Pace()
+    pace.use(Part(0.0, 0.25), 0.25, 4)
+    for step in range(1, 31):
+        now += 0.1
+        pace.add(0.0, 16, 64)
+        if step % 10 == 0:
+            now += 1.0
+            pace.add_mean(1.0, 10, 100_000_000)
+    assert pace.gain == pytest.approx(2.0)
+    assert "the exchange of 100 MB" in pace.reason()

@@ -51,18 +51,19 @@ def test_an_exchange_that_takes_longer_than_several_steps_happens_only_once() ->
 
 
 @pytest.mark.parametrize(
-    ("computing", "link_speed", "name"), [(0.3, 12e6, "int8"), (600.0, 12e6, "fp32"), (0.3, 1e9, "fp32")]
+    ("seconds", "step_seconds", "name", "expected"), [(12, 13, "int8", 3), (12, 600, "fp32", 12), (1, 1.1, "fp32", 1)]
 )
-def test_the_first_exchange_on_a_slow_link_is_rounded_too(computing: float, link_speed: float, name: str) -> None:
+def test_one_long_exchange_is_enough_to_choose_the_format(
+    seconds: float, step_seconds: float, name: str, expected: float
+) -> None:
     wire = Wire()
-    wire.link_speed = link_speed
-    wire.begin(25_000_000, computing)
-    assert wire.name == name
+    assert wire.add(25_000_000, seconds, step_seconds) == expected
+    assert wire.format(25_000_000) == name
 
 
 def test_on_slow_links_vectors_are_rounded_if_this_saves_time() -> None:
     for sending in ({"fp32": 8.0, "int8": 2.0}, {"fp32": 2.0, "int8": 8.0}, {"fp32": 0.1, "int8": 0.01}):
         wire = Wire()
         for _ in range(10):
-            wire.add(25_000_000, sending[wire.name], 10.0)
-        assert wire.name == ("int8" if sending["int8"] == 2.0 else "fp32")
+            wire.add(25_000_000, sending[wire.format(25_000_000)], 10.0)
+        assert wire.format(25_000_000) == ("int8" if sending["int8"] == 2.0 else "fp32")

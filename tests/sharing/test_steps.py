@@ -8,8 +8,8 @@ import torch
 from grapevine.sharing.contribution import Contribution, Sum
 from grapevine.sharing.events import Copy, Ended, Load, Result
 from grapevine.sharing.lead import Lead
-from grapevine.sharing.messages import Complete, Done, End, Gradient, Hello, Join, Origin, Welcome
-from grapevine.sharing.steps import Steps
+from grapevine.sharing.messages import Beat, Complete, Done, End, Gradient, Hello, Join, Origin, Welcome
+from grapevine.sharing.steps import SILENT_SECONDS, Steps
 from tests.sharing.cluster import BATCH, Cluster
 
 SECONDS = 0.002
@@ -97,6 +97,41 @@ def test_a_paused_machine_costs_the_others_little_and_makes_the_same_steps(pause
     assert cluster.is_over
     # 4 machines need 12.8 s. While one is paused for 5 s, the others do three quarters of the work.
     assert cluster.now < 400 * BATCH * SECONDS / 4 + 5 / 4 + 0.8
+
+
+def test_the_lead_is_not_lost_while_its_messages_wait_behind_a_large_vector() -> None:
+    cluster = Cluster([0.5] * 4, num_steps=10, exchange_seconds=3.0)
+    cluster.run(until=200)
+    cluster.check()
+    assert [(machine.step, machine.steps.term) for machine in cluster.machines.values()] == [(10, 1)] * 4
+    assert cluster.now < 10 * (BATCH * 0.5 / 4 + 3.1)
+
+
+def test_a_machine_waits_longer_for_a_lead_that_was_only_slow() -> None:
+    machine = Steps(1)
+    machine.link_up(0, 0.0)
+    machine.link_up(2, 0.0)
+    machine.receive(0, Hello(1, 0, 0), 0.0)
+    machine.begin(0.0, origin=Origin())
+    machine.receive(0, Welcome(Origin(), None, None), 0.0)
+    machine.add(gradient_of(0), 0.0)
+    assert machine.next_at() == SILENT_SECONDS
+    machine.tick(SILENT_SECONDS)
+    assert machine.lead is None
+    machine.receive(0, Beat(), 1.0)
+    machine.receive(0, Welcome(Origin(), None, None), 1.0)
+    assert machine.next_at() == 1.0 + 2 * SILENT_SECONDS
+
+
+def test_only_machines_that_begin_with_another_state_copy_that_of_the_lead() -> None:
+    lead = Lead(0, 1, Origin(0, 111), 0.0, 3)
+    for slot, digest in enumerate((111, 111, 222)):
+        lead.join(slot, Join(Origin(0, digest)), 0.0)
+    assert {slot: message.donor for slot, message in lead.outbox if isinstance(message, Welcome)} == {
+        0: None,
+        1: None,
+        2: 0,
+    }
 
 
 @pytest.mark.parametrize("killed", [0, 2])
