@@ -133,6 +133,6 @@ def mention_default(config: Config) -> None:
 
     Call this only when the run has been checked, because an invalid option causes only one line on standard error."""
     if "algorithm" in config.model_fields_set and not config.method.shares_batches and config.log_format == "text":
-        hint = f"each peer computes whole batches; without --algorithm {config.algorithm}, all peers share each batch"
+        hint = f"{config.algorithm} gives each peer whole batches; the default algorithm shares them, except with --whole-batches"
         with suppress(OSError):  # standard error may be closed
             print(f"grapevine: {hint}", file=sys.stderr)  # noqa: T201

@@ -139,6 +139,12 @@ class JsonView(View):
         log.info("%.1f s, round %.0f, loss %.4f", seen.seconds, seen.rounds, seen.loss, extra=facts)
 
 
+def reason_of(statuses: Sequence[StatusReply | None]) -> str:
+    """Return a sentence about why the peers are not much faster than one of them. Empty if they are."""
+    reason = next((status.gain_reason for status in statuses if status is not None and status.gain_reason), "")
+    return reason and f"the peers are not much faster than one of them, because {reason}"
+
+
 def gain_of(statuses: Sequence[StatusReply]) -> float:
     """Return how many times as fast as the fastest machine alone the peers make their steps. 0: unknown."""
     return max((status.further["gain"] for status in statuses if "gain" in status.further), default=0.0)
@@ -176,6 +182,8 @@ class LiveView(View):
         header = progress_text(self._config, curve, alone)
         if gain := gain_of([status for status in statuses if status is not None]):
             header.append(f"\n{len(statuses)} machines: {gain:.1f} times as fast as the fastest one alone")
+        if reason := reason_of(statuses):
+            header.append(f"\n{reason}", style="dim")
         self._live.update(Frame(header, self._rows.values()))
 
 

@@ -20,7 +20,7 @@ from grapevine.assembly import parameter_server_of
 from grapevine.cluster.background import Background, IsCancelled
 from grapevine.cluster.checks import check
 from grapevine.cluster.launcher import Launcher
-from grapevine.cluster.live import View
+from grapevine.cluster.live import View, reason_of
 from grapevine.cluster.observer import Observer
 from grapevine.cluster.results import Results
 from grapevine.cluster.single_machine import SingleMachine
@@ -151,6 +151,8 @@ class LocalRun:
         self._save = partial(self._save_model, results, task, observer)
         end = await self.train(observer, evaluator)
         wall_seconds = time.monotonic() - ready_at
+        if reason := reason_of(observer.statuses):
+            self.view.note(reason)
         self.view.show_status("stopping the peers ...")
         await launcher.stop(end.reason, is_complete=end.seconds_to_target is not None)
         results.fatal = fatal = end.fatal or _final_error(launcher)

@@ -628,6 +628,7 @@ class Peer:
             head=parameter_server_of(config),
             samples_clock=parts.algorithm.state.samples_clock,
             process=parts.identity.process,
+            gain_reason=self._reason(),
             **with_further(PeerSummary.shown_in("status", self._measure()), StatusReply.DESCRIPTOR.fields_by_name),
         )
 

@@ -1076,6 +1076,7 @@ class StatusReply(_message.Message):
     PROCESS_FIELD_NUMBER: _builtins.int
     ROUNDS_ALONE_FIELD_NUMBER: _builtins.int
     FURTHER_FIELD_NUMBER: _builtins.int
+    GAIN_REASON_FIELD_NUMBER: _builtins.int
     peer: _builtins.int
     """Id of the peer that answers."""
     num_peers: _builtins.int
@@ -1144,6 +1145,8 @@ class StatusReply(_message.Message):
     """The process, as in its Hello."""
     rounds_alone: _builtins.int
     """The number of latest rounds in a row in which all exchanges failed."""
+    gain_reason: _builtins.str
+    """Why peers that share their batches are not much faster than one of them. Empty if they are."""
     @_builtins.property
     def rounds_by_reason(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """Closed rounds by the reason for closing."""
@@ -1196,10 +1199,11 @@ class StatusReply(_message.Message):
         process: _builtins.int = ...,
         rounds_alone: _builtins.int = ...,
         further: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
+        gain_reason: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_head", b"_head", "head", b"head"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_head", b"_head", "algorithm", b"algorithm", "bytes_received", b"bytes_received", "bytes_sent", b"bytes_sent", "chunks_finished", b"chunks_finished", "consensus_distance", b"consensus_distance", "fingerprint", b"fingerprint", "finished_fraction", b"finished_fraction", "further", b"further", "head", b"head", "idle_fraction", b"idle_fraction", "max_staleness", b"max_staleness", "metrics_port", b"metrics_port", "neighbors", b"neighbors", "num_peers", b"num_peers", "peer", b"peer", "pid", b"pid", "process", b"process", "round", b"round", "rounds_alone", b"rounds_alone", "rounds_by_reason", b"rounds_by_reason", "run", b"run", "samples", b"samples", "samples_abandoned", b"samples_abandoned", "samples_clock", b"samples_clock", "samples_nonfinite", b"samples_nonfinite", "samples_redone", b"samples_redone", "samples_started", b"samples_started", "seconds", b"seconds", "seconds_computing", b"seconds_computing", "seconds_exchanging", b"seconds_exchanging", "seconds_mixing", b"seconds_mixing", "seconds_waiting", b"seconds_waiting", "state", b"state", "task", b"task", "topology", b"topology", "train_loss", b"train_loss", "trainer", b"trainer"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_head", b"_head", "algorithm", b"algorithm", "bytes_received", b"bytes_received", "bytes_sent", b"bytes_sent", "chunks_finished", b"chunks_finished", "consensus_distance", b"consensus_distance", "fingerprint", b"fingerprint", "finished_fraction", b"finished_fraction", "further", b"further", "gain_reason", b"gain_reason", "head", b"head", "idle_fraction", b"idle_fraction", "max_staleness", b"max_staleness", "metrics_port", b"metrics_port", "neighbors", b"neighbors", "num_peers", b"num_peers", "peer", b"peer", "pid", b"pid", "process", b"process", "round", b"round", "rounds_alone", b"rounds_alone", "rounds_by_reason", b"rounds_by_reason", "run", b"run", "samples", b"samples", "samples_abandoned", b"samples_abandoned", "samples_clock", b"samples_clock", "samples_nonfinite", b"samples_nonfinite", "samples_redone", b"samples_redone", "samples_started", b"samples_started", "seconds", b"seconds", "seconds_computing", b"seconds_computing", "seconds_exchanging", b"seconds_exchanging", "seconds_mixing", b"seconds_mixing", "seconds_waiting", b"seconds_waiting", "state", b"state", "task", b"task", "topology", b"topology", "train_loss", b"train_loss", "trainer", b"trainer"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__head: _TypeAlias = _typing.Literal["head"]  # noqa: Y015
     _WhichOneofArgType__head: _TypeAlias = _typing.Literal["_head", b"_head"]  # noqa: Y015
