@@ -14,11 +14,11 @@ from typing import Any, Final, Protocol
 import torch
 from torch import Tensor
 
-from grapevine.daemon.vector_sum import VectorSum, wait_for
+from grapevine.daemon.vector_sum import VectorSum, time_limit, wait_for
 from grapevine.gossip.closing import CloseReason
 from grapevine.gossip.effects import Accumulated
 from grapevine.sharing.events import Begin, Copy, Donate, Event, Failed, Load, Result, Transfer
-from grapevine.sharing.lead import SMALL_BYTES, weighted_mean
+from grapevine.sharing.lead import OTHER_MODEL, SMALL_BYTES, weighted_mean
 from grapevine.sharing.messages import Close, Gradient, Message, Offer, Origin, Plan, decode, encode
 from grapevine.sharing.pace import Pace
 from grapevine.sharing.parts import Part
@@ -27,9 +27,6 @@ from grapevine.transport.base import ExchangeKey, Transport
 
 log = logging.getLogger("grapevine.peer")
 
-#: A copy of a state is given up after so many seconds, and one more for each of so many bytes.
-COPY_SECONDS: Final = 60.0
-COPY_BYTES: Final = 1_000_000
 #: States use the last phase of a step, after all exchanges of gradients.
 STATE_PHASE: Final = 1 << 20
 SEND_STATE: Final = "send the state"
@@ -110,6 +107,8 @@ class Stepping:
     def begin(self, after: str, origin: Origin | None = None, whole_seconds: float = 0.0) -> None:
         """The loop has a model and wants to begin. For the parameters, see `Steps.begin`."""
         self.steps.begin(self.now, after, origin, whole_seconds)
+        if whole_seconds:
+            self.pace.whole_seconds.append(whole_seconds)
         self._handle()
 
     def add(self, gradient: Gradient, vector: Tensor, loss: float | None = None) -> None:
@@ -220,6 +219,8 @@ class Stepping:
                 self._use(plan)
             case Load(plan):
                 self._use(plan)
+            case Result(done) if not self._fits(done.vector):
+                event = Failed(OTHER_MODEL)
             case Result(done):
                 self._donates_to, self._state_of = done.donates_to, done.after
                 self.num_new_steps += 1
@@ -230,6 +231,9 @@ class Stepping:
             case Donate(to):
                 self._donates_to = (*self._donates_to, to)
         self._loop.handle(event)
+
+    def _fits(self, mean: Tensor | None) -> bool:
+        return mean is None or self._vector is None or mean.numel() == self._vector.numel()
 
     def _use(self, plan: Plan | None) -> None:
         if plan is not None:
@@ -257,7 +261,7 @@ class Stepping:
             self._send(machine, Offer(origin.step, state.numel()))
         key = ExchangeKey(origin.step, STATE_PHASE)
         handles = {j: self._transport.exchange(j, key, state, None, atomic=False) for j in machines}
-        await wait_for(handles, COPY_SECONDS + len(machines) * state.numel() / COPY_BYTES)
+        await wait_for(handles, time_limit(len(machines) * state.numel()))
 
     def _receive_offer(self, peer: int, offer: Offer) -> None:
         self._offers[peer] = offer
@@ -266,12 +270,12 @@ class Stepping:
     async def _copy(self, copy: Copy) -> None:
         """Receive the state of another machine for the loop."""
         try:
-            async with asyncio.timeout(COPY_SECONDS):
+            async with asyncio.timeout(time_limit(0)):
                 offer = await self._wait_for_offer(copy)
             state = await self._loop.allocate(offer.num_bytes)
             key = ExchangeKey(offer.step, STATE_PHASE)
             handle = self._transport.exchange(copy.donor, key, None, state, atomic=False)
-            lost = await wait_for({copy.donor: handle}, COPY_SECONDS + offer.num_bytes / COPY_BYTES)
+            lost = await wait_for({copy.donor: handle}, time_limit(len(self.steps.links) * offer.num_bytes))
         except (TimeoutError, OSError, ValueError) as error:
             log.warning(
                 "peer %d can't copy the state of peer %d: %s", self.steps.slot, copy.donor, str(error) or "no answer"

@@ -10,6 +10,7 @@ where a gradient is sent and where the mean is sent. The last elements of the ve
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Collection, Mapping
 from typing import Final
 
@@ -22,8 +23,14 @@ from grapevine.sharing.lead import weighted_mean
 from grapevine.sharing.messages import Close
 from grapevine.transport.base import ExchangeHandle, ExchangeKey, LossReason, Transport
 
-#: An exchange of a part of a vector fails after so many seconds.
+#: An exchange fails after so many seconds, and one more for each of so many bytes.
 EXCHANGE_SECONDS: Final = 60.0
+SLOWEST_BYTES: Final = 1_000_000
+#: If equal exchanges have taken place before, it fails when it takes so many times as long as the longest of the last ones, but not before
+#: so many seconds. So a machine that is paused in the middle of a sum does not stop the others for long.
+PATIENCE: Final = 4.0
+MIN_SECONDS: Final = 1.0
+NUM_LAST: Final = 10
 #: So long a sum waits until late machines have received the last one.
 LATE_SECONDS: Final = 0.5
 
@@ -75,6 +82,8 @@ class VectorSum:
         self._total = torch.zeros(0)
         self._sending: Mapping[int, ExchangeHandle] = {}  # exchanges with machines that only receive the sum
         self._rounded: dict[tuple[int, int, int], Rounded] = {}  # for each part that is sent
+        self._kind: object = None  # of the last exchanges
+        self._seconds: deque[float] = deque(maxlen=NUM_LAST)  # how long they have taken
 
     async def add_up(self, close: Close, vector: Tensor | None) -> tuple[Tensor | None, int | None]:
         """Return (the mean of the vectors of all machines, None), or (None, a machine with which an exchange failed).
@@ -173,7 +182,24 @@ class VectorSum:
             for j in sorted({*send, *receive})
         }
         self._sending = {j: handle for j, handle in handles.items() if j not in receive}
-        return await wait_for({j: handles[j] for j in receive}, EXCHANGE_SECONDS)
+        awaited, limit = {j: handles[j] for j in receive}, time_limit(4 * close.size[0])
+        if self._slot not in close.owners:  # it waits for both exchanges of the others, and nobody waits for it
+            return await wait_for(awaited, limit)
+        if (kind := (close.size, close.wire, close.owners)) != self._kind:
+            self._kind = kind
+            self._seconds.clear()
+        if len(self._seconds) > phase:
+            limit = min(max(PATIENCE * max(self._seconds), MIN_SECONDS), limit)
+        clock = asyncio.get_running_loop().time
+        began = clock()
+        lost = await wait_for(awaited, limit)
+        self._seconds.append(clock() - began)
+        return lost
+
+
+def time_limit(num_bytes: int) -> float:
+    """Return after how many seconds a transfer of so many bytes is given up."""
+    return EXCHANGE_SECONDS + num_bytes / SLOWEST_BYTES
 
 
 async def wait_for(handles: Mapping[int, ExchangeHandle], seconds: float) -> int | None:

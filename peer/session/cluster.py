@@ -8,7 +8,6 @@ The daemon is another process (daemon.py), so the process of the loop imports no
 
 from __future__ import annotations
 
-import hashlib
 import json
 import os
 import sys
@@ -27,12 +26,12 @@ from grapevine.loop.channel import Ended, Failed, Joined, Load, Message, Others,
 from grapevine.session.agreement import Agreement
 from grapevine.session.batches import Batches
 from grapevine.session.gradients import Gradients
-from grapevine.session.local_steps import LocalSteps
+from grapevine.session.local_steps import Averaging
 from grapevine.session.training_state import StateError
 from grapevine.sharing.contribution import Contribution, Sum
 from grapevine.sharing.pace import Pace
 from grapevine.sharing.parts import WHOLE
-from grapevine.state.snapshot import BadSnapshot, pack_tree, unpack_tree
+from grapevine.state.snapshot import BadSnapshot, digest_tree, pack_tree, unpack_tree
 
 Optimizer: TypeAlias = torch.optim.Optimizer
 
@@ -116,7 +115,7 @@ class Cluster:
             lambda: 0.0 if whole_batches else self.batches.digest / 2**32, print_notice
         )
         self._local_steps = local_steps
-        self._local = LocalSteps(local_steps, self.gradients, self.allocate, self._average) if local_steps > 1 else None
+        self._local = Averaging(local_steps, self.gradients, self.allocate, self._average) if local_steps > 1 else None
         self.gradients.is_alone = self._add_alone
         self.gradients.num_whole = lambda: self.batches.num_whole
         self.gradients.on_refusal = self._refuse
@@ -154,6 +153,10 @@ class Cluster:
         self._patches.close()
         if not self.is_connected:
             return
+        if is_complete and self._local is not None and self._local.count and self.pace.num_machines > 1:
+            print_notice(
+                f"the last {self._local.count} steps came after the last exchange, so each machine has a slightly different model"
+            )
         with suppress(EOFError, OSError):
             if is_complete and not self._has_ended:
                 channel.send(self._connection, channel.Finish())
@@ -191,12 +194,13 @@ class Cluster:
             self._report_pace()
         return total
 
-    def _average(self, vector: Tensor, contribution: Contribution) -> Sum | None:
-        """Like `_exchange`, for the change of the model in several local steps."""
+    def _average(self, vector: Tensor, contribution: Contribution, num_whole: float) -> Sum | None:
+        """Like `_exchange`, for the change of the model in several local steps. num_whole: the samples of these steps on all machines."""
         began = time.monotonic()
         total = self._exchange(vector, contribution, began - self._computes_since)
         if total is not None and total.weight:
             self.pace.add_mean(time.monotonic() - began, self._local_steps, vector.nbytes)
+            self.pace.num_missing += max(num_whole - total.weight, 0.0)
             self._report_pace()
         return total
 
@@ -225,7 +229,6 @@ class Cluster:
             return SKIPPED
         if not self._has_begun or not self.is_connected or self._local is not None:
             return own
-        contribution = contribution._replace(has_own_batch=self.batches.problem is not None)
         return self._exchange(vector, contribution, computed) or own
 
     def _exchange(self, vector: Tensor, contribution: Contribution, computed: float) -> Sum | None:
@@ -234,6 +237,7 @@ class Cluster:
         computed: how many seconds this machine has computed since the last exchange."""
         if not self.is_connected or self._is_alone():
             return None
+        contribution = contribution._replace(has_own_batch=self.batches.problem is not None)
         memory, samples = self._vectors[vector.data_ptr()], contribution.weight
         num_fetched, num_alone, self._num_alone = self.batches.num_fetched, self._num_alone, 0
         loss = self.gradients.loss if self._loss is None else self._loss
@@ -259,8 +263,8 @@ class Cluster:
         """Return whether the gradient of this step stays on this machine. If so, count this step."""
         if self._local is None:
             is_alone = self._is_alone()
-        elif is_alone := self._takes_part and not self._has_ended:
-            self._local.add(weight)
+        elif is_alone := self._takes_part and not self._has_ended and weight > 0:  # otherwise the step is skipped
+            self._local.add(weight, self.batches.num_whole)
         if is_alone:
             self.pace.add(0.0, weight, weight if self._local is None else max(weight, self.batches.num_whole))
         return is_alone
@@ -331,26 +335,26 @@ class Cluster:
 
     def _after_step(self, optimizer: Optimizer) -> None:
         if self._local is not None and self._has_begun:
-            self._local.step(optimizer)
+            self._local.step(optimizer, is_alone=self.pace.num_making_steps == 1)
         if self._must_save:
             self._save()
 
-    def _packed_state(self) -> Tensor:
-        """Return the state of the loop as bytes [n]. Raises StateError and BadSnapshot."""
-        return pack_tree({"training": self.gradients.state(), "batches": json.dumps(self.batches.state())})
+    def _state(self) -> dict[str, object]:
+        """Return what another machine needs to continue the training. Raises StateError."""
+        return {"training": self.gradients.state(), "batches": json.dumps(self.batches.state())}
 
     def _digest(self) -> int | None:
         """Return a number that identifies the state of the loop. Return None if no other machine could have the same state now."""
         if self.num_others or self._min_peers > 1:
             with suppress(StateError, BadSnapshot):
-                return int.from_bytes(hashlib.sha256(self._packed_state().numpy().data).digest()[:6])
+                return int.from_bytes(digest_tree(self._state())[:6])
         return None
 
     def _save(self) -> None:
         """Write the state of the loop to a file, because another machine needs it."""
         self._must_save = False
         try:
-            packed = self._packed_state()
+            packed = pack_tree(self._state())
         except (StateError, BadSnapshot) as error:
             sentence = str(error) if isinstance(error, StateError) else f"the state of this training {error}"
             print_notice(f"another machine can't join: {sentence}")

@@ -178,6 +178,7 @@ class Session:
                 slot.number, self._request.min_peers, can_rest=can_rest, is_copy=number > 0, has_slow_links=is_slow
             )
             loop.stepping = Stepping(steps, transport, loop, self._neighbors)
+            loop.stepping.pace.is_whole = self._request.whole_batches
             return loop.stepping
 
         def joined() -> None:

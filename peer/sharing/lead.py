@@ -47,14 +47,16 @@ FIRST_STEPS: Final = 5
 FIRST_SECONDS: Final = 30.0
 #: If fewer than half of the gradients have arrived, the step ends after so many seconds, and the others get the parts of the lost machines.
 IDLE_SECONDS: Final = 1.0
+#: When one machine has the sum of a large model, the step waits for the others as long as the sum has taken, and at least so many seconds.
+HAVE_SECONDS: Final = 1.0
 #: The lead sends a sign of life if a step takes longer than this.
 BEAT_SECONDS: Final = 0.15
 #: If a machine is behind by more steps, it gets no more results. It must copy the state when it returns.
 MAX_MISSED: Final = 8
 #: After so many steps with an empty part, a machine gets a small one, to measure its speed again.
 RETRY_STEPS: Final = 200
-#: A lead repeats a sum less often than this.
-MAX_ATTEMPTS: Final = 16
+#: Each lead has so many numbers for its attempts to add up the gradients of a step.
+ATTEMPTS_OF_LEAD: Final = 16
 #: How long the first step waits until enough machines have joined.
 START_SECONDS: Final = 120.0
 #: A machine is refused if it could not join after so many steps, because its gradients have another size.
@@ -63,7 +65,7 @@ OTHER_MODEL: Final = "the other machines train a different model; run the same s
 #: How long a lead that has met another one waits for its answer.
 RIVAL_SECONDS: Final = 1.0
 #: How long a step waits for a machine that copies the state, if that machine could not follow before.
-COPY_SECONDS: Final = 60.0
+HOLD_SECONDS: Final = 60.0
 
 
 class Machine:
@@ -120,6 +122,7 @@ class Lead:
         self._half_at: float | None = None  # when half of the awaited gradients had arrived
         self._closing: Close | None = None
         self._have: set[int] = set()
+        self._have_until = 0.0  # how long the step waits until all machines have the sum
         self._durations: deque[float] = deque(maxlen=STEPS_OF_DURATION)
         self._beat_at = now + BEAT_SECONDS
         self._num_steps = 0
@@ -239,6 +242,8 @@ class Lead:
         if have.lost is not None:
             self._repeat(have.lost, now)
             return
+        if not self._have:
+            self._have_until = now + max(now - self._closed_at, HAVE_SECONDS)
         self._have.add(slot)
         self._proceed(now)
 
@@ -299,8 +304,8 @@ class Lead:
             self._start(now)
         elif self._pending and self.machines.keys() <= self._pending.keys():
             self._go_back()
-        elif closing is not None and self._have >= closing.weights.keys():
-            if closing.attempt % MAX_ATTEMPTS == 0:  # otherwise the time includes the wait for a lost machine
+        elif closing is not None and self._have and (self._have >= closing.weights.keys() or now >= self._have_until):
+            if closing.attempt % ATTEMPTS_OF_LEAD == 0:  # otherwise the time includes the wait for a lost machine
                 self._exchanging = self.wire.add(closing.size[0], now - self._closed_at, now - self._opened_at)
             self._finish(None, now)
         elif closing is None and self._gradients:
@@ -318,7 +323,9 @@ class Lead:
         """Return when the current step ends without the late machines. None: not known yet."""
         if not self._has_started:
             return self._started_at + START_SECONDS
-        if self._closing is not None or not self._gradients:
+        if self._closing is not None:
+            return self._have_until if self._have else None
+        if not self._gradients:
             return None
         if self._held:
             return max(self._held.values())
@@ -355,7 +362,7 @@ class Lead:
         else:
             self._closed_at = now
             # Another lead may have begun the same step, so each has its own numbers.
-            self._send_close(MAX_ATTEMPTS * (8 * self.term + self.slot % 8))
+            self._send_close(ATTEMPTS_OF_LEAD * (8 * self.term + self.slot % 8))
 
     def _send_close(self, attempt: int) -> None:
         weights = {slot: self._gradients[slot].about.weight for slot in sorted(self._gradients)}
@@ -401,7 +408,7 @@ class Lead:
             self._add(slot, is_awaited=False)
             self.outbox.append((slot, Welcome(after, donor, self.plan)))
             if join.waits and slot not in self._was_held:
-                self._held[slot] = now + COPY_SECONDS
+                self._held[slot] = now + HOLD_SECONDS
                 self._was_held.add(slot)
         self._gradients, self._closing, self._half_at = {}, None, None
         self._durations.append((now - self._opened_at) / (1 + self._num_unseen))

@@ -261,7 +261,7 @@ def _plan(value: Any) -> Plan | None:
         return None
     parts, first, resting = value
     made = {_number(int(slot)): Part(_amount(start), _amount(stop)) for slot, (start, stop) in parts.items()}
-    if not all(part.start <= part.stop <= 1.0 for part in made.values()):
+    if not made or not all(part.start <= part.stop <= 1.0 for part in made.values()):
         raise ValueError
     return Plan(made, _number(first), tuple(map(_number, resting)))
 

@@ -40,7 +40,8 @@ class Pace:
 
     num_steps: how many steps it has made with the cluster or alone. num_machines: the largest number of machines that were connected.
     num_making_steps: how many of them make the steps now. num_gone: how many of them have left.
-    num_missing: how many samples of the batches were left out. is_whole: whether each machine computes whole batches."""
+    num_missing: how many samples of the batches were left out. is_whole: whether each machine computes whole batches.
+    whole_seconds: how long this machine has needed for whole batches."""
 
     def __init__(self, *, is_whole: bool = False) -> None:
         self.num_steps = self.num_gone = 0
@@ -51,7 +52,7 @@ class Pace:
         self._part = self._largest = 1.0  # fractions of the batch: of this machine, and of the fastest one
         self._num_bytes = 0
         self._steps: deque[_Step] = deque(maxlen=MAX_STEPS)
-        self._whole: deque[float] = deque(maxlen=MAX_STEPS)  # the time in which this machine has computed whole batches
+        self.whole_seconds: deque[float] = deque(maxlen=MAX_STEPS)
         self._first_at = self._last_at = self._changed_at = time.monotonic()
         self._has_news = False
 
@@ -72,7 +73,7 @@ class Pace:
             return
         self._own, self._all, self._num_bytes = self._own + own, self._all + total, max(self._num_bytes, num_bytes)
         if self._part == 1:
-            self._whole.append(computing)
+            self.whole_seconds.append(computing)
         if self._part > 0 and own:
             largest = 1 / self.num_making_steps if self.is_whole else self._largest
             self._steps.append(_Step(computing, waiting, self._part, largest))
@@ -91,7 +92,7 @@ class Pace:
         if not self._steps:
             return 1.0
         computing, waiting, part, largest = (np.array(column) for column in zip(*self._steps, strict=True))
-        whole = median(self._whole) if self._whole and not self.is_whole else np.inf
+        whole = median(self.whole_seconds) if self.whole_seconds and not self.is_whole else np.inf
         return float(median(np.minimum(computing, whole * part) / largest / np.maximum(computing + waiting, 1e-9)))
 
     def summary(self) -> Iterator[str]:
@@ -116,7 +117,8 @@ class Pace:
 
     def _sentences(self) -> Iterator[str]:
         if self.num_machines > 1 and self._steps:
-            yield f"{self.num_machines} machines: {self.gain:.1f} times as fast as the fastest one alone"
+            gain = "times as many samples as" if self.is_whole else "times as fast as"
+            yield f"{self.num_machines} machines: {self.gain:.1f} {gain} the fastest one alone"
             if reason := self.reason():
                 yield f"it is not more because {reason}"
 

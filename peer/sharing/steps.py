@@ -41,9 +41,10 @@ from grapevine.sharing.messages import (
 from grapevine.sharing.plan import Wire
 
 #: A lead is lost if it has sent nothing for so many seconds, although this machine waits for it. Each time that it was only slow, this
-#: time doubles, up to the limit.
+#: time doubles, up to the limit. Each step multiplies it by the last number, so that it slowly returns.
 SILENT_SECONDS: Final = 0.6
 MAX_SILENT_SECONDS: Final = 4.8
+SILENT_DECAY: Final = 0.999
 #: How long a machine that begins to train waits for a lead with a lower number.
 FIRST_LEAD_SECONDS: Final = 10.0
 NO_FINAL_MODEL: Final = "the other machines have ended the training, and this one could not copy the model"
@@ -91,6 +92,7 @@ class Steps:
         self._has_slow_links = has_slow_links
         self._has_begun = False
         self._is_copying = False
+        self._copies_from = -1
         self._has_copy = False  # the state is here, but the loop still computes
         self._copied: Origin | None = None  # the state that is being copied
         self._is_waiting = False  # whether the loop waits for an event
@@ -147,7 +149,7 @@ class Steps:
         elif self._kept:
             self._deliver(self._kept.popleft())
         elif self.has_ended:
-            self._finish()
+            self._finish_if_due()
         elif self.is_member:
             self._send_gradient(now)
         elif self.lead is not None:
@@ -176,6 +178,7 @@ class Steps:
         early, self._early = self._early, deque()
         for done in early:
             self._receive_done(done, now)
+        self._finish_if_due()
         self._flush(now)
 
     def copied(self, has_state: bool, now: float) -> bool:
@@ -206,6 +209,7 @@ class Steps:
         if self.has_ended:
             self._need_no_more()
         elif self._has_begun:  # otherwise the program has not trained
+            self._donor = self.slot
             self._to_lead(End(self.slot), now)
         self._flush(now)
 
@@ -227,6 +231,8 @@ class Steps:
 
     def link_down(self, peer: int, now: float) -> None:
         self.links.discard(peer)
+        if peer == self._copies_from:
+            self.copied(False, now)
         if self._other_lead is not None and self._other_lead[0] == peer:
             self._other_lead = None
         if self.leading is not None:
@@ -240,9 +246,10 @@ class Steps:
         """Handle a message of another machine, or of the lead on this machine."""
         if peer == self.lead:
             self._heard_at = now
-        elif peer == self._silent and self.lead is None:
-            self._silent_seconds = min(2 * self._silent_seconds, MAX_SILENT_SECONDS)
-            self._follow(peer, self.term, now)
+        if peer == self._silent:
+            self._silent, self._silent_seconds = None, min(2 * self._silent_seconds, MAX_SILENT_SECONDS)
+            if self.lead is None:
+                self._follow(peer, self.term, now)
         match message:
             case Hello():
                 self._meet(peer, message, now)
@@ -340,14 +347,17 @@ class Steps:
             self.leading.go_on(now)
 
     def _follow(self, lead: int, term: int, now: float) -> None:
-        self.lead, self.term, self.is_member, self._heard_at, self._silent = lead, term, False, now, None
+        self.lead, self.term, self.is_member, self._heard_at = lead, term, False, now
         self._forget_sums()
         self._election.end()
         if self._has_begun:
             self._join(now)
 
     def _join(self, now: float) -> None:
-        if self._is_copying or self._is_resting:
+        if self._is_copying or self._is_resting or self.has_ended:
+            return
+        if self._donor == self.slot:  # the loop has ended, and the last lead was lost before it had announced that
+            self._to_lead(End(self.slot), now)
             return
         self._heard_at = now
         self._to_lead(Join(self.origin, self._kind, self._waits, self._whole_seconds, self._is_copy), now)
@@ -385,7 +395,8 @@ class Steps:
         self._election.end()
         if self.origin is None:
             self.origin = self._loop_origin = Origin(0, self.term, self.slot)
-        self.leading = Lead(self.slot, self.term, self.origin, now, self.min_machines, can_rest=self._can_rest)
+        min_machines = self.min_machines if self.plan is None else 1  # the lost lead will not join
+        self.leading = Lead(self.slot, self.term, self.origin, now, min_machines, can_rest=self._can_rest)
         self.leading.can_donate, self.leading.wire = self._mine is None, Wire(has_slow_links=self._has_slow_links)
         if self.plan is not None:
             self.leading.plan = self.plan
@@ -456,7 +467,7 @@ class Steps:
         self.is_member, self.plan = True, welcome.plan or self.plan
         if welcome.donor is not None:
             self.origin = self._copied = welcome.origin
-            self._is_copying, self._has_copy = True, False
+            self._is_copying, self._has_copy, self._copies_from = True, False, welcome.donor
             self._kept.clear()
             self.events.append(Copy(welcome.donor, welcome.origin))
         elif self._mine is not None:
@@ -488,6 +499,7 @@ class Steps:
                 vector = vector.clone()  # the next sum will use the same memory
             done = done._replace(vector=vector)
         self.origin, self.plan = done.after, done.plan or self.plan
+        self._silent_seconds = max(SILENT_DECAY * self._silent_seconds, SILENT_SECONDS)
         if done.plan is not None and done.plan.resting:
             self._change_team(done.plan, now)
         if self._mine is not None and not (self._kept or self._is_copying or self._has_copy):
@@ -541,9 +553,17 @@ class Steps:
         self.has_ended, self._donor = True, end.donor
         if self.leading is not None:
             self.outbox += [(link, end) for link in self.links]
-        if self.is_member and not (self._kept or self._is_copying or self._has_copy):
+        if self.is_member and not self._is_behind:
             self._need_no_more()  # a machine that has not begun yet may still need the model
-        if self._is_waiting and not (self._kept or self._is_copying or self._has_copy):
+        self._finish_if_due()
+
+    @property
+    def _is_behind(self) -> bool:
+        """Whether the loop will still get results or a state."""
+        return bool(self._kept or self._early or self._is_copying or self._has_copy)
+
+    def _finish_if_due(self) -> None:
+        if self.has_ended and self._is_waiting and not self._is_behind:
             self._finish()
 
     def _need_no_more(self) -> None:
@@ -562,6 +582,6 @@ class Steps:
             self.events.append(Failed(NO_FINAL_MODEL))
             return
         self._has_tried = self._is_copying = True
-        self._copied = self.origin
+        self._copied, self._copies_from = self.origin, self._donor
         self.outbox.append((self._donor, Join(None)))
         self.events.append(Copy(self._donor, None))

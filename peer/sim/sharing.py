@@ -183,9 +183,6 @@ class SharedSteps:
 
     def link_down(self, peer: int) -> None:
         self.steps.link_down(peer, self._events.now)
-        if self._copies_from is not None and self._copies_from[0] == peer:
-            self._copies_from = None
-            self.steps.copied(False, self._events.now)
         self._handle()
 
     def _receive(self, sender: int, message: Message, num_bytes: int) -> None:

@@ -9,6 +9,7 @@ snapshot contains these four values, so it needs no state of a random generator.
 
 from __future__ import annotations
 
+import hashlib
 import json
 import math
 from collections.abc import Mapping
@@ -83,6 +84,15 @@ def pack_tree(tree: Tree) -> Tensor:
     tensors: dict[str, Tensor] = {}
     text = json.dumps(_without_tensors(tree, "", tensors))
     return pack(tensors, {"tree": text})
+
+
+def digest_tree(tree: Tree) -> bytes:
+    """Return a hash of what `pack_tree` would return. Only one tensor at a time is copied. Raises BadSnapshot."""
+    tensors: dict[str, Tensor] = {}
+    digest = hashlib.sha256(json.dumps(_without_tensors(tree, "", tensors)).encode())
+    for name, tensor in tensors.items():
+        digest.update(pack({name: tensor}, {}).numpy().data)
+    return digest.digest()
 
 
 def unpack_tree(data: bytes) -> Tree:

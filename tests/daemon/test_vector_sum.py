@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from grapevine.daemon.vector_sum import VectorSum
+from grapevine.daemon.vector_sum import EXCHANGE_SECONDS, VectorSum
 from grapevine.sharing.messages import Close
 from tests.transport.rig import Rig
 
@@ -67,3 +67,16 @@ async def test_eight_bits_are_nearly_exact_over_many_steps() -> None:
     total_error = (torch.stack(computed).sum(0) - torch.stack(true).sum(0))[:GRADIENTS].abs().max().item()
     assert total_error < 0.1  # and not 20 times as much
     torch.testing.assert_close(torch.stack(computed)[:, GRADIENTS:], torch.stack(true)[:, GRADIENTS:])
+
+
+async def test_a_machine_that_is_paused_in_a_sum_is_soon_reported_as_lost() -> None:
+    rig = Rig("memory")
+    try:
+        machines = [VectorSum(slot, member.transport) for slot, member in enumerate(await rig.cluster(3))]
+        close = Close(0, 0, dict.fromkeys(range(3), 1.0), (), (GRADIENTS, 0), "fp32")
+        await asyncio.gather(*(machine.add_up(close, torch.ones(GRADIENTS)) for machine in machines))
+        async with asyncio.timeout(EXCHANGE_SECONDS / 2):
+            adding = (machine.add_up(close._replace(step=1), torch.ones(GRADIENTS)) for machine in machines[:2])
+            assert await asyncio.gather(*adding) == [(None, 2)] * 2
+    finally:
+        await rig.stop()

@@ -197,10 +197,6 @@ class Cluster:
     def _disconnect(self, one: Machine, other: Machine) -> None:
         one.call(lambda now: one.steps.link_down(other.slot, now))
         other.call(lambda now: other.steps.link_down(one.slot, now))
-        for machine, donor in ((one, other.slot), (other, one.slot)):
-            if self._copying.get(machine.slot, ())[:2] == (donor, machine):
-                del self._copying[machine.slot]
-                machine.receive_state(None)
 
     def kill(self, slot: int) -> None:
         dead = self.machines[slot]

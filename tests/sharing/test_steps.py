@@ -6,9 +6,10 @@ import pytest
 import torch
 
 from grapevine.sharing.contribution import Contribution, Sum
-from grapevine.sharing.events import Copy, Ended, Load, Result
-from grapevine.sharing.lead import Lead
-from grapevine.sharing.messages import Beat, Complete, Done, End, Gradient, Hello, Join, Origin, Welcome
+from grapevine.sharing.events import Copy, Ended, Load, Result, Transfer
+from grapevine.sharing.lead import HAVE_SECONDS, Lead
+from grapevine.sharing.messages import Close, Complete, Done, End, Gradient, Have, Hello, Join, Origin, Plan, Welcome
+from grapevine.sharing.parts import divide
 from grapevine.sharing.steps import SILENT_SECONDS, Steps
 from tests.sharing.cluster import BATCH, Cluster
 
@@ -105,22 +106,6 @@ def test_the_lead_is_not_lost_while_its_messages_wait_behind_a_large_vector() ->
     cluster.check()
     assert [(machine.step, machine.steps.term) for machine in cluster.machines.values()] == [(10, 1)] * 4
     assert cluster.now < 10 * (BATCH * 0.5 / 4 + 3.1)
-
-
-def test_a_machine_waits_longer_for_a_lead_that_was_only_slow() -> None:
-    machine = Steps(1)
-    machine.link_up(0, 0.0)
-    machine.link_up(2, 0.0)
-    machine.receive(0, Hello(1, 0, 0), 0.0)
-    machine.begin(0.0, origin=Origin())
-    machine.receive(0, Welcome(Origin(), None, None), 0.0)
-    machine.add(gradient_of(0), 0.0)
-    assert machine.next_at() == SILENT_SECONDS
-    machine.tick(SILENT_SECONDS)
-    assert machine.lead is None
-    machine.receive(0, Beat(), 1.0)
-    machine.receive(0, Welcome(Origin(), None, None), 1.0)
-    assert machine.next_at() == 1.0 + 2 * SILENT_SECONDS
 
 
 def test_only_machines_that_begin_with_another_state_copy_that_of_the_lead() -> None:
@@ -234,3 +219,66 @@ def test_the_training_ends_while_a_machine_copies_the_model() -> None:
     assert [type(event) for event in late.events] == [Copy, Load, Result]
     late.add(gradient_of(7), 0.7)
     assert isinstance(late.events[-1], Ended)
+
+
+def follower() -> Steps:
+    """Return machine 1 before its first step. Machine 0 is its lead."""
+    machine = Steps(1, min_machines=2)
+    machine.link_up(0, 0.0)
+    machine.receive(0, Hello(1, 0, 0), 0.0)
+    machine.begin(0.0, origin=Origin())
+    machine.receive(0, Welcome(Origin(), None, Plan(divide({0: 1.0, 1: 1.0}), 0)), 0.0)
+    machine.events.clear()
+    return machine
+
+
+def test_a_machine_waits_longer_for_a_lead_that_was_only_slow() -> None:
+    machine = follower()
+    machine.add(gradient_of(0), 0.0)
+    assert machine.next_at() == SILENT_SECONDS
+    machine.tick(SILENT_SECONDS)
+    assert machine.lead == 1
+    machine.receive(0, Hello(3, 0, 5, is_answer=True), 1.0)
+    machine.receive(0, Welcome(machine.origin or Origin(), None, None), 1.0)
+    machine.add(gradient_of(1), 1.0)
+    assert machine.next_at() == pytest.approx(1.0 + 2 * SILENT_SECONDS, abs=0.01)
+
+
+def test_a_new_lead_does_not_wait_for_the_one_that_was_lost_in_the_first_step() -> None:
+    machine = follower()
+    machine.add(gradient_of(0), 0.1)
+    machine.link_down(0, 0.2)
+    assert [type(event) for event in machine.events] == [Result]
+
+
+def test_a_late_machine_makes_the_last_step_although_its_vector_arrives_after_the_end() -> None:
+    machine, close = follower(), Close(0, 0, {0: 1.0}, (1,), (3, 0), "fp32")
+    machine.receive(0, close, 0.1)
+    machine.receive(0, Done(Origin(), Origin(1, 1, 0), Sum(1.0, 1, True, ""), None, (), None), 0.2)
+    machine.receive(0, End(0), 0.3)
+    machine.add(gradient_of(0), 0.4)
+    machine.transferred(close, torch.ones(3), None, 0.5)
+    assert [type(event) for event in machine.events] == [Transfer, Result]
+
+
+def test_a_machine_that_ends_first_stays_for_those_that_need_its_model() -> None:
+    machine = follower()
+    machine.end(0.1)
+    assert machine.is_needed
+    machine.receive(0, End(1), 0.2)
+    machine.receive(0, Complete(), 0.3)
+    assert not machine.is_needed
+
+
+def test_a_step_ends_without_a_machine_that_is_paused_after_it_has_sent_its_vector() -> None:
+    lead = Lead(0, 1, Origin(), 0.0, 2)
+    for slot in (0, 1):
+        lead.join(slot, Join(Origin()), 0.0)
+    for slot in (0, 1):
+        lead.add(slot, gradient_of(0)._replace(vector=None), 0.1)
+    close = lead.outbox[-1][1]
+    assert isinstance(close, Close)
+    lead.have(0, Have(0, close.attempt, None), 0.2)
+    assert lead.origin.step == 0
+    lead.tick(0.2 + HAVE_SECONDS)
+    assert lead.origin.step == 1
