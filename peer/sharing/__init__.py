@@ -4,5 +4,5 @@ One machine of the cluster, the lead, decides which gradients a step contains (l
 (steps.py). If the lead is lost, the next machine takes its place. The gradients of large models travel directly between all machines, and
 the lead only says whose gradients count.
 
-These modules use no clock, socket or thread: they get messages and the time as arguments, and return messages.
+The protocol uses no clock, socket or thread: it gets messages and the time as arguments, and returns messages.
 """
