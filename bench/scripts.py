@@ -44,7 +44,7 @@ MAX_SECONDS = 900.0
 #: The bandwidth of the slow links in Mbit/s.
 MBIT = 100
 PAUSE_SECONDS = 5.0
-#: How many seconds after the first step a machine is paused.
+#: How many seconds after the first steps a machine is paused.
 PAUSED_AFTER = 1.0
 
 Method: TypeAlias = Literal["alone", "grapevine", "ddp", "links", "slow links", "ddp, slow links"]
@@ -177,7 +177,7 @@ def execute(run: Run, seed: int, is_quick: bool) -> Result | None:
 
 
 def cause_fault(run: Run, folder: Path, machines: list[subprocess.Popen[bytes]], joining: Sequence[str]) -> None:
-    """Wait until the last machine has made its first step, then cause the fault of a run. joining: the command that starts another machine.
+    """Wait until the last machine has made its first steps, then cause the fault of a run. joining: the command that starts another machine.
     Raises TimeoutError if the run ends before."""
     if not run.fault:
         return
@@ -309,7 +309,8 @@ LARGE = "loop.py --ballast 25000000 --steps 100"
 SUMS = [("1,000", 1000, ""), ("25M", 25_000_000, "50 ms")]
 LINKS_1M = "loop.py --sample-ms 7.8 --ballast 1000000 --steps 40"
 LINKS_25M = "loop.py --sample-ms 7.8 --ballast 25000000 --idle"
-TO_TARGET = f"{LINKS_25M} --steps 98 --target-loss 0.5"
+#: The target is about the loss that one machine has at the end.
+TO_TARGET = f"{LINKS_25M} --steps 98 --target-loss 0.46"
 
 
 def both_ways(script: str, machines: int, goal: str) -> list[Run]:
