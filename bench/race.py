@@ -1,6 +1,6 @@
 """The race: measure how long the same training needs to a target loss on one machine, with torch DDP and with Grapevine.
 
-    python bench/race.py            # execute the runs that are missing in the result file, then print the tables; about 20 minutes
+    python bench/race.py            # execute the runs that are missing in the result file, then print the tables; about 10 minutes
     python bench/race.py --table    # only print the tables of the result file
     python bench/race.py --insert   # the same, and write the first table into docs/reference/results.md
 
@@ -15,7 +15,7 @@ Two runs execute at the same time, each from a queue of its own. The first queue
 baselines with a slow machine. The second one has all other runs. The result file keeps the finished runs, so the race continues after an
 interruption. It finishes one seed before the next.
 
-`--methods local-sgd` measures local SGD.
+`--methods` measures others, for instance `ddp` with whole batches, or `local-sgd`.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ NAMES = {
     "dpsgd": "Grapevine, `dpsgd`",
     "relay": "Grapevine, `relay`, with the learning rate of one machine",
 }
-DEFAULT_METHODS = ("alone", "ddp-shared", "shared-batch", "ddp", "whole-batches")
+DEFAULT_METHODS = ("alone", "ddp-shared", "shared-batch")
 #: The options of `grapevine up` for a method whose name is not that of an algorithm.
 OPTIONS = {"whole-batches": ("--algorithm", "shared-batch", "--whole-batches")}
 #: The methods that use the learning rate of another one, and the name of the other one.
