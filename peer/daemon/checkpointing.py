@@ -17,7 +17,7 @@ from torch import Tensor
 from grapevine.config import Config, ConfigError
 from grapevine.gossip.members import MAX_CHECKPOINTS, Checkpoint
 from grapevine.logs import event
-from grapevine.state.checkpoints import CheckpointFolder, check_any_usable, find_checkpoints
+from grapevine.state.checkpoints import CheckpointFolder, check_any_usable, files_of, find_checkpoints
 from grapevine.state.snapshot import Snapshot, read
 
 log = logging.getLogger("grapevine.checkpoint")
@@ -139,7 +139,7 @@ def check_checkpoints(config: Config, fingerprint: str) -> None:
     """Check the checkpoints from which this run would continue. Raise ConfigError if one of the peers can't use its own."""
     source, run = _source(config)
     if source is not None:
-        check_any_usable(source)
+        check_any_usable(source, config.peers)
         for peer in range(config.peers):
             find_checkpoints(source, peer, fingerprint, run, logs=False)
 
@@ -152,9 +152,10 @@ def _source(config: Config) -> tuple[Path | None, str | None]:
     if config.resume == "auto":
         return config.checkpoint, config.run
     path = Path(config.resume)
-    if not path.is_file() and not any(path.glob("peer-*/*.safetensors")):
+    if not path.is_file() and not any(files_of(path, peer) for peer in range(config.peers)):
         raise ConfigError(
-            f"--resume: there is no checkpoint in {path}; use a folder of --checkpoint, a file in it, auto or never"
+            f"--resume: there is no checkpoint in {path} of a peer from 0 to {config.peers - 1}; "
+            "use a folder of --checkpoint, a file in it, auto or never"
         )
-    check_any_usable(path)
+    check_any_usable(path, config.peers)
     return path, None

@@ -301,6 +301,7 @@ class Peer:
             if task_steps is not None:
                 await task_steps.begin(len(control.coordination.ready()), is_late=self._is_late)
             limit = max_rounds(self.config, self.peer)
+            self._check_samples()  # a checkpoint may have reached this limit already
             while (limit is None or control.round < limit) and not self.stop_reason:
                 self._neighbors.connect(control.round)
                 if ring_membership is not None:
@@ -316,8 +317,7 @@ class Peer:
                     ring_membership.round_ended()
                 if task_steps is not None:
                     await task_steps.round_ended()
-                if self._parts.algorithm.state.samples_clock >= (self.config.max_samples or math.inf):
-                    self._reach_limit(f"{self.config.max_samples:,} samples are done")
+                self._check_samples()
                 is_last = control.round == limit or bool(self.stop_reason)
                 await self.snapshots.between_rounds(self._checkpoints, is_last=is_last)
                 if control.broadcast_links is not None and self._joining is not None:
@@ -369,6 +369,10 @@ class Peer:
                 async with asyncio.timeout_at(until):
                     await control.state_changed.wait()
         return control.coordination.members.has_left(lost) or bool(self.stop_reason)
+
+    def _check_samples(self) -> None:
+        if self._parts.algorithm.state.samples_clock >= (self.config.max_samples or math.inf):
+            self._reach_limit(f"{self.config.max_samples:,} samples are done")
 
     def _reach_limit(self, reason: str) -> None:
         self.has_reached_limit = True

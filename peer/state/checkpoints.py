@@ -69,10 +69,10 @@ def find_checkpoints(
     return found
 
 
-def check_any_usable(folder: Path) -> None:
-    """Raise ConfigError if a folder has checkpoints of peers, but all of them are damaged."""
+def check_any_usable(folder: Path, num_peers: int) -> None:
+    """Raise ConfigError if a folder has checkpoints of the peers of this run, but all of them are damaged."""
     why = ""
-    for file in sorted(folder.glob(f"peer-*/*{SUFFIX}")):
+    for file in (file for peer in range(num_peers) for file in files_of(folder, peer)):
         try:
             read(file, values=False)
             return

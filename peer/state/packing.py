@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import json
 import mmap
+import zlib
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any, Final
 
 import torch
@@ -16,6 +18,8 @@ from torch import Tensor
 
 #: In a safetensors file, the data begins at a multiple of this number of bytes.
 ALIGNMENT: Final = 8
+#: Stands in the header until the checksum is known, and has the same length.
+_NO_CHECKSUM: Final = "????????"
 DTYPES: Final = {
     torch.float64: "F64",
     torch.float32: "F32",
@@ -34,10 +38,10 @@ DTYPES: Final = {
 }
 
 
-def pack(tensors: Mapping[str, Tensor], metadata: Mapping[str, str]) -> Tensor:
+def pack(tensors: Mapping[str, Tensor], metadata: Mapping[str, str], *, checksum: bool = False) -> Tensor:
     """Return the bytes [n] of a safetensors file that contains copies of these tensors. The types of the tensors must be in DTYPES.
-    metadata: texts that the file also contains."""
-    entries: dict[str, Any] = {"__metadata__": dict(metadata)}
+    metadata: texts that the file also contains. checksum: whether to add the CRC-32 of all tensors to them, for `is_intact`."""
+    entries: dict[str, Any] = {"__metadata__": {**({"crc32": _NO_CHECKSUM} if checksum else {}), **metadata}}
     end, places = 0, list[tuple[int, Tensor]]()
     # Tensors with large elements come first. So each tensor begins at a multiple of its element size.
     for name, tensor in sorted(tensors.items(), key=lambda row: (-row[1].element_size(), row[0])):
@@ -48,13 +52,24 @@ def pack(tensors: Mapping[str, Tensor], metadata: Mapping[str, str]) -> Tensor:
     text += b" " * (-len(text) % ALIGNMENT)
     header = len(text).to_bytes(ALIGNMENT, "little") + text
     packed = _new_memory(len(header) + end)
-    packed[: len(header)] = torch.frombuffer(bytearray(header), dtype=torch.uint8)
     data = packed[len(header) :]
     for start, tensor in places:
         if tensor.numel():
             place = data[start : start + tensor.nbytes]
             place.view(tensor.dtype).view(tensor.shape).copy_(tensor.detach())
+    if checksum:
+        header = header.replace(_NO_CHECKSUM.encode(), b"%08x" % zlib.crc32(data.numpy().data), 1)
+    packed[: len(header)] = torch.frombuffer(bytearray(header), dtype=torch.uint8)
     return packed
+
+
+def is_intact(path: Path, metadata: Mapping[str, str] | None) -> bool:
+    """Return whether the tensors in a file have the checksum in its metadata, or whether there is none. Raises OSError."""
+    if metadata is None or "crc32" not in metadata:
+        return True
+    with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
+        start = ALIGNMENT + int.from_bytes(content[:ALIGNMENT], "little")
+        return f"{zlib.crc32(memoryview(content)[start:]):08x}" == metadata["crc32"]
 
 
 def read_metadata(data: bytes | bytearray) -> object:
@@ -66,7 +81,7 @@ def read_metadata(data: bytes | bytearray) -> object:
 def _new_memory(num_bytes: int) -> Tensor:
     """Return new memory [num_bytes] from the operating system, in huge pages if possible. The first use of new memory takes time in which
     the training waits. With huge pages, this is only a third of the time."""
-    memory = mmap.mmap(-1, num_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+    memory = mmap.mmap(-1, num_bytes, access=mmap.ACCESS_COPY)  # private memory; Windows has no MAP_PRIVATE
     if hasattr(mmap, "MADV_HUGEPAGE"):
         memory.madvise(mmap.MADV_HUGEPAGE)
     return torch.frombuffer(memory, dtype=torch.uint8)

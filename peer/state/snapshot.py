@@ -22,7 +22,7 @@ from safetensors.torch import load
 from torch import Tensor
 
 from grapevine import __version__
-from grapevine.state.packing import DTYPES, pack, read_metadata
+from grapevine.state.packing import DTYPES, is_intact, pack, read_metadata
 
 #: The number of the file format, which each file contains. Increase it with a change after which earlier versions of Grapevine would read
 #: new files incorrectly.
@@ -75,7 +75,8 @@ class Snapshot:
         """Return a copy of this state as the bytes [n] of a file. Raises BadSnapshot if the format does not support a value."""
         tensors: dict[str, Tensor] = {}
         tree = _without_tensors({field.name: getattr(self, field.name) for field in fields(self)}, "", tensors)
-        return pack(tensors, {"grapevine": __version__, "format": str(FORMAT), "snapshot": json.dumps(tree)})
+        metadata = {"grapevine": __version__, "format": str(FORMAT), "snapshot": json.dumps(tree)}
+        return pack(tensors, metadata, checksum=True)
 
 
 def pack_tree(tree: Tree) -> Tensor:
@@ -105,10 +106,12 @@ def unpack(data: bytes | bytearray) -> Snapshot:
 def read(path: Path, *, values: bool = True) -> Snapshot:
     """Read the saved state of a peer from a file. Raises BadSnapshot if this is impossible.
 
-    values: False to leave out the content of the tensors, which is fast. They are then empty tensors on the device `meta`.
+    values: False to leave out the content of the tensors, which saves memory. They are then empty tensors on the device `meta`.
     """
     try:
         with safe_open(path, "pt") as file:
+            if not is_intact(path, file.metadata()):
+                raise BadSnapshot("is truncated or damaged")
             names = file.keys() if values else ()
             return _snapshot(file.metadata(), {name: file.get_tensor(name) for name in names} if values else None)
     except SafetensorError:

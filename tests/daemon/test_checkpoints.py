@@ -123,6 +123,8 @@ def test_the_limit_of_rounds_counts_the_whole_run(algorithm: str, tmp_path: Path
     assert second.peers[0].runner.totals.rounds <= 4
     third, _ = train(**{**values, "max_rounds": ROUNDS + 3})
     assert third.peers[0].runner.totals.rounds <= 1
+    fourth, _ = train(**{**values, "max_rounds": None, "max_samples": 1})
+    assert fourth.peers[0].runner.totals.rounds == 0
 
 
 def test_a_run_that_is_stopped_continues_in_the_same_round(tmp_path: Path) -> None:
@@ -185,6 +187,10 @@ def test_a_run_does_not_begin_anew_if_all_its_checkpoints_are_damaged(tmp_path: 
     started = Checkpointing(found, 1, "fingerprint")
     assert not started.found
     started.close()
+    # No peer of this run reads the checkpoints of peer 99.
+    (tmp_path / "peer-0").rename(tmp_path / "peer-99")
+    with pytest.raises(ConfigError, match=r"there is no checkpoint in .* of a peer from 0 to"):
+        check_checkpoints(chosen, "fingerprint")
 
 
 def test_a_full_disk_does_not_end_training(

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 from contextlib import suppress
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 import torch
@@ -15,7 +16,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from safetensors.torch import load
 
-from grapevine.state.snapshot import BadSnapshot, Snapshot, unpack
+from grapevine.state.snapshot import BadSnapshot, Snapshot, read, unpack
 
 ADAM = {
     "state": {0: {"step": torch.tensor(3.0), "exp_avg": torch.randn(5)}},
@@ -79,6 +80,18 @@ def test_damaged_bytes_raise_only_bad_snapshot(data: st.DataObject) -> None:
         packed[data.draw(st.integers(0, len(packed) - 1))] ^= 1 << data.draw(st.integers(0, 7))
     with suppress(BadSnapshot):  # any other exception fails the test; a flipped bit in a number is not detected
         unpack(packed)
+
+
+def test_a_changed_number_in_a_file_is_detected(tmp_path: Path) -> None:
+    path, packed = tmp_path / "checkpoint", bytearray(snapshot().pack().numpy().tobytes())
+    path.write_bytes(packed)
+    assert read(path).round == 7
+    packed[-10] ^= 1
+    path.write_bytes(packed)
+    with pytest.raises(BadSnapshot, match="damaged"):
+        read(path, values=False)
+    path.write_bytes(packed.replace(b"crc32", b"other"))  # earlier versions wrote no checksum
+    assert read(path).round == 7
 
 
 @pytest.mark.parametrize("metadata", [None, {}, {"snapshot": "[]", "format": "1"}, {"snapshot": "{}", "format": "x"}])
