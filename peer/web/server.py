@@ -9,8 +9,10 @@ from __future__ import annotations
 import asyncio
 import errno
 import logging
+import os
 import socket
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final, Protocol, cast
 
 from aiohttp import web
@@ -51,6 +53,10 @@ WRITE_SECONDS: Final = 10.0
 #: When the server stops, responses in progress may take this number of seconds.
 GRACE_SECONDS: Final = 0.5
 
+#: A peer that ends in order waits for the next request of Prometheus, until so many seconds after the last one. Otherwise, the end of a run
+#: would look like a crash of all peers (docker/prometheus/rules).
+SCRAPE_SECONDS: Final = 7.0
+
 
 class Metrics(Protocol):
     """The metrics of the peer, which `/metrics` exports."""
@@ -84,6 +90,8 @@ class WebServer:
         self._timer: asyncio.TimerHandle | None = None
         self._cached = (-1.0, "")  # the time at which the complete state was converted to JSON, and the JSON
         self._waiting: dict[asyncio.Transport, float] = {}  # connections with unread data: since when they have it
+        self._scraped = asyncio.Event()
+        self._next_scrape = 0.0  # the time before which the next request of Prometheus is expected
 
     async def start(self, host: str, port: int) -> int:
         """Listen on this port, or on any free port if it is 0. Return the port. Raises OSError with the reason in `strerror`."""
@@ -95,6 +103,11 @@ class WebServer:
 
     async def stop(self) -> None:
         """Send the final state to all pages, wait up to GRACE_SECONDS for responses in progress, then close all connections."""
+        if (end := self._monitor.end()) is not None and end.how != "failed":
+            self._scraped.clear()
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(self._next_scrape):
+                    await self._scraped.wait()
         if self._timer is not None:
             self._timer.cancel()
         if self._listener is not None:
@@ -202,6 +215,9 @@ class WebServer:
 
     async def _export(self, request: web.Request) -> web.Response:
         """Return the metrics in the format that the Accept header requests."""
+        if "X-Prometheus-Scrape-Timeout-Seconds" in request.headers:
+            self._next_scrape = self._loop.time() + SCRAPE_SECONDS
+            self._scraped.set()
         encode, content_type = choose_encoder(request.headers.get("Accept", ""))
         return web.Response(body=encode(self._metrics.registry), headers={"Content-Type": content_type})
 
@@ -268,7 +284,8 @@ def _listen(host: str, port: int) -> socket.socket:
     family, _, _, _, address = addresses[0]
     listener = socket.socket(family, socket.SOCK_STREAM)
     try:
-        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        if os.name != "nt":  # on Windows, this option lets two programs use the same port
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         listener.bind(address)
         listener.listen(MAX_CONNECTIONS)
         listener.setblocking(False)

@@ -51,6 +51,35 @@ tests:
               description: Prometheus cannot reach it, and it has not left the run according to its neighbours.
               runbook: docs/guides/monitoring.md#grapevinepeerdown
 
+  - name: run a crashes, and run b finishes after one of its peers has crashed; run c finishes between two rare scrapes
+    interval: 5s
+    input_series:
+      - series: grapevine_state{run="a",peer="0",state="training",instance="h:0"}
+        values: 1x20 stale
+      - series: grapevine_state{run="b",peer="0",state="training",instance="h:1"}
+        values: 1x19 0 stale
+      - series: grapevine_state{run="b",peer="1",state="training",instance="h:2"}
+        values: 1x15 stale
+      - series: grapevine_state{run="c",peer="0",state="training",instance="h:3"}
+        values: 1 _x2 1 _x2 1 _x2 1 _x2 1 _x2 1 _x2 1 _x2 stale
+    promql_expr_test:
+      - expr: run:grapevine_state:training{run="b"}
+        eval_time: 1m
+        exp_samples:
+          - {labels: 'run:grapevine_state:training{run="b"}', value: 2}
+    alert_rule_test:
+      - eval_time: 150s
+        alertname: GrapevineRunLost
+        exp_alerts: []
+      - eval_time: 3m
+        alertname: GrapevineRunLost
+        exp_alerts:
+          - exp_labels: {severity: critical, run: a}
+            exp_annotations:
+              summary: Run a has disappeared
+              description: Prometheus reaches none of its peers, although the run has neither finished nor been stopped.
+              runbook: docs/guides/monitoring.md#grapevinerunlost
+
   - name: no alert for a peer that returns within half a minute, or for a run that ends
     interval: 5s
     input_series:

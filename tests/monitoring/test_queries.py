@@ -114,6 +114,7 @@ def test_every_query_of_panels_and_rules_returns_data(monitoring: Monitoring) ->
 OTHER_LABELS = {
     "GrapevineConsensusDistanceGrows": {"run"},
     "GrapevinePeerMissing": {"run"},
+    "GrapevineRunLost": {"run"},
     "GrapevinePeerRefused": {"run", "field"},
 }
 #: Some panels have no data with some algorithms. These are the panels, by the name of the run. The dashboard of a single peer shows peer 0.
@@ -241,6 +242,7 @@ def _rules(monitoring: Monitoring) -> Iterator[str]:
             if rule["health"] != "ok":
                 yield f"{rule['name']}: {rule.get('lastError')}"
             everything = re.sub(r" (==|!=|>=|<=|>|<) ", r" \1 bool ", rule["query"])
+            everything = everything.removesuffix(" unless on (run) grapevine_state")  # the runs have not ended
             found = monitoring.prometheus.instant(everything)
             keys = {"run", "peer"} if "peer" in rule["name"] or rule["type"] == "alerting" else {"run"}
             keys = OTHER_LABELS.get(rule["name"], keys)

@@ -17,6 +17,7 @@ from prometheus_client import generate_latest
 
 from grapevine.daemon.prometheus_metrics import PeerMetrics
 from grapevine.web import server as web_server
+from grapevine.web.cluster_monitor import End
 from grapevine.web.page import load_page
 from grapevine.web.server import MAX_CONNECTIONS, MAX_STREAMS, WebServer
 from tests.web.rig import RunningServer, make_monitor, member, parse_response, receive_records, running_server
@@ -366,6 +367,21 @@ async def test_a_browser_that_reads_nothing_is_disconnected(monkeypatch: pytest.
             await reading.event("update")
             assert waiting_bytes(server) <= 2 * state_size
             reading.close()
+
+
+@pytest.mark.parametrize(("how", "waits"), [("finished", True), ("stopped", True), ("failed", False)])
+async def test_a_peer_that_ends_in_order_waits_for_the_next_request_of_prometheus(how: str, waits: bool) -> None:
+    monitor = make_monitor()
+    monitor.end = lambda: End(how, "")
+    async with running_server(monitor) as server:
+        await server.get("/metrics", X_Prometheus_Scrape_Timeout_Seconds="5")
+        stopping = asyncio.create_task(server.server.stop())
+        await asyncio.wait([stopping], timeout=0.1 if waits else STOP_SECONDS)
+        assert stopping.done() != waits
+        if waits:
+            assert CLOSED_MESSAGES in (await server.get("/metrics", X_Prometheus_Scrape_Timeout_Seconds="5"))[2]
+        await asyncio.wait_for(stopping, STOP_SECONDS)
+        monitor.end = lambda: None
 
 
 async def test_stop_sends_the_final_state_and_takes_a_limited_time(

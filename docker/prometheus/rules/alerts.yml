@@ -18,6 +18,17 @@ groups:
           description: Prometheus cannot reach it, and it has not left the run according to its neighbours.
           runbook: docs/guides/monitoring.md#grapevinepeerdown
 
+      # No peer is left that could report the others.
+      - alert: GrapevineRunLost
+        expr: last_over_time(run:grapevine_state:training[1h]) > 0 unless on (run) grapevine_state
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: Run {{ $labels.run }} has disappeared
+          description: Prometheus reaches none of its peers, although the run has neither finished nor been stopped.
+          runbook: docs/guides/monitoring.md#grapevinerunlost
+
       # A peer is missing in the view of the others. This also detects a peer whose process starts again and again.
       - alert: GrapevinePeerMissing
         expr: max by (run) (sum by (run, peer) (grapevine_peers{state=~"suspect|absent"})) > 0

@@ -5,6 +5,10 @@ groups:
       - record: run_peer:grapevine_rounds:rate1m
         expr: sum by (run, peer) (rate(grapevine_rounds_total[1m]))
 
+      # A peer that ends in order waits up to 7 s for one more scrape. So the last value of such a run is 0. With rarer scrapes, there is none.
+      - record: run:grapevine_state:training
+        expr: sum by (run) (grapevine_state{state=~"training|resting"} and count_over_time(grapevine_state[1m]) > 8)
+
       # NaN before the first round has ended.
       - record: run_peer:grapevine_round_seconds:mean
         expr: |
