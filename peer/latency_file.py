@@ -58,17 +58,14 @@ def read_latencies(path: Path, num_peers: int, unit: str | None = None) -> NDArr
         raise ConfigError(f"{path}, line {line}: {len(rows)} rows of latencies for {num_peers} peers")
     unit = unit or _unit(names)
     if unit is None and matrix.max() > LONGEST:
-        _warn(path, float(matrix.max()))
+        cure = 'if the latencies are in milliseconds, write matrix_unit = "ms" below [network], or else "s"'
+        warn_once(f"{path}: a message takes up to {matrix.max():g} s; {cure}")
     return matrix * UNITS[unit or "s"]
 
 
 @cache  # a process can read the same file several times
-def _warn(path: Path, longest: float) -> None:
-    log.warning(
-        '%s: a message takes up to %g s; if the latencies are in milliseconds, write matrix_unit = "ms" below [network], or else "s"',
-        path,
-        longest,
-    )
+def warn_once(sentence: str) -> None:
+    log.warning("%s", sentence)
 
 
 def _split(rows: list[TableRow], num_peers: int) -> tuple[list[TableRow], list[TableRow]]:

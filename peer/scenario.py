@@ -43,12 +43,14 @@ from numpy.typing import NDArray
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationError, model_validator
 
 from grapevine.config import OPTIONS, ConfigError, message_of, split_list
-from grapevine.latency_file import read_latencies
+from grapevine.latency_file import LONGEST, read_latencies, warn_once
 from grapevine.text_file import NotText, parse_toml, read_text
 from grapevine.topology.suggestion import suggest
 
 _UNITS = {"us": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "": 1.0}
 _RATES = {"kbit/s": 125.0, "Mbit/s": 125e3, "Gbit/s": 125e6, "kB/s": 1e3, "MB/s": 1e6, "GB/s": 1e9}
+#: A bandwidth without a unit that is at most this number is probably not meant in bytes per second.
+SLOWEST = 10_000
 
 
 def seconds(value: object) -> object:
@@ -178,6 +180,12 @@ def load_scenario(name: str, num_peers: int) -> Scenario:
     except ValueError as error:
         raise ConfigError(f"{source.file}: {error}") from None
     scenario = _validated(values, source)
+    for field, value in values.get("network", {}).items():
+        lacks_unit = re.fullmatch(r"[\d. ]+", str(value))
+        if lacks_unit and field in ("latency", "jitter", "message_seconds") and float(value) >= LONGEST:
+            warn_once(f'{source.file}: {field} = {value} means seconds; for milliseconds, write "{value}ms"')
+        if lacks_unit and field == "bandwidth" and float(value) <= SLOWEST:
+            warn_once(f'{source.file}: {field} = {value} means bytes per second; add a unit, as in "{value}Mbit/s"')
     for which, crash in enumerate(scenario.crash):
         if crash.peer >= num_peers:
             raise source.error(("crash", which, "peer"), f"there is no peer {crash.peer} among {num_peers}")

@@ -50,6 +50,16 @@ def test_stragglers_of_the_command_line_are_added_to_those_of_the_scenario() -> 
     assert [p.constant for p in make_stragglers(config, make_real_scenario(config))[:3]] == [8.0, 3.0, 1.0]
 
 
+def test_an_unlikely_value_without_a_unit_causes_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    file = tmp_path / "mine.toml"
+    file.write_text('[network]\nlatency = 40\njitter = "2s"\nmessage_seconds = 0.001\nbandwidth = 100\n')
+    load_scenario(str(file), 4)
+    assert [message.removeprefix(f"{file}: ") for message in caplog.messages] == [
+        'latency = 40 means seconds; for milliseconds, write "40ms"',
+        'bandwidth = 100 means bytes per second; add a unit, as in "100Mbit/s"',
+    ]
+
+
 def test_times_and_rates_with_units(tmp_path: Path) -> None:
     file = tmp_path / "mine.toml"
     file.write_text(FILE)
