@@ -116,15 +116,22 @@ def make_report(run: Run, evaluator: Evaluator | None, cancelled: Callable[[], b
 
 
 def with_data_shares(summaries: Sequence[Mapping[str, Any]], config: Config) -> list[Mapping[str, Any]]:
-    """Return the summaries of the peers with an additional field, `data_share`. It compares how much the data of a peer has influenced the
-    model with the average peer: 1 means as much as the average.
+    """Return the summaries of the peers with two additional fields. `sample_share` is the part of all samples that a peer has computed.
+    `data_share` compares how much its data has influenced the model with the average peer: 1 means as much as the average.
 
     With a parameter server, a worker may not know how many of its last gradients were used. So the numbers in the summary of the parameter
     server replace those in the summaries of the workers."""
     used = {int(j): n for row in summaries for j, n in row["samples_of_workers"].items()}
     rows = [_corrected(row, used[row["peer"]], config) if row["peer"] in used else row for row in summaries]
-    fair = _fair_weight(rows)
-    return [{**row, "data_share": row["weight"] / fair if fair and row["samples_started"] else None} for row in rows]
+    fair, samples = _fair_weight(rows), sum(row["samples"] for row in rows)
+    return [
+        {
+            **row,
+            "sample_share": row["samples"] / samples if samples and row["samples_started"] else None,
+            "data_share": row["weight"] / fair if fair and row["samples_started"] else None,
+        }
+        for row in rows
+    ]
 
 
 def _corrected(row: Mapping[str, Any], samples: int, config: Config) -> Mapping[str, Any]:

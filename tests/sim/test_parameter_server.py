@@ -141,6 +141,7 @@ def test_the_least_share_is_zero_if_a_peer_never_contributes() -> None:
     So it never uses the gradient of the last peer."""
     report = simulate(config(algorithm="sync-sgd", backup_workers=1, max_rounds=20, chunk_seconds=0.01))
     assert [row["data_share"] for row in report["peers"]] == [pytest.approx(4 / 3)] * 3 + [0.0]
+    assert [row["sample_share"] for row in report["peers"]] == [pytest.approx(1 / 3)] * 3 + [0.0]
     assert report["sample_skew"] == pytest.approx(4 / 3)
     assert report["least_share"] == 0.0
     console = Console(record=True, width=140, file=StringIO())
