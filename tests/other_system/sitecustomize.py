@@ -5,6 +5,7 @@ Python itself needs some of it to start child processes, for instance SIGKILL. T
 from __future__ import annotations
 
 import asyncio
+import mmap
 import os
 import signal
 import socket
@@ -13,6 +14,8 @@ from typing import Any, NoReturn
 
 for module, names in (
     (os, ("fork", "forkpty", "memfd_create", "posix_fallocate", "sched_getaffinity", "nice", "getloadavg")),
+    (os, ("killpg", "setsid", "getpgid", "mkfifo")),
+    (mmap, ("MAP_ANONYMOUS", "MADV_HUGEPAGE", "PROT_READ")),
     (socket, ("send_fds", "recv_fds")),
     (signal, ("SIGHUP", "pthread_sigmask")),
 ):
