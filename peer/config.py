@@ -8,6 +8,7 @@ peer/sources.py reads the values.
 
 from __future__ import annotations
 
+import os
 import typing
 import unicodedata
 from collections.abc import Iterable, Mapping
@@ -32,7 +33,8 @@ from pydantic.fields import FieldInfo
 from pydantic_core import PydanticCustomError
 
 from grapevine.gossip.wire_dtype import WireDtype
-from grapevine.methods import CHOICES, METHODS, LocalStepsOptions, Options, SharedBatchOptions
+from grapevine.methods import CHOICES, METHODS, DPSGDOptions, LocalStepsOptions, Options, SharedBatchOptions
+from grapevine.topology import VARYING
 from grapevine.topology.suggestion import suggest
 
 #: The name of the task without a model, with which the simulator measures only times. Real processes do not support it.
@@ -55,14 +57,7 @@ DAEMON_OPTIONS = (
 MACHINE_OPTIONS = frozenset((*DAEMON_OPTIONS, "scenario", "straggler", "chunk_seconds", "report", "track"))
 
 
-#: Values of options that earlier versions had, and what to use instead.
-REMOVED = {
-    ("algorithm", "al-matcha"): "al-dsgd, which follows the same leaders on the whole graph",
-    ("topology", "one-peer-exponential"): "base, which makes the same graphs",
-}
-
-
-#: Options that earlier versions had, and what Grapevine does now instead.
+#: Options that earlier versions had, and what Grapevine does now instead. They cause a warning.
 REMOVED_OPTIONS = {
     "mixing": "weights are always Metropolis",
     "nonfinite_limit": "it is always 10",
@@ -104,7 +99,11 @@ class Config(BaseModel):
     )
 
     # how peers exchange models
-    algorithm: str = Field("shared-batch", description="How the peers combine their models or gradients [alike]")
+    algorithm: str = Field(
+        "shared-batch",
+        description="How the peers combine their models or gradients (default: shared-batch; relay with --topology; dpsgd with options "
+        "of rounds, such as --closing) [alike]",
+    )
     topology: str = Field(
         "ring",
         description="Graph that connects the peers: ring, torus, complete, star, exponential, random-regular, erdos-renyi, "
@@ -286,7 +285,7 @@ class Config(BaseModel):
     tracing: bool = Field(
         False,
         description="Export the times of each round as OpenTelemetry spans. The OTEL_* variables set the receiver. "
-        "Needs grapevine[tracing]",
+        "Needs grapevine-train[tracing]",
     )
 
     _choice_values: dict[str, Options] = PrivateAttr(default_factory=dict)
@@ -295,6 +294,8 @@ class Config(BaseModel):
     @field_validator("algorithm")
     @classmethod
     def _algorithm(cls, value: str) -> str:
+        if value == "al-matcha":
+            raise ValueError("al-matcha was removed; use al-dsgd, which follows the same leaders on the whole graph")
         if value not in METHODS:
             raise PydanticCustomError("literal_error", "no such algorithm")
         return value
@@ -303,6 +304,12 @@ class Config(BaseModel):
     @classmethod
     def _run(cls, value: str) -> str:
         return unicodedata.normalize("NFC", value)  # macOS saves ö as two characters, but peers compare the text
+
+    @field_validator("report", "save", "checkpoint", "resume", "secret_file", "certificates", "scenario", mode="before")
+    @classmethod
+    def _home(cls, value: object) -> object:
+        """Replace ~ by the home folder. A shell does not do this in files, or after the = of an option."""
+        return os.path.expanduser(value) if isinstance(value, str | Path) else value
 
     @field_validator("listen")
     @classmethod
@@ -331,9 +338,8 @@ class Config(BaseModel):
         An algorithm can have its own defaults for options that every run has. Such values do not count as set by the user."""
         if not isinstance(values, Mapping):
             return handler(values)
-        for (name, removed), replacement in REMOVED.items():
-            if values.get(name) == removed:
-                raise ValueError(f"{name}: {removed} was removed; use {replacement}")
+        if values.get("topology") == "one-peer-exponential":  # an earlier name
+            values = {**values, "topology": "base"}
         algorithm = str(values.get("algorithm", default_algorithm(values)))
         defaults = {"algorithm": algorithm, **METHODS.get(algorithm, Options).shared_defaults(values)}
         made = handler({**defaults, **{name: value for name, value in values.items() if name not in CHOICE_OPTIONS}})
@@ -437,8 +443,17 @@ class ChoiceOption:
 def default_algorithm(given: Mapping[str, object]) -> str:
     """Return the algorithm of a run whose user has not chosen one. given: the options that the user has set.
 
-    With `shared-batch`, all peers have links to each other. So a run with another topology gets `relay`, which was the default before."""
-    return "shared-batch" if given.get("topology", "complete") == "complete" else "relay"
+    It is the first of `shared-batch`, `relay` and `dpsgd` that has these options. The other two are the defaults of earlier versions."""
+    topology = given.get("topology", "complete")
+    needs_rounds = (
+        given.get("closing", "none") != "none"
+        or given.get("in_flight", "carry") != "carry"
+        or given.get("wire_dtype") not in (None, "fp32")
+        or topology in VARYING
+        or (topology != "complete" and given.get("task") == TIMING)
+        or any(name in given and not CHOICE_OPTIONS[name].is_default(given[name]) for name in DPSGDOptions.model_fields)
+    )
+    return "dpsgd" if needs_rounds else "shared-batch" if topology == "complete" else "relay"
 
 
 def _choice_options() -> dict[str, ChoiceOption]:

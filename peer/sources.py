@@ -6,6 +6,7 @@ defaults of the options. A command builds the config once and passes it on. No o
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -24,6 +25,7 @@ ENV_ALIASES = {"peer": "RANK", "peers": "WORLD_SIZE"}
 #: pod. They look like options of Grapevine, but must be ignored.
 KUBERNETES_NAME = re.compile(r"_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)$")
 KUBERNETES_URL = re.compile(r"(tcp|udp|sctp)://\S+:\d+$")
+log = logging.getLogger("grapevine.run")
 
 
 def load(
@@ -45,6 +47,10 @@ def load(
     given: dict[str, object] = {**in_file, **_from_environment(environment)}
     given.update(command_line)
     seen(given)
+    if removed := [
+        f"{flag(name)} ({why})" for name, why in REMOVED_OPTIONS.items() if given.pop(name, None) is not None
+    ]:
+        log.warning("these options were removed and have no effect: %s", ", ".join(removed))
     task = given.get("task", Config.model_fields["task"].default)
     defaults = defaults_of(task) if isinstance(task, str) else {}
     try:
@@ -65,13 +71,10 @@ def _from_file(path: Path) -> dict[str, object]:
         raise ConfigError(f"{path}: {error.strerror}; `grapevine init` writes a new config file") from None
     except ValueError as error:
         raise ConfigError(f"{path}: {error}") from None
-    if removed := [name for name in values if name in REMOVED_OPTIONS]:
-        why = "; ".join(f"{name}: {REMOVED_OPTIONS[name]}" for name in removed)
-        raise ConfigError(f"{path}: delete the options that were removed ({why})")
     for name, value in values.items():
         if isinstance(value, dict) and name not in Scenario.model_fields:
             raise ConfigError(f"{path}: the options must not be in a table; delete the line with [{name}]")
-        if name in OPTIONS:
+        if name in OPTIONS or name in REMOVED_OPTIONS:
             continue
         if name in Scenario.model_fields:
             raise ConfigError(f"{path}: {name!r} belongs in the file of a scenario; set scenario to its path")
@@ -80,7 +83,7 @@ def _from_file(path: Path) -> dict[str, object]:
 
 
 def _from_environment(environment: Mapping[str, str]) -> dict[str, object]:
-    known = {ENV_PREFIX + name.upper(): name for name in OPTIONS}
+    known = {ENV_PREFIX + name.upper(): name for name in (*OPTIONS, *REMOVED_OPTIONS)}
     environment = {name: text for name, text in environment.items() if not _is_from_kubernetes(name, text)}
     for name in environment:
         # The secret is no option, because reports and logs contain all options.

@@ -18,6 +18,8 @@ _MARKS: Final = (
     (codecs.BOM_UTF16_LE, "UTF-16-LE"),
     (codecs.BOM_UTF16_BE, "UTF-16-BE"),
 )
+#: A path such as "D:\runs" or ".\new", in which TOML would read \r and \n as line ends.
+_WINDOWS_PATH: Final = re.compile(r"""^[^#'\n]*"([A-Za-z]:|\.\.?|~)\\(?!\\)""", re.MULTILINE)
 
 
 class NotText(ValueError):
@@ -49,6 +51,9 @@ def decoded(data: bytes, errors: str = "strict") -> str:
 def parse_toml(text: str) -> dict[str, Any]:
     """Return the values in the text of a TOML file. Raise ValueError if it is invalid. The message says what is wrong and where. It names
     a character there that is not ASCII, because text from web pages can have spaces and quotes that only look like the right ones."""
+    if found := _WINDOWS_PATH.search(text):
+        line = text.count("\n", 0, found.start()) + 1
+        raise ValueError(f"line {line}: between double quotes, \\ begins a special character; write the path with /")
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:

@@ -59,6 +59,20 @@ def test_an_invisible_character_is_no_part_of_a_secret(tmp_path: Path) -> None:
     assert token.read_text() == read_token(old)
 
 
+def test_quotes_are_no_part_of_a_secret() -> None:
+    assert find_keyring(None, None, {VARIABLE: f'"{SECRET}" \r\n'}) == find_keyring(None, None, {VARIABLE: SECRET})
+
+
+def test_paths_in_a_config_file_mean_what_they_mean_in_a_shell(tmp_path: Path) -> None:
+    path = tmp_path / "cluster.toml"
+    path.write_text("\n".join(['checkpoint = "~/runs"', r"save = 'D:\runs'", r'report = "D:\\runs"  # not "D:\runs"']))
+    config = load({}, {}, path)
+    assert (config.checkpoint, config.save, config.report) == (Path.home() / "runs", *[Path(r"D:\runs")] * 2)
+    path.write_text('peers = 2\nsave = "D:\\runs"')
+    with pytest.raises(ConfigError, match=r"cluster\.toml: line 2: .* write the path with /"):
+        load({}, {}, path)
+
+
 def test_certificates_can_have_a_byte_order_mark(tmp_path: Path) -> None:
     for name in FILES:
         (tmp_path / name).write_text(f"\ufeff-----BEGIN {name}-----\r\n")

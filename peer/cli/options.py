@@ -21,6 +21,7 @@ from grapevine.config import (
     CHOICE_OPTIONS,
     MACHINE_OPTIONS,
     OPTIONS,
+    REMOVED_OPTIONS,
     TIMING,
     Config,
     ConfigError,
@@ -93,7 +94,7 @@ def with_options(names: Collection[str], **always: object) -> Callable[[Callable
         def run(**arguments: Any) -> None:
             file: Path | None = arguments.pop("config", None)
             arguments.pop("help_all")
-            given = {name: arguments.pop(name) for name in names}
+            given = {name: arguments.pop(name) for name in (*names, *REMOVED_OPTIONS)}
             chosen = {name: value for name, value in given.items() if value is not None and value != []}
             chosen |= {name: False for name in switches if arguments.pop(NO + name)}
             chosen |= always
@@ -163,16 +164,18 @@ def check_allowed(task: str, allowed: str | None) -> None:
 
 
 def _common() -> list[inspect.Parameter]:
-    """Return the parameters of every command with options of the config: --config and --help-all."""
+    """Return the parameters of every command with options of the config: --config, --help-all, and the options that were removed."""
     file = typer.Option(
         "--config", "-c", help="Config file; `grapevine init` writes one with comments", show_default=False
     )
     more = typer.Option(
         "--help-all", metavar="", is_eager=True, callback=_show_all, help="Show every option", show_default=False
     )
+    removed: dict[str, Any] = dict.fromkeys(REMOVED_OPTIONS, str) | {"reflection": bool}
     return [
         _keyword("config", Annotated[Path | None, file]),
         _keyword("help_all", Annotated[bool, more], default=False),
+        *(_keyword(name, Annotated[kind | None, typer.Option(hidden=True)]) for name, kind in removed.items()),
     ]
 
 
@@ -217,10 +220,10 @@ def _text(default: object) -> str:
 
 
 def _changes_nothing(name: str) -> bool:
-    """Return whether a parameter sets a boolean option to the value that it has anyway. The help does not show such parameters."""
+    """Return whether a parameter was removed, or sets a boolean option to the value that it has anyway. The help does not show it."""
     if name.startswith(NO):
         return declared(name.removeprefix(NO)).default is False
-    return name in OPTIONS and declared(name).default is True
+    return name in REMOVED_OPTIONS or (name in OPTIONS and declared(name).default is True)
 
 
 def _parameters(name: str) -> list[inspect.Parameter]:

@@ -15,6 +15,9 @@ from grapevine.sim.simulate import simulate
 from grapevine.sim.simulator import Simulation
 from grapevine.statistics.report import open_report, write_report
 
+#: With more peers that share their batches, a simulation takes minutes.
+MANY_PEERS = 100
+
 
 def run_simulation(config: Config, console: Console, *, exact: bool, num_parameters: int) -> None:
     """Simulate a run, write its report, and print its summary. Raise Fatal or ConfigError.
@@ -24,6 +27,8 @@ def run_simulation(config: Config, console: Console, *, exact: bool, num_paramet
     def on_start() -> None:
         mention_default(config)
         console.print(describe(config) + ", simulated", style="dim", soft_wrap=True)
+        if config.method.shares_batches and config.peers > MANY_PEERS:
+            console.print("all peers are connected, so this simulation is slow; with --algorithm dpsgd it is fast")
 
     line = ProgressLine(console)
 

@@ -156,7 +156,6 @@ def test_lines_are_not_wrapped_without_a_terminal(grapevine: Grapevine) -> None:
             "the topology base already changes in every round",
         ),
         (["up", "--seed", str(2**63)], 2, "--seed: input should be less than 9223372036854775808, not"),
-        (["plan", "--topology", "one-peer-exponential"], 2, "--topology: one-peer-exponential was removed; use base,"),
         (["up", "--algorithm", "al-matcha"], 2, "--algorithm: al-matcha was removed; use al-dsgd,"),
         (["up", "--algorithm", "dpsgd", "--random-graph-every", "5"], 2, "ring is the same graph every time"),
         (["up", "--peers", "2000"], 2, "cannot be divided among 2000 peers"),
@@ -174,7 +173,7 @@ def test_lines_are_not_wrapped_without_a_terminal(grapevine: Grapevine) -> None:
         ),
         (["plan", "--topology", "missing.json"], 2, "No such file"),
         (
-            ["up", "--closing", "barrier"],
+            ["up", "--closing", "barrier", "--algorithm", "shared-batch"],
             2,
             "--closing: shared-batch has no rounds that barrier could end; leave it out, or",
         ),

@@ -103,6 +103,15 @@ def test_a_missing_file_and_an_unknown_variable_are_errors(tmp_path: Path) -> No
         load({}, {"GRAPEVINE_CLOSINGS": "first"})
 
 
+def test_options_that_were_removed_cause_only_a_warning(grapevine: Grapevine, tmp_path: Path) -> None:
+    file = tmp_path / "old.toml"
+    file.write_text('mixing = "metropolis"\nreflection = false\npeers = 4\n')
+    assert load({}, {"GRAPEVINE_DATA_PORT": "0"}, file) == validated({"peers": 4})
+    done = grapevine("plan", "--config", str(file), "--data-plane", "grpc", "--reflection")
+    assert done.code == 0
+    assert re.findall(r"--[a-z-]+", done.err) == ["--mixing", "--reflection", "--data-plane"]
+
+
 def test_variables_that_kubernetes_sets_for_a_service_are_ignored() -> None:
     """Kubernetes sets such variables in each pod if there are Services with the names grapevine and grapevine-metrics. They look like
     options. One of them, GRAPEVINE_METRICS_PORT, even has the name of an option."""
@@ -227,12 +236,19 @@ def test_the_set_of_options_is_an_interface() -> None:
         ({"topology": "complete"}, "shared-batch"),
         ({"topology": "torus"}, "relay"),
         ({"algorithm": "relay"}, "relay"),
+        ({"local_steps": 1, "closing": "none"}, "shared-batch"),
+        ({"closing": "barrier"}, "dpsgd"),
+        ({"in_flight": "redo"}, "dpsgd"),
+        ({"local_steps": 4}, "dpsgd"),
+        ({"wire_dtype": "bf16"}, "dpsgd"),
+        ({"task": "timing", "topology": "torus"}, "dpsgd"),
+        ({"topology": "one-peer-exponential"}, "dpsgd"),
+        ({"topology": "random-regular", "random_graph_every": 10}, "dpsgd"),
     ],
 )
-def test_a_run_with_a_topology_keeps_the_algorithm_that_was_the_default_before(
-    given: dict[str, object], algorithm: str
-) -> None:
+def test_a_run_without_an_algorithm_gets_one_that_has_its_options(given: dict[str, object], algorithm: str) -> None:
     config = validated(given)
     assert config.algorithm == algorithm
-    assert config.model_fields_set == given.keys(), "another machine that joins gets only the options that the user set"
+    sent = config.model_dump(exclude_unset=True)
+    assert sent.keys() == given.keys(), "another machine that joins gets only the options that the user set"
     make_schedule(config)
