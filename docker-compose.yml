@@ -107,7 +107,7 @@ services:
     <<: *confined
     profiles: [cpu, chaos, gpu]
     image: ${PYTHON_IMAGE:-python:3.11-slim}
-    init: true
+    stop_signal: SIGINT # as process 1, Python would ignore SIGTERM
     user: "10001:10001"
     command: [python, -I, -S, /pages.py, *pages, "${COMPOSE_PROJECT_NAME}-peer-", "${COMPOSE_PROJECT_NAME}-peer-gpu-"]
     volumes:

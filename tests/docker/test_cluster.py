@@ -6,7 +6,7 @@ import json
 import os
 import re
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -26,9 +26,6 @@ pytestmark = [pytest.mark.docker, pytest.mark.timeout(1800)]
 
 #: The largest allowed size of the image without GPU support, in bytes. Its size was 1.07 GB.
 MAX_BYTES = 1.3e9
-#: A peer sends its neighbours about ten messages a second, and usually one or two are still on their way. If there are more than this
-#: number, the exchange does not work.
-MOST_BEHIND = 50
 
 
 @pytest.fixture(scope="module")
@@ -76,13 +73,11 @@ def test_the_image_runs_without_privileges(image: str) -> None:
 def test_four_peers_train_and_stop(project: Project) -> None:
     project.up()
     assert [project.identity(k) for k in range(4)] == [(0, 4), (1, 4), (2, 4), (3, 4)]
-    assert {j["address"] for j in project.status(1)["neighbors"]} == {
-        f"{project.container(0)}:7000",
-        f"{project.container(2)}:7000",
-    }
+    addresses = {j["address"] for j in project.status(1)["neighbors"]}
+    assert addresses == {f"{project.container(k)}:7000" for k in (0, 2, 3)}
     project.wait_for_rounds(0, 1, 2, 3)
     for k in range(4):
-        assert project.data_planes(k) == {(k - 1) % 4: "grpc", (k + 1) % 4: "grpc"}, "containers share no memory"
+        assert project.data_planes(k) == {j: "grpc" for j in range(4) if j != k}, "containers share no memory"
     shares = {k: project.metrics(k) for k in range(4)}
     samples = {k: found["grapevine_samples_total"] / found["grapevine_round"] for k, found in shares.items()}
     assert samples[0] < 0.5 * min(samples[1], samples[2], samples[3]), "peer 0 is the straggler"
@@ -148,9 +143,9 @@ def test_training_continues_during_a_crash_a_pause_and_a_network_failure(project
     assert "kill peer 2\n" in run_chaos(project, script, 60)
     project.wait_for_rounds(0, 1, 3)
     logs = project.compose("--profile", "cpu", "logs", "peer")
-    assert "peer 1 lost its link to peer 2" in logs, "peer 1 is peer 2's neighbour on the ring"
+    assert "peer 1 lost its link to peer 2" in logs
     wait_until(lambda: project.inspect(2)["RestartCount"] == 1, 60, "the engine restarts peer 2")
-    wait_until(lambda: exchanges_models(project.metrics(2)), 120, "peer 2 exchanges models again")
+    wait_until_it_takes_part(project, 2, 4)
     project.wait_for_rounds(2)
 
     script.write_text("0 pause 1 for 8\n0 cut 3 for 8\n")
@@ -169,7 +164,7 @@ def test_training_continues_during_a_crash_a_pause_and_a_network_failure(project
         "chaos reconnects peer 3",
     )
     project.wait_for_rounds(0, 1, 2, 3, rounds=20)
-    wait_until(lambda: exchanges_models(project.metrics(3)), 120, "peer 3 exchanges models again")
+    wait_until_it_takes_part(project, 3, 4)
     for k in range(4):
         wait_until(lambda k=k: project.inspect(k)["State"]["Health"]["Status"] == "healthy", 60, f"peer {k} is healthy")  # type: ignore[misc]
 
@@ -193,9 +188,9 @@ def continued(project: Project) -> list[int]:
     return [int(round) for round in re.findall(r"it continues in round (\d+)", logs)]
 
 
-def test_peers_exchange_models_again_after_they_restarted_one_by_one(project: Project) -> None:
+def test_peers_share_batches_again_after_they_restarted_one_by_one(project: Project) -> None:
     """All three peers are restarted, one after the other: two regularly, and the third one is killed. After each restart, all peers must
-    train, and at the end they must exchange their models."""
+    train, and at the end each must take part in the steps."""
     project.environment["GRAPEVINE_PEERS"] = "3"
     project.up()
     project.wait_for_rounds(0, 1, 2)
@@ -207,13 +202,22 @@ def test_peers_exchange_models_again_after_they_restarted_one_by_one(project: Pr
         assert max(continued(project)) >= before
         project.wait_for_rounds(0, 1, 2)
     for peer in range(3):
-        wait_until(lambda peer=peer: exchanges_models(project.metrics(peer)), 60, f"peer {peer} exchanges models")  # type: ignore[misc]
+        wait_until_it_takes_part(project, peer, 3)
 
 
-def exchanges_models(metrics: Mapping[str, float]) -> bool:
-    """Return whether the exchange between a peer and its neighbours works: its last exchange succeeded, and its neighbours have received
-    nearly all of its messages. metrics: the metrics of the peer."""
-    return metrics["grapevine_rounds_alone"] == 0 and metrics["grapevine_neighbor_messages_behind"] < MOST_BEHIND
+def wait_until_it_takes_part(project: Project, peer: int, num_peers: int) -> None:
+    """Wait until a peer is connected to all others, and then until its samples are in a further step."""
+
+    def value(name: str, label: str) -> float:
+        found = re.search(
+            rf'^{name}{{.*"{label}".*}} (.+)$', project.fetch("http://127.0.0.1:9100/metrics", peer), re.M
+        )
+        assert found
+        return float(found[1])
+
+    wait_until(lambda: value("grapevine_peers", "alive") == num_peers, 120, f"peer {peer} reaches all others")
+    before = value("grapevine_samples_total", "applied")
+    wait_until(lambda: value("grapevine_samples_total", "applied") > before, 120, f"peer {peer} computes its parts")
 
 
 def test_chaos_undoes_its_faults_when_it_stops(project: Project, tmp_path: Path) -> None:
