@@ -95,7 +95,7 @@ async def test_an_occupied_port_is_named() -> None:
 @pytest.mark.parametrize(
     ("listen", "why"),
     [
-        ("192.0.2.1:0", "this machine does not have the address 192.0.2.1"),
+        ("192.0.2.1:0", "this machine does not have the address 192.0.2.1; .* add --listen"),
         ("nowhere.invalid:0", "there is no host nowhere.invalid"),
     ],
 )
