@@ -163,7 +163,7 @@ class Session:
             if has_ended:
                 leaving.append(asyncio.ensure_future(_leave(host, loop)))
             else:
-                host.request_stop("the training loop was interrupted")
+                host.request_stop("the training loop has failed or was interrupted")
 
         loop = LoopLink(slot.number, await connection, finished)
 

@@ -77,7 +77,7 @@ tests:
           - exp_labels: {severity: critical, run: a}
             exp_annotations:
               summary: Run a has disappeared
-              description: Prometheus reaches none of its peers, although the run has neither finished nor been stopped.
+              description: Prometheus reaches none of its peers, and the run has not ended in order.
               runbook: docs/guides/monitoring.md#grapevinerunlost
 
   - name: no alert for a peer that returns within half a minute, or for a run that ends

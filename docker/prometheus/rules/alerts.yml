@@ -26,7 +26,7 @@ groups:
           severity: critical
         annotations:
           summary: Run {{ $labels.run }} has disappeared
-          description: Prometheus reaches none of its peers, although the run has neither finished nor been stopped.
+          description: Prometheus reaches none of its peers, and the run has not ended in order.
           runbook: docs/guides/monitoring.md#grapevinerunlost
 
       # A peer is missing in the view of the others. This also detects a peer whose process starts again and again.
