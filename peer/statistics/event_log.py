@@ -83,9 +83,10 @@ class _Lasting:
 
 
 class EventLog:
-    """The event log on the web page of one peer."""
+    """The event log on the web page of one peer. shares_batches: whether the peers share each batch, so that none has its own one."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, shares_batches: bool = False) -> None:
+        self._shares_batches = shares_batches
         self.events: deque[Event] = deque(maxlen=MAX_EVENTS)
         self._number = 0
         # For each peer: how many of its last records in a row contradict that it is in `_stragglers`, or that it is not.
@@ -115,7 +116,8 @@ class EventLog:
     def check_record(self, member: Member, at: float, *, rests: bool = False) -> None:
         """Log what has changed according to the newest record of a peer, for instance that the peer is slow now. rests: whether the others
         make steps without this peer, because that is faster."""
-        self._pace(member, at)
+        if not self._shares_batches:
+            self._pace(member, at)
         self._progress(member, at, rests=rests)
 
     def check_connections(

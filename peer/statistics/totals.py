@@ -10,6 +10,8 @@ from grapevine.gossip.round import RoundReport
 
 #: For so many rounds, a peer stores when each activity began. `grapevine compare` draws these times.
 TIMELINE_ROUNDS = 300
+#: The training loss is the mean of so many rounds.
+LOSS_ROUNDS = 32
 
 
 @dataclass(slots=True)
@@ -77,7 +79,7 @@ class Totals:
     seconds_in_rounds: float = 0.0
     timeline: list[tuple[float, float, float, float]] = field(default_factory=list)
     round_seconds: deque[float] = field(default_factory=lambda: deque(maxlen=32))
-    _losses: deque[tuple[float, int]] = field(default_factory=lambda: deque(maxlen=32))
+    _losses: deque[tuple[int, float, int]] = field(default_factory=lambda: deque(maxlen=LOSS_ROUNDS))
     #: (number of rounds, the value of `typical_round_seconds` for them).
     _typical: tuple[int, float] = field(default=(0, 0.0), compare=False)
 
@@ -104,7 +106,11 @@ class Totals:
         if report.lost:
             self.edges_lost.update(report.lost.values())
             self.lost_by_neighbor.update(report.lost.keys())
-        self._losses.append((report.loss_sum, report.num_samples))
+        while (
+            self._losses and self._losses[0][0] <= report.round - LOSS_ROUNDS
+        ):  # a peer that returns has skipped rounds
+            self._losses.popleft()
+        self._losses.append((report.round, report.loss_sum, report.num_samples))
         self._add_times(report)
 
     def _add_times(self, report: RoundReport) -> None:
@@ -132,8 +138,8 @@ class Totals:
     def train_loss(self) -> float:
         """The mean training loss of this peer over its last 32 rounds. NaN before the first round has ended."""
         recent = list(self._losses)
-        samples = sum(n for _, n in recent)
-        return sum(loss for loss, _ in recent) / samples if samples else float("nan")
+        samples = sum(n for _, _, n in recent)
+        return sum(loss for _, loss, _ in recent) / samples if samples else float("nan")
 
     @property
     def finished_fraction(self) -> float:

@@ -93,7 +93,7 @@ class ClusterMonitor:
         self.end: Callable[[], End | None] = lambda: None
         self._digest = digest
         self._schedule = schedule
-        self._event_log = EventLog()
+        self._event_log = EventLog(shares_batches=self._shares_batches)
         self.events = self._event_log.events
         self._dropped: Counter[tuple[int, str]] = Counter()  # exchanges since the last check, by neighbour and reason
         self.curve = LossCurve()

@@ -2,7 +2,7 @@
 /* Draws the state of the cluster, which the peer sends as server-sent events (/events). The functions insert data as text and attributes,
    never as HTML, because other peers can send any text. */
 
-const MAX_POINTS = 600, MAX_EVENTS = 200, RECONNECT_MS = 5000;
+const MAX_POINTS = 600, MAX_EVENTS = 200, RECONNECT_MS = 5000, SILENT_MS = 5000;
 const { REASONS, MAX_WAITS, ALONE_ROUNDS, FURTHER } = /*constants*/null; /* page.py explains them */
 const CLOSING = { first: "non-blocking", none: "non-blocking", barrier: "blocking", quorum: "non-blocking (quorum)", deadline: "non-blocking (deadline)" };
 const EVENT_KINDS = { "keeps-up": "keeps up", still: "stalled", "goes-on": "continues", back: "returned", edge: "exchange" };
@@ -38,7 +38,7 @@ function duration(seconds) {
 
 /* `row` is the entry of a peer in the state. row.age: how many seconds ago the peer published its data; null if there are no data */
 
-const ageOf = (row) => row.age === null ? null : row.age + (row.peer === about.peer ? 0 : (performance.now() - receivedAt) / 1000);
+const ageOf = (row) => row.age === null ? null : row.age + (performance.now() - receivedAt) / 1000;
 const isOld = (row) => row.age === null || !current.end && ageOf(row) > about.old_after;
 /* A peer is lost if the peer that serves this page has lost it. It is also lost if its data are old and a neighbour with newer data has lost it. */
 const isLost = (row) => row.membership === "suspect" || isOld(row) && current.peers.some((other) => !isOld(other) && other.broken_links.includes(row.peer));
@@ -81,14 +81,14 @@ function drawHeader() {
     : numPeers() > 1 ? " share each batch" : "";
   setText($("title"), `${numPeers()} ${numPeers() === 1 ? "peer" : "peers"}${how}, ${isScript() ? "your script" : `task ${about.task}`}`);
   document.title = `peer ${about.peer} – grapevine`;
-  const rounds = online.map((row) => row.round), low = Math.min(...rounds), high = Math.max(...rounds);
+  const rounds = (online.length ? online : rows).map((row) => row.round), low = Math.min(...rounds), high = Math.max(...rounds);
   const point = curve[curve.length - 1];
   const steps = sharesBatches() || low === high ? whole(high) : `${whole(low)} – ${whole(high)}`;
   const running = [
-    [`state of peer ${about.peer}`, own ? stateOf(own) || own.state : "starting"],
+    [`state of peer ${about.peer}`, !own ? "starting" : isOld(own) ? "unknown" : stateOf(own) || own.state],
     ["peers online", `${online.length} of ${numPeers()}`],
     ["samples/s, all peers", whole(online.reduce((sum, row) => sum + row.samples_per_second, 0))],
-    ...(own && own.gain && numPeers() > 1 ? [["speed, fastest peer alone = 1", own.gain.toFixed(1)]] : []),
+    ...(online.includes(own) && own.gain && numPeers() > 1 ? [["speed, fastest peer alone = 1", own.gain.toFixed(1)]] : []),
   ];
   const facts = [
     ...(current.end ? [] : running),
@@ -103,7 +103,7 @@ function drawHeader() {
   }
   facts.forEach(([, value], i) => setText(list.children[i].lastChild, value));
   $("reason").hidden = !current.gain_reason || Boolean(current.end);
-  setText($("reason"), `The peers are not much faster than one of them, because ${current.gain_reason}.`);
+  setText($("reason"), `The speed is not higher because ${current.gain_reason}.`);
 }
 
 /* the end of the training */
@@ -289,7 +289,7 @@ function columns() {
     !sharesBatches() && ["gradient age (updates)", (row) => whole(row.max_staleness)],
     hasCommonRounds() && ["rounds closed by", closedBy],
     ...FURTHER.map((name) => [name.replaceAll("_", " "), (row) => Number.isInteger(row[name]) ? whole(row[name]) : loss(row[name])]),
-    !current.end && ["last update", (row) => row.peer === about.peer || ageOf(row) <= about.old_after ? "now" : `${duration(ageOf(row))} ago`],
+    !current.end && ["last update", (row) => ageOf(row) <= about.old_after ? "now" : `${duration(ageOf(row))} ago`],
   ].filter(Boolean);
 }
 function makeRow(row) {
@@ -303,7 +303,7 @@ function closedBy(row) {
 /* Return which part of its time a peer spent with each of PARTS. It publishes these shares for its finished rounds. While it waits in its
    current round, they add up to less than 1, and the rest counts as waiting. */
 function sharesOf(row, wait) {
-  const shares = PARTS.map((part) => row.age === null ? 0 : row[part]);
+  const shares = PARTS.map((part) => row.age === null || rests(row) && !isLost(row) ? 0 : row[part]);
   if (wait) shares[PARTS.indexOf("waiting")] += Math.max(0, 1 - shares.reduce((sum, share) => sum + share, 0));
   return shares;
 }
@@ -445,6 +445,11 @@ function connect() {
     setTimeout(connect, RECONNECT_MS);
   });
 }
-setInterval(() => { if ($("live").classList.contains("off")) draw(); }, 1000); /* without updates, the data get older */
+/* A machine that hangs or loses its power does not close the connection. Without updates, the data get older. */
+setInterval(() => {
+  const isSilent = about && performance.now() - receivedAt > Math.max(SILENT_MS, 1000 * about.old_after);
+  if (isSilent && $("live").classList.contains("on")) showOffline("this peer does not answer");
+  if ($("live").classList.contains("off")) draw();
+}, 1000);
 addEventListener("resize", draw);
 connect();

@@ -88,10 +88,11 @@ def test_a_peer_that_stops_finishing_rounds_causes_one_event_and_its_recovery_an
     assert len(receive(13, 500.0, state=State.FINISHED)) == 2, "a finished peer needs no more rounds"
 
 
-def test_a_resting_peer_is_not_stalled() -> None:
-    log = EventLog()
+def test_a_resting_peer_is_neither_stalled_nor_a_straggler() -> None:
+    log = EventLog(shares_batches=True)
     for seconds in (5.0, 100.0, 200.0):
-        log.check_record(record(1, round=10, seconds=seconds, finished_fraction=1.0), seconds, rests=True)
+        resting = record(1, round=10, seconds=seconds, finished_fraction=0.0, closed_rounds={"quota": 10})
+        log.check_record(resting, seconds, rests=True)
     assert texts(log) == []
 
 

@@ -35,6 +35,15 @@ def report(round: int, seconds: float = 1.0, chunks: int = 8) -> RoundReport:
     )
 
 
+def test_the_loss_of_a_peer_that_returns_is_that_of_its_new_model() -> None:
+    totals = Totals(8)
+    totals.add(report(0))
+    totals.add(report(1)._replace(loss_sum=0.0))
+    assert totals.train_loss == 1.0
+    totals.add(report(90)._replace(loss_sum=4.0))
+    assert totals.train_loss == 0.25
+
+
 def test_a_digest_has_shares_of_the_recent_rounds() -> None:
     recent_rounds, totals = RecentRounds(), Totals(8)
     assert recent_rounds.digest(totals, Exchanges(), 0.0).computing == 0.0

@@ -178,6 +178,7 @@ def test_the_page_shows_only_what_means_something_if_the_peers_share_each_batch(
         expect(page.locator("#columns")).to_have_text("peertimestepsamples/spart of each batchlast update")
         expect(page.locator("#peer-2 td").nth(3)).to_have_text("60\u00a0%")
         expect(page.locator("#peer-3 th small")).to_have_text("rests")
+        expect(page.locator("#peer-3 .bar .computing")).to_have_css("width", "0px")
         for name in (
             "Why rounds closed",
             "batch completed",
@@ -207,10 +208,17 @@ def test_the_end_of_the_training_does_not_look_like_a_failure(browser: Browser) 
 
 
 @pytest.mark.slow
-def test_a_lost_connection_looks_like_a_failure(browser: Browser) -> None:
+def test_a_silent_peer_and_a_lost_connection_look_like_a_failure(
+    browser: Browser, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("grapevine.web.server.UPDATE_SECONDS", 1000.0)
     with server_thread(make_monitor()) as server:
         page = browser.new_page()
+        page.clock.install()
         page.goto(f"http://127.0.0.1:{server.port}/")
-        expect(page.locator("#live")).to_have_text("live")
-    expect(page.locator("#live.off")).to_be_visible()
+        expect(page.locator("#peer-0")).to_be_visible()
+        page.clock.run_for(7000)
+        expect(page.locator("#live.off")).to_have_text("this peer does not answer")
+    expect(page.locator("#live.off")).to_have_text("this peer has stopped")
+    expect(page.locator("#facts")).to_contain_text("state of peer 0unknownpeers online0 of 4")
     page.close()
