@@ -407,9 +407,9 @@ _metric(
 )
 _metric(
     "grapevine_neighbor_messages_behind",
-    "Messages that a neighbour has not confirmed yet. Only with relay",
+    "Messages that a neighbour has not confirmed yet. 0 with other algorithms than relay",
     _NEIGHBOR,
-    read=lambda peer: {j: links.messages_behind(j) for j in peer.neighbors if (links := peer.broadcast) is not None},
+    read=lambda peer: {j: 0 if peer.broadcast is None else peer.broadcast.messages_behind(j) for j in peer.neighbors},
 )
 _metric(
     "grapevine_neighbor_missed_payloads_total",

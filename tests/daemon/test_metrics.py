@@ -86,7 +86,6 @@ async def test_every_declared_metric_is_exported() -> None:
     suffixes = {"histogram": ("_bucket", "_sum", "_count"), "summary": ("_sum", "_count")}
     declared = {metric.name + suffix for metric in METRICS for suffix in suffixes.get(metric.kind, ("",))}
     declared.remove("grapevine_eval_metric")  # this task measures accuracy, and has no metric of its own
-    declared.remove("grapevine_neighbor_messages_behind")  # matcha broadcasts no messages
     assert {name for name in page if not name.startswith("process_")} == declared
     assert sys.platform != "linux" or page["process_cpu_seconds_total"][()] > 0
     assert sum(page["grapevine_neighbor_missed_payloads_total"].values()) >= 1
