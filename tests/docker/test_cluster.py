@@ -108,7 +108,7 @@ def test_the_number_of_peers_comes_from_scale_or_from_the_environment(project: P
     project.compose("--profile", "cpu", "rm", "--stop", "--force", "peer")
     project.environment["GRAPEVINE_PEERS"] = "2"
     project.up()
-    left = docker("ps", "--quiet", "--filter", f"label=com.docker.compose.project={project.name}").split()
+    left = project.compose("--profile", "cpu", "ps", "--quiet", "peer").split()
     assert len(left) == 2
     assert project.identity(1) == (1, 2)
     project.wait_for_rounds(0, 1, rounds=5)
