@@ -58,6 +58,7 @@ async def pid_of(peer: int, address: str) -> int:
 
 def test_the_log_is_json_and_top_shows_the_cluster() -> None:
     words = ["--peers", "3", "--chunk-seconds", "0.005", "--log-format", "json", "--log-level", "info"]
+    words += ["--partition", "sorted"]  # with their own data, no peer rests on a busy machine
     with start_command("up", *words) as process:
         log = Log(process.stderr)
         address = log.until("ready")["address"]
