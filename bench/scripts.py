@@ -177,7 +177,7 @@ def execute(run: Run, seed: int, is_quick: bool) -> Result | None:
 
 
 def cause_fault(run: Run, folder: Path, machines: list[subprocess.Popen[bytes]], joining: Sequence[str]) -> None:
-    """Wait until the last machine has made its first steps, then cause the fault of a run. joining: the command that starts another machine.
+    """Wait until the last machine has made its first steps, then cause the fault of a run. joining: the command that adds a machine.
     Raises TimeoutError if the run ends before."""
     if not run.fault:
         return
