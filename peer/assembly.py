@@ -17,6 +17,8 @@ from grapevine.gossip.algorithms import ALGORITHMS
 from grapevine.gossip.closing import Backups, ClosingPolicy, make_closing
 from grapevine.gossip.compression import WireFormat, wire_format
 from grapevine.gossip.counts import MAX_FLOAT32_INTEGER
+from grapevine.gossip.delivery import PRESETS
+from grapevine.gossip.host import RoundSettings
 from grapevine.gossip.wire_dtype import WireDtype
 from grapevine.methods import AsyncSGDOptions, HasParameterServer, MixingOptions, RandomGraphs, SyncSGDOptions
 from grapevine.scenario import Scenario, load_scenario, spec_error
@@ -167,6 +169,11 @@ def planned_samples(config: Config) -> int | None:
     if kind.shares_batches:
         return config.max_rounds * config.step_samples
     return config.max_rounds * config.num_computing * config.batch_size * config.local_steps
+
+
+def make_round_settings(config: Config) -> RoundSettings:
+    drains = config.in_flight == "drain"
+    return RoundSettings(drains, config.round_timeout, config.start_timeout, PRESETS[config.preset])
 
 
 def make_policy(config: Config, peer: int) -> ClosingPolicy:

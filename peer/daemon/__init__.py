@@ -3,10 +3,10 @@
 peer.py                runs one peer from its start to its exit; assembly.py builds the parts of the peer
 process.py             runs a peer as a process: event loop, signals, HTTP server, exit code
 joining.py             brings a peer from its start to its first round
-round_runner.py        runs the rounds, and carries out the actions that the algorithm requests
-exchanging.py          exchanges vectors with neighbours; gathering.py does this for a parameter server
+round_runner.py        carries out the actions of the interpreter of rounds (peer/gossip/host.py)
+exchanging.py          transfers the vectors of exchanges
 control_links.py       handles control messages and links; neighbors.py chooses the links and has the addresses
-ring_membership.py     agrees with the other peers on the members of a ring (only for ring algorithms)
+ring_membership.py     copies the state of another member of a ring, and logs the members
 broadcast_links.py     sends the messages of a broadcast to all peers (only for `relay`)
 snapshots.py           copies and restores the state of a running peer; checkpointing.py writes it to disk
 trainer_choice.py      chooses whether a thread or a process computes gradients

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from grapevine.daemon.broadcast_links import BroadcastLinks
 from grapevine.daemon.prometheus_metrics import PeerMetrics
-from grapevine.gossip.closing import CloseReason, ClosingPolicy
+from grapevine.gossip.closing import ClosingPolicy
 from grapevine.gossip.coordination import MAY_END_ROUND, Closed, Coordination
 from grapevine.gossip.members import Change, Member, State
 from grapevine.logs import event
@@ -43,14 +44,11 @@ class ControlLinks:
     """Handles the control messages of one peer, and the changes of its links. It is the `Listener` of the transport.
 
     state_changed: an event for waiting tasks. It is set after a message, a new or lost link, a finished batch, or a request to stop.
-    requests: the peers that have started to send a vector, each with the number of its round. None if all peers take part in the same
-    rounds.
     refusals: the latest refused connection to each peer without a link.
     broadcast_links: sends broadcast messages; None if the algorithm has none.
     stepping: makes steps together with the other machines; None with other algorithms.
     required_role: returns the role of a peer if this peer can't continue without it, for instance "its parameter server". Returns "" for
     other peers.
-    new_links: the peers to which there is a new link, on which no exchange has started yet.
     on_changes: called with the new records that other peers have published about themselves.
     on_membership: called when other peers have become reachable or unreachable, or propose other members for the next sum.
     on_rival: called while another process uses the id of this peer.
@@ -73,7 +71,6 @@ class ControlLinks:
     ) -> None:
         self.peer = peer
         self.state_changed = asyncio.Event()
-        self.requests: dict[int, int] | None = None
         self.refusals: dict[int, RefusedLink] = {}
         self.broadcast_links: BroadcastLinks | None = None
         self.stepping: Stepping | None = None
@@ -94,7 +91,6 @@ class ControlLinks:
         )
         self._metrics = metrics
         self._monitor = monitor
-        self.new_links: set[int] = set()
         self._is_leaving = False
         self._seen: set[int] = set()  # peers that had a link, or whose missing link was logged
         self._now: Callable[[], float] = asyncio.get_running_loop().time
@@ -129,45 +125,22 @@ class ControlLinks:
         self.coordination.claim_slot(self._now())
         self.state_changed.set()
 
-    # rounds
-
-    def open(self) -> float:
-        """Record that the computation of the current round begins now. Return this time, on the clock of the event loop."""
-        now = self._now()
-        self.coordination.open(now)
-        return now
-
-    def decide(self, own_done: bool | None) -> tuple[CloseReason | None, float]:
-        """Decide whether the current round of this peer ends now. Return (the reason, or None if it continues; when to call this again).
-
-        own_done: whether this peer has finished its batch. None if it computes nothing."""
-        return self.coordination.decide(own_done, self._now())
-
-    def exchange_dropped(self, peer: int, reason: LossReason) -> None:
-        """Report that an exchange with a peer has failed. If the peer missed a deadline, this peer does not wait for it until it answers
-        again.
-
-        If there has never been a link to the other peer, log this once. `on_link_down` logs the loss of a link."""
-        if reason is LossReason.DEADLINE:
-            self.deadline_missed(peer)
-        elif reason is LossReason.LINK_DOWN and peer not in self._seen:
-            self._seen.add(peer)
-            log.warning("peer %d has no link to peer %d", self.peer, peer, extra=event("no-link", neighbor=peer))
-
-    def deadline_missed(self, peer: int) -> None:
-        """Report that a peer did not send its vector before the deadline. This peer then does not wait for it until it answers again.
-
-        Log this, unless the other peer was already silent before."""
-        if self.coordination.mark_timed_out(peer):
+    def report_loss(self, peer: int, reason: str, *, is_new_suspect: bool) -> None:
+        """Log a failed exchange if this peer has stopped waiting for the neighbour because of it, or if there has never been a link to the
+        neighbour. `on_link_down` logs the loss of a link."""
+        if is_new_suspect:
             role = self.required_role(peer)
             effect = f"can't continue without {role}" if role else f"continues without peer {peer}"
             fields = event("neighbor-silent", neighbor=peer, round=self.round)
             log.warning("peer %d %s, which does not respond", self.peer, effect, extra=fields)
+        elif reason == LossReason.LINK_DOWN and peer not in self._seen:
+            self._seen.add(peer)
+            log.warning("peer %d has no link to peer %d", self.peer, peer, extra=event("no-link", neighbor=peer))
 
     # events of the transport (`Listener`)
 
     def on_closed(self, peer: int, closed: Closed) -> None:
-        kind = self.coordination.receive_closed(peer, closed, self._now())
+        kind = self.coordination.receive_closed(peer, closed, time.monotonic())  # the clock of the rounds
         self._metrics.closed_message(kind)
         if kind in MAY_END_ROUND:
             self.state_changed.set()
@@ -206,7 +179,6 @@ class ControlLinks:
     def on_link_up(self, peer: int, process: int) -> None:
         was_missing = peer in self._seen  # otherwise this is the first link to that peer
         self._seen.add(peer)
-        self.new_links.add(peer)
         self.refusals.pop(peer, None)
         if self.coordination.link_up(peer, process, self._now()) and was_missing:
             log.warning("peer %d has a link to peer %d again", self.peer, peer, extra=event("link-back", neighbor=peer))
@@ -218,8 +190,6 @@ class ControlLinks:
         self.state_changed.set()
 
     def on_link_down(self, peer: int, reason: str) -> None:
-        if self.requests:
-            self.requests.pop(peer, None)  # the vector can't arrive any more
         if self.broadcast_links is not None:
             self.broadcast_links.link_down(peer)
         if self.stepping is not None:
@@ -260,12 +230,10 @@ class ControlLinks:
         self._metrics.dropped(reason)
 
     def on_first_frame(self, peer: int, round: int) -> None:
-        if self.requests is not None:
-            self.requests[peer] = round
-            self.state_changed.set()
-        kind = self.coordination.receive_payload(peer, round, self._now())
+        kind = self.coordination.receive_payload(peer, round, time.monotonic())
         if kind is not None:
             self._metrics.closed_message(kind)
+        if kind is not None or peer in self.coordination.requests:
             self.state_changed.set()
 
     def on_trace(self, peer: int, key: ExchangeKey, traceparent: str) -> None:

@@ -1,85 +1,106 @@
-"""Opens the exchanges of a round with the neighbours, and supplies the memory for the received vectors."""
+"""Transfers the vectors of a real peer over its transport, and supplies the memory for the received ones."""
 
 from __future__ import annotations
 
+import asyncio
+import math
 import time
-from collections.abc import Callable
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 
 import torch
 from torch import Tensor
 
 from grapevine.daemon.control_links import ControlLinks
 from grapevine.gossip.effects import Exchange
-from grapevine.transport.base import ExchangeHandle, ExchangeKey, LossReason, Transport
-
-#: A function that is called for each exchange that is opened, with the neighbour, the key, the effect and the handle of the exchange.
-OnOpen = Callable[[int, ExchangeKey, Exchange, ExchangeHandle], None]
+from grapevine.statistics.totals import Exchanges
+from grapevine.transport.base import ExchangeHandle, ExchangeKey, LossReason, Outcome, Transport
 
 
-@dataclass(slots=True)
-class OpenExchanges:
-    """The exchanges with all neighbours that the algorithm has requested with one `Exchange` effect.
+@dataclass(slots=True, eq=False)
+class LinkExchange:
+    """An exchange over a link of the transport. It is a `PeerExchange`."""
 
-    opened_at: when they were opened, on the clock `time.monotonic`.
-    handles: the exchange with each neighbour, by the id of the neighbour.
-    inboxes: the buffer for the vector of each neighbour.
-    lost: the neighbours with which no exchange was opened, each with the reason.
-    """
+    peer: int
+    round: int
+    handle: ExchangeHandle
+    vector: Tensor | None = None
+    lost: str = ""
+    ended_at: float = math.inf
 
-    opened_at: float
-    handles: dict[int, ExchangeHandle] = field(default_factory=dict)
-    inboxes: dict[int, Tensor] = field(default_factory=dict)
-    lost: dict[int, str] = field(default_factory=dict)
+    def reply(self, vector: Tensor) -> None:
+        self.handle.reply(vector)
 
-    def cancel(self) -> None:
-        """Cancel all exchanges."""
-        for handle in self.handles.values():
-            handle.cancel(LossReason.LEFT)
+    def cancel(self, reason: str) -> None:
+        self.handle.cancel(LossReason(reason))
 
 
-class Exchanging:
-    """Opens the exchanges of one peer with its neighbours.
+class LinkCarrier:
+    """Opens the exchanges of one peer. It is the `Carrier` of its host.
 
     The buffers for received vectors are used again in later rounds, also for other neighbours. So a peer needs only as many buffers as it
-    has neighbours in one round, even if its neighbours change from round to round.
+    has neighbours in one round, even if its neighbours change from round to round. Each sender of requests has its own buffer.
+
+    on_change: called when the vector of an exchange has arrived, or the exchange has ended.
+    totals: the statistics of the finished exchanges. inboxes: the buffers for the vectors of an `Exchange`.
     """
 
-    def __init__(self, transport: Transport, control: ControlLinks, on_open: OnOpen) -> None:
+    def __init__(self, transport: Transport, control: ControlLinks, on_change: Callable[[LinkExchange], None]) -> None:
+        self.totals = Exchanges()
+        self.inboxes: dict[int, Tensor] = {}
+        self.report_loss = control.report_loss
         self._transport = transport
         self._control = control
-        self._on_open = on_open
-        self._inboxes: dict[int, Tensor] = {}
+        self._on_change = on_change
+        self._requests: dict[int, Tensor] = {}
 
-    @property
-    def num_inboxes(self) -> int:
-        """The number of buffers for received vectors. This is the greatest number of neighbours in a round so far."""
-        return len(self._inboxes)
+    def open_exchanges(self, round: int, effect: Exchange, peers: Iterable[int]) -> list[LinkExchange]:
+        exchanges: list[LinkExchange] = []
+        key = ExchangeKey(round, effect.phase)
+        for peer in sorted(peers):
+            inbox = effect.buffers.get(peer)
+            if inbox is None and peer in effect.receive:
+                inbox = _buffer(self.inboxes, len(exchanges), effect.receive[peer], effect.dtype)
+            handle = self._transport.exchange(peer, key, effect.send.get(peer), inbox, atomic=effect.atomic)
+            exchanges.append(self._watch(peer, effect, handle, inbox))
+        return exchanges
 
-    def open(self, round: int, effect: Exchange) -> OpenExchanges:
-        """Open an exchange of vectors with each neighbour that takes part in the round.
+    def open_request(self, peer: int, round: int, size: int, *, atomic: bool) -> LinkExchange | None:
+        def on_received() -> None:
+            request.vector = inbox
+            self._on_change(request)
 
-        effect: the vectors to send and to receive."""
-        # An atomic exchange can fail after its vector has arrived. So the received vector must not change anything before the end.
-        assert not (effect.atomic and effect.buffers)
-        opened, key = OpenExchanges(time.monotonic()), ExchangeKey(round, effect.phase)
-        for peer in sorted({*effect.send, *effect.receive}):
-            takes_part, why = self._control.coordination.takes_part(peer, round)
-            if not takes_part:
-                opened.lost[peer] = why
-                continue
-            if peer in effect.buffers:
-                opened.inboxes[peer] = effect.buffers[peer]
-            elif peer in effect.receive:
-                opened.inboxes[peer] = self._inbox(len(opened.inboxes), effect.receive[peer], effect.dtype)
-            handle = opened.handles[peer] = self._transport.exchange(
-                peer, key, effect.send.get(peer), opened.inboxes.get(peer), atomic=effect.atomic
-            )
-            self._on_open(peer, key, effect, handle)
-        return opened
+        inbox, key = _buffer(self._requests, peer, size, torch.float32), ExchangeKey(round, 0)
+        try:
+            handle = self._transport.exchange(peer, key, None, inbox, atomic=atomic, on_received=on_received)
+        except ValueError:  # the round of the request is not newer than that of the peer's previous request
+            return None
+        request = self._watch(peer, Exchange(0, {}, {peer: size}, atomic), handle, inbox)
+        return request
 
-    def _inbox(self, slot: int, num_elements: int, dtype: torch.dtype) -> Tensor:
-        buffer = self._inboxes.get(slot)
-        if buffer is None or buffer.numel() < num_elements or buffer.dtype != dtype:
-            buffer = self._inboxes[slot] = torch.empty(num_elements, dtype=dtype)
-        return buffer[:num_elements]
+    def _watch(self, peer: int, effect: Exchange, handle: ExchangeHandle, inbox: Tensor | None) -> LinkExchange:
+        """Return the exchange for a new handle. It gets its result when the handle has ended."""
+        exchange, opened_at = LinkExchange(peer, handle.key.round, handle), time.monotonic()
+
+        def on_outcome(future: asyncio.Future[Outcome]) -> None:
+            outcome = future.result()
+            exchange.ended_at = opened_at + outcome.seconds
+            if outcome.lost is None:
+                exchange.vector = inbox
+                self.totals.add(peer, outcome.seconds)
+            else:
+                exchange.lost = str(outcome.lost)
+            self._on_change(exchange)
+
+        handle.outcome.add_done_callback(on_outcome)
+        if self._control.spans is not None:
+            self._control.spans.exchange(peer, handle.key, effect, handle)
+        return exchange
+
+
+def _buffer(buffers: dict[int, Tensor], slot: int, num_elements: int, dtype: torch.dtype) -> Tensor:
+    """Return memory [num_elements] from one of the buffers. Replace the buffer if it is too small or has another type."""
+    buffer = buffers.get(slot)
+    if buffer is None or buffer.numel() < num_elements or buffer.dtype != dtype:
+        buffer = buffers[slot] = torch.empty(num_elements, dtype=dtype)
+    return buffer[:num_elements]

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from torch import Tensor
 
-from grapevine.assembly import max_rounds, parameter_server_of
+from grapevine.assembly import make_round_settings, max_rounds, parameter_server_of
 from grapevine.config import SCRIPT, Config, options_of_run
 from grapevine.daemon.assembly import Parts, assemble
 from grapevine.daemon.checkpointing import Checkpointing
@@ -25,7 +25,7 @@ from grapevine.daemon.metrics import MeteredPeer
 from grapevine.daemon.neighbors import Neighbors
 from grapevine.daemon.prometheus_metrics import LoopLag, PeerMetrics
 from grapevine.daemon.ring_membership import RingMembership
-from grapevine.daemon.round_runner import STOP_REQUESTED, RoundRunner, RoundSettings, Stopped
+from grapevine.daemon.round_runner import STOP_REQUESTED, RoundRunner
 from grapevine.daemon.snapshots import Snapshots
 from grapevine.daemon.stepping import Stepping
 from grapevine.daemon.task_steps import TaskSteps
@@ -35,15 +35,15 @@ from grapevine.gossip.algorithm import RoundBroken
 from grapevine.gossip.coordination import Status
 from grapevine.gossip.delivery import PRESETS
 from grapevine.gossip.digest import Digest
+from grapevine.gossip.host import Stopped
 from grapevine.gossip.members import Member, State
 from grapevine.gossip.outliers import CORRUPT, OUTLIER
-from grapevine.gossip.ring import RingAlgorithm
 from grapevine.gossip.round import RoundReport
 from grapevine.logs import event
 from grapevine.loop.gradient_process import GradientWorkerDied, GradientWorkerFailed
 from grapevine.state.snapshot import BadSnapshot
 from grapevine.statistics.figures import Measured, PeerSummary, with_further
-from grapevine.training.accumulator import NONFINITE_LIMIT, InFlight, Verdict
+from grapevine.training.accumulator import NONFINITE_LIMIT, Verdict
 from grapevine.training.task import Task
 from grapevine.training.trainer import ChunkEvent
 from grapevine.transport.base import ExchangeKey, Traffic, Transport
@@ -173,13 +173,11 @@ class Peer:
             control.stepping = self.make_stepping(transport)
         self._neighbors = Neighbors(self.peer, parts.schedule, transport, self.metrics)
         control.on_changes = self._neighbors.on_members_changed
-        settings = RoundSettings(
-            InFlight(self.config.in_flight), self.config.round_timeout, PRESETS[self.config.preset]
-        )
+        settings = make_round_settings(self.config)
         self.runner = RoundRunner(parts.algorithm, parts.schedule, parts.trainer, transport, control, settings)
         self.snapshots = Snapshots(self.config, self.peer, parts, self.runner, self.seconds)
-        if isinstance(parts.algorithm, RingAlgorithm):
-            self._create_ring_membership(parts.algorithm, control, transport)
+        if self.runner.host.views is not None:
+            self._create_ring_membership(control, transport)
         if parts.algorithm.shares_batches and control.stepping is None:
             can_rest = not parts.algorithm.state.different_data  # otherwise, steps would lose the data of resting peers
             self.runner.task_steps = TaskSteps(
@@ -191,7 +189,7 @@ class Peer:
                 min_samples=parts.min_samples,
             )
         if self.spans is not None:
-            self.runner.spans = control.spans = self.spans
+            control.spans = self.spans
             self.spans.send = transport.send_trace
         self._export(transport, control, self.runner)
         try:
@@ -213,15 +211,10 @@ class Peer:
             await self._leave(transport, control)
         return self.summary()
 
-    def _create_ring_membership(self, algorithm: RingAlgorithm, control: ControlLinks, transport: Transport) -> None:
-        config, addresses = self.config, self._neighbors.addresses
+    def _create_ring_membership(self, control: ControlLinks, transport: Transport) -> None:
+        addresses = self._neighbors.addresses
         self.runner.ring_membership = ring_membership = RingMembership(
-            algorithm,
-            control,
-            self.runner,
-            self.snapshots,
-            donor=lambda slot: transport.donor(addresses[slot]),
-            timeout=max(config.start_timeout, config.round_timeout),
+            self.config.algorithm, control, self.runner, self.snapshots, lambda slot: transport.donor(addresses[slot])
         )
         control.on_membership = ring_membership.update
 
@@ -303,17 +296,12 @@ class Peer:
             limit = max_rounds(self.config, self.peer)
             while (limit is None or control.round < limit) and not self.stop_reason:
                 self._neighbors.connect(control.round)
-                if ring_membership is not None:
-                    await ring_membership.begin_round()
-                report = await self.runner.run_round(control.round)
+                report = await self.runner.run_round()
                 if report is None:
                     continue
                 self.metrics.round(report)
                 self.monitor.round(report)
                 self._log_refused(report)
-                control.round += 1
-                if ring_membership is not None:
-                    ring_membership.round_ended()
                 if task_steps is not None:
                     await task_steps.round_ended()
                 if self._parts.algorithm.state.samples_clock >= (self.config.max_samples or math.inf):
@@ -487,7 +475,7 @@ class Peer:
             runner.exchanges,
             state=self._shown_state,
             measure=self._measure,
-            deadline=runner.deadline_seconds,
+            deadline=runner.host.deadline_seconds,
             transport=transport,
             fates=self._fates,
             evaluation=self._evaluation,
@@ -559,7 +547,7 @@ class Peer:
         """Return the present statistics of this peer, which it publishes for the web pages of all peers."""
         digest = self.monitor.recent_rounds.digest(self.runner.totals, self.runner.exchanges, self.seconds())
         figures = with_further(PeerSummary.shown_in("state", self._measure()), Digest._fields)
-        return digest._replace(**figures, **self.runner.awaited_peers.digest_fields())
+        return digest._replace(**figures, **self.runner.awaited_peers())
 
     def summary(self) -> PeerSummary:
         return PeerSummary.of(self._measure())

@@ -1,198 +1,94 @@
-"""Agrees with the other peers on the members of a ring, along which they sum their vectors.
+"""The part of the agreement on the members of a ring that needs a timer, the log or the network.
 
-Such a sum is correct only if all members assume the same ring. The protocol for that is in peer/gossip/views.py. A view is a set of members
-on which all of them agree. `RoundRunner` requests the present view before each sum.
-
-A peer takes part in the protocol even while it computes. So the others only wait while it copies a state. If they have finished a round
-without this peer, it copies their state and drops its own gradients of that round."""
+The protocol is in peer/gossip/views.py, and `Host` applies it. A peer takes part in it even while it computes. So the others only wait
+while it copies a state."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Callable
-from contextlib import suppress
-from typing import Final
 
 from grapevine.daemon.control_links import ControlLinks
-from grapevine.daemon.round_runner import RoundRunner, Superseded
+from grapevine.daemon.round_runner import RoundRunner
 from grapevine.daemon.snapshots import Snapshots
 from grapevine.exit_codes import ExitCode, Fatal
-from grapevine.gossip.algorithm import RoundBroken
-from grapevine.gossip.effects import GetView, View
-from grapevine.gossip.ring import RingAlgorithm
-from grapevine.gossip.views import StateId, Views
+from grapevine.gossip.host import CatchUp
 from grapevine.logs import event
 from grapevine.state.snapshot import BadSnapshot
 from grapevine.transport.client import PeerClient, PeerUnreachable
 
 log = logging.getLogger("grapevine.peer")
 
-#: The pause between two attempts to copy the state of another peer.
-RETRY_SECONDS: Final = 0.2
-#: If the sum of a round fails although no member was lost, the peers repeat it. After this number of repetitions, the peer stops.
-MAX_REPEATS: Final = 3
-#: The reasons for such a failure: a neighbour missed its deadline, or its vector was invalid.
-OWN_REASONS: Final = ("deadline", "corrupt")
-
 
 class RingMembership:
-    """Keeps this peer in agreement with the others about the members of the ring. donor: returns a client with which this peer can copy the
-    state of another peer. timeout: how many seconds to wait until the peers agree."""
+    """Keeps a real peer in agreement with the others about the members of the ring.
+
+    algorithm: the name of the algorithm. donor: returns a client with which this peer can copy the state of another peer."""
 
     def __init__(
         self,
-        algorithm: RingAlgorithm,
+        algorithm: str,
         control: ControlLinks,
         runner: RoundRunner,
         snapshots: Snapshots,
         donor: Callable[[int], PeerClient],
-        timeout: float,
     ) -> None:
         self._algorithm = algorithm
         self._control = control
         self._runner = runner
         self._snapshots = snapshots
         self._donor = donor
-        self._timeout = timeout
-        self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
-        self._views = Views(control.coordination, self._state)
-        self._repeats = (-1, 0)  # the latest round with a failure for one of OWN_REASONS, and their number
-
-    def _state(self) -> StateId:
-        return StateId(self._algorithm.state.samples_clock, self._algorithm.finished_in)
-
-    @property
-    def is_sum_broken(self) -> bool:
-        """Whether the sum in progress can't be completed, because a member of the ring was lost."""
-        return self._views.is_sum_broken
-
-    @property
-    def is_superseded(self) -> bool:
-        """Whether the other members of the ring have agreed to continue with a state that this peer does not have."""
-        return self._views.view is not None and not self._views.is_current
 
     def update(self) -> None:
         """Continue the agreement. Call this after each change of links, of other peers' records, or of this peer's state."""
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-        before = self._views.view
-        again_at = self._views.update(self._loop.time())
-        if again_at is not None:
-            self._timer = self._loop.call_at(again_at, self.update)
-        if self._views.is_sum_broken:
-            self._runner.cancel_exchanges()
-        if (view := self._views.view) is not None and view is not before:
+        self.stop()
+        host, now = self._runner.host, time.monotonic()
+        assert host.views is not None
+        before = host.views.view
+        if (again_at := host.update_view(now)) is not None:
+            self._timer = asyncio.get_running_loop().call_later(again_at - now, self.update)
+        if host.is_sum_broken:
+            self._runner.exchanges_changed.set()
+        if (view := host.views.view) is not None and view is not before:
             members = ", ".join(map(str, view.members))
             fields = event("view", epoch=view.epoch, members=list(view.members), round=self._control.round)
             log.info("peer %d: the members of the ring are now peers %s", self._control.peer, members, extra=fields)
         self._control.state_changed.set()
 
     def stop(self) -> None:
-        """Take part in no further agreement."""
+        """Cancel the timer of the agreement."""
         if self._timer is not None:
             self._timer.cancel()
 
-    def round_ended(self) -> None:
-        """Continue the agreement on the members after a round. The model must already contain the update of this round."""
-        self._views.state_is_whole()
-        self.update()
-
-    async def begin_round(self) -> None:
-        """Wait until this peer has the state with which the other members start the next round. If it has missed a round, copy the state of
-        another member. This changes `ControlLinks.round`. Raises Stopped or Fatal."""
-        while not await self._is_current():
-            await self._catch_up(ends_round=False)
-        self._views.begin_round()
-
-    async def get_view(self, effect: GetView) -> View | None:
-        """Wait until the peers agree on the members of the next sum, and return these members (the view).
-
-        Return None if this peer has copied a state that already contains the result. Raises Superseded if the others have finished the
-        round without its gradients. Also raises Stopped or Fatal."""
-        if effect.failed is not None:
-            assert isinstance(effect.failed, RoundBroken)
-            self._count_repeat(effect.failed)
-            self._views.sum_failed(self._loop.time())
-            self.update()
-        while not await self._is_current():
-            if not self._views.contains_contribution():
-                raise Superseded
-            if await self._catch_up(ends_round=True):
-                return None
-        return self._views.begin_sum()
-
-    def _count_repeat(self, failed: RoundBroken) -> None:
-        """Count a failed sum, which must be repeated. Raise Fatal if the sum of this round was already repeated MAX_REPEATS times."""
-        if failed.reason not in OWN_REASONS or self.is_sum_broken:
-            return
-        round, count = self._repeats
-        self._repeats = self._control.round, count + 1 if round == self._control.round else 1
-        if self._repeats[1] > MAX_REPEATS:
-            why = f"the exchange with peer {failed.peer} failed {MAX_REPEATS + 1} times ({failed.reason})"
-            advice = "if the link is slow, use a longer --round-timeout"
-            raise Fatal(ExitCode.LOST, f"peer {self._control.peer}: {why}; {advice}")
-
-    async def _is_current(self) -> bool:
-        """Wait until the peers agree on the members of the ring. Return whether this peer has the state with which they continue."""
-        until = self._loop.time() + self._timeout
-        while self._views.view is None:
-            self._control.state_changed.clear()
-            self._runner.check_stop()
-            if self._loop.time() >= until:
-                raise Fatal(ExitCode.LOST, self._no_agreement())
-            with suppress(TimeoutError):
-                async with asyncio.timeout_at(until):
-                    await self._control.state_changed.wait()
-        self._runner.check_stop()
-        return self._views.is_current
-
-    def _no_agreement(self) -> str:
-        """Return the error message for the case that the peers did not agree on the members of the ring in time."""
-        own = self._control.coordination.members.own
-        missing_links = f"; it has no link to peers {', '.join(map(str, own.broken_links))}" if own.broken_links else ""
-        return f"peer {own.slot} and the others did not agree on the members of the ring within {self._timeout:g} s{missing_links}"
-
-    async def _catch_up(self, *, ends_round: bool) -> bool:
-        """Copy the state with which the members continue. Return whether this peer has it now. ends_round: whether it is the result of the
-        round in which this peer is, or else the state before the next round."""
-        views = self._views
-        target, round = views.target, views.target_round - ends_round
-        views.begin_copy()
-        has_state = self._state() == target
+    async def catch_up(self, action: CatchUp) -> bool:
+        """Carry out the action, and return its result. Raises Fatal if the copy takes too long."""
+        if not action.sources:
+            await self._runner.resume(action.round)
+            return True
+        seconds = self._runner.host.settings.agreement_timeout / 2  # the other members wait for this peer
         try:
-            if has_state:
-                await self._runner.resume(round)
-            async with asyncio.timeout(self._timeout / 2):  # the other members wait for this peer
-                # Sorted by the distance from this peer, so that several peers copy from different ones.
-                num_slots, peer = self._control.coordination.members.num_slots, self._control.peer
-                for source in sorted(views.sources, key=lambda slot: (slot - peer) % num_slots):
-                    has_state = has_state or await self._copy(source, target, round)
+            async with asyncio.timeout(seconds):
+                for source in action.sources:
+                    if await self._copy(source, action):
+                        return True
         except TimeoutError:
-            message = f"peer {self._control.peer} could not copy the model within {self._timeout / 2:g} s, while the others waited for it"
-            raise Fatal(
-                ExitCode.LOST, f"{message}; its link is too slow for --algorithm {self._algorithm.name}"
-            ) from None
-        finally:
-            if not (has_state and ends_round):  # otherwise `round_ended` does this later
-                views.state_is_whole()
-                self.update()
-        if not has_state:
-            await asyncio.sleep(RETRY_SECONDS)
-        return has_state
+            message = f"peer {self._control.peer} could not copy the model within {seconds:g} s, while the others waited for it"
+            raise Fatal(ExitCode.LOST, f"{message}; its link is too slow for --algorithm {self._algorithm}") from None
+        return False
 
-    async def _copy(self, source: int, target: StateId, round: int) -> bool:
+    async def _copy(self, source: int, action: CatchUp) -> bool:
         """Copy the state of another peer, if it is the wanted one, and continue in its round. Return whether the state was copied."""
         try:
             snapshot = await self._snapshots.fetch(self._donor(source))
-            if (snapshot.samples_clock, snapshot.algorithm.get("finished_in")) != target:
+            if (snapshot.samples_clock, snapshot.algorithm.get("finished_in")) != action.target:
                 return False
-            await self._snapshots.take_over(snapshot, round)
+            await self._snapshots.take_over(snapshot, action.round)
         except (PeerUnreachable, BadSnapshot) as missing:
             log.info("peer %d did not get the state of peer %d: %s", self._control.peer, source, missing)
             return False
-        fields = event("caught-up", neighbor=source, round=round)
+        fields = event("caught-up", neighbor=source, round=action.round)
         log.warning("peer %d continues with the state of peer %d", self._control.peer, source, extra=fields)
         return True

@@ -14,11 +14,12 @@ import torch
 from torch import Tensor
 
 from grapevine.daemon.control_links import ControlLinks
-from grapevine.daemon.round_runner import RoundRunner, Stopped, Superseded
+from grapevine.daemon.round_runner import RoundRunner
 from grapevine.daemon.snapshots import Snapshots
 from grapevine.daemon.stepping import Stepping
 from grapevine.exit_codes import ExitCode, Fatal
 from grapevine.gossip.effects import Accumulated, AddUp, BatchGradient
+from grapevine.gossip.host import Stopped, Superseded
 from grapevine.sharing.contribution import Contribution
 from grapevine.sharing.events import Begin, Donate, Ended, Event, Failed, Load, Result
 from grapevine.sharing.messages import Done, Gradient, Origin, Plan
@@ -130,7 +131,7 @@ class TaskSteps:
         """Wait until something has changed. Raises Stopped if the training ends, and Fatal if this peer can't take part."""
         if self._done is None and self._state is None and not self.has_ended and self._fatal is None:
             self._control.state_changed.clear()
-            self._runner.check_stop()
+            self._runner.host.check_stop()
             await self._control.state_changed.wait()
         if self._fatal is not None:
             raise self._fatal

@@ -1,7 +1,7 @@
 """The interface of a distributed training algorithm.
 
 Each algorithm implements one paper in one file of peer/gossip/algorithms/. Its `round` is a generator that yields effects, which are the
-actions that it asks its host to do (effects.py). The host is the daemon or the simulator. It carries out each effect, and sends the answer
+actions that it asks its host to do (effects.py). The host (host.py) carries out each effect, and sends the answer
 back into the generator. docs/contributing/add-an-algorithm.md lists the steps to add an algorithm.
 """
 
@@ -151,11 +151,11 @@ class ScheduleOptions:
 class RoundBroken(Exception):
     """The round can't be completed, because this peer has lost the link to a peer that the algorithm needs.
 
-    needs: describes the necessary peers in the error message. The default is for sums along a ring of all peers. The daemon repeats such a
-    sum without the lost peer (views.py), but the simulator can't.
+    needs: describes the necessary peers in the error message. A sum along a ring needs none, because it is repeated without the lost
+    peer (views.py).
     """
 
-    def __init__(self, peer: int, reason: str, needs: str = "every peer in the simulator") -> None:
+    def __init__(self, peer: int, reason: str, needs: str = "every peer") -> None:
         super().__init__(f"peer {peer} was lost in the middle of a round ({reason})")
         self.peer = peer
         self.reason = reason
@@ -291,10 +291,6 @@ class Algorithm(ABC):
         """The peers that compute no gradients, such as a parameter server. The others do not wait for them at the end of a round."""
         return frozenset()
 
-    def gathers_from(self, peer: int) -> bool:
-        """Return whether this peer receives all vectors of that peer with the effect `Gather`."""
-        return False
-
     def required_role(self, peer: int) -> str:
         """Return what that peer is for this one (such as "its parameter server"), for error messages, if this peer can't continue without
         it. Otherwise return ""."""
@@ -331,9 +327,6 @@ class ParameterServerAlgorithm(Algorithm):
     def make_schedule(cls, options: ScheduleOptions) -> Schedule:
         assert isinstance(options.own, HasParameterServer)
         return FixedSchedule(star(options.topology, options.own.head, cls.name))
-
-    def gathers_from(self, peer: int) -> bool:
-        return self.state.peer == self.options.head
 
     def required_role(self, peer: int) -> str:
         return f"its parameter server, peer {peer}" if peer == self.options.head else ""

@@ -1,6 +1,6 @@
 """The control protocol of one peer. It decides for which peers this one waits, and when its round ends.
 
-The daemon and the simulator (the hosts) use the same implementation. They pass in each event with the time, and a `Sender` for messages.
+The daemon and the simulator use the same implementation. They pass in each event with the time, and a `Sender` for messages.
 This module uses no clock, no network and no thread.
 
 Peers send two kinds of control messages:
@@ -68,6 +68,8 @@ class Coordination:
     closed_by: the peer that closed the last round first, according to the messages that have arrived.
     waited_for: the peers for which this peer waited at the end of the last round, after it had finished its own batch. With closing policy
     `barrier` this is the last peer to finish. Empty if this peer did not wait.
+    new_links: the peers to which there is a new link, on which no exchange has started yet.
+    requests: without common rounds, the peers that have started to send a vector, each with the number of its round.
     has_begun: whether another peer trains already.
     is_late: whether the others began to train without this peer. Then it must copy the state of a peer that trains. `has_begun` and
     `is_late` are valid until this peer trains.
@@ -95,7 +97,7 @@ class Coordination:
         ),
         *("_own_closed", "_payload_means_closed", "_reached", "_round_timeout", "_schedule", "_sender", "_sent_closed"),
         *("_view_of", "_was_first", "_without_link", "closed", "closed_by", "has_begun", "is_late", "is_open"),
-        *("members", "opened_at", "own_done", "peer", "round", "suspects", "waited_for"),
+        *("members", "new_links", "opened_at", "own_done", "peer", "requests", "round", "suspects", "waited_for"),
     )
 
     def __init__(
@@ -123,6 +125,8 @@ class Coordination:
         self.is_open = self.has_begun = self.is_late = False
         self.closed_by = self.peer
         self.waited_for: tuple[int, ...] = ()
+        self.new_links: set[int] = set()
+        self.requests: dict[int, int] = {}
         self._schedule = schedule
         self._closing = closing
         self._has_rounds = closing.closed_sent_at != "never"
@@ -448,6 +452,7 @@ class Coordination:
         """
         was_broken = peer in self._without_link
         self._links[peer] = process
+        self.new_links.add(peer)
         self.suspects.mark_alive(peer)
         if self.members.own.round != self.round:
             self._publish(self.members.own, now)
@@ -464,6 +469,7 @@ class Coordination:
         """Handle the end of a connection. Return whether this is a new loss of the peer. It is not if the peer had left the run, or if this
         peer already did not wait for it any more."""
         self._links.pop(peer, None)
+        self.requests.pop(peer, None)  # the vector can't arrive any more
         self.members.link_down(peer)
         self._without_link.add(peer)
         self._links_changed(now)
@@ -524,12 +530,11 @@ class Coordination:
         Return the same classification as `receive_closed`. None: the vector proves nothing about the current round or a later one.
         """
         self._message_arrived(sender)
+        if not self._has_rounds:
+            self.requests[sender] = round
+            return None
         implied = round if self._payload_means_closed else round - 1
-        return (
-            None
-            if implied < self.round or not self._has_rounds
-            else self._record_closed(Closed(sender, implied), sender, now)
-        )
+        return None if implied < self.round else self._record_closed(Closed(sender, implied), sender, now)
 
     def _message_arrived(self, peer: int) -> None:
         if self.suspects and self.suspects.mark_alive(peer):

@@ -37,6 +37,11 @@ class DeadlineBounds:
     mads: float = 8.0
     warm_up: int = 8
 
+    @property
+    def shortest(self) -> float:
+        """No deadline is earlier than this number of seconds."""
+        return min(self.least, self.most)
+
 
 PRESETS: Mapping[str, DeadlineBounds] = {
     "local": DeadlineBounds(least=2.0, most=20.0),

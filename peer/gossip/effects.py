@@ -1,7 +1,7 @@
 """Effects: the actions that a training algorithm asks its host to do, such as "compute gradients" or "exchange these vectors".
 
-One round of an algorithm is a generator that yields effects. The host is the daemon or the simulator. It carries out each effect, and sends
-the answer back into the generator. So an algorithm needs no clock, socket or thread.
+One round of an algorithm is a generator that yields effects. The host (host.py) carries out each effect, and sends the answer back into the
+generator. So an algorithm needs no clock, socket or thread.
 
     effect                    answer
     Accumulate, MakeSteps     Accumulated
@@ -242,12 +242,6 @@ class Inbox(NamedTuple):
 
     vectors: Mapping[int, Tensor]
     lost: Mapping[int, str] = MappingProxyType({})
-
-
-def deliver(effect: Exchange, vectors: Mapping[int, Tensor], lost: Mapping[int, str]) -> Inbox:
-    """Return the answer to an exchange whose vectors have arrived. Before that, copy them into the buffers of the exchange."""
-    received = {j: effect.buffers[j].copy_(vector) if j in effect.buffers else vector for j, vector in vectors.items()}
-    return Inbox(received, lost)
 
 
 Answer: TypeAlias = Accumulated | BatchGradient | Inbox | tuple[Accumulated, Inbox] | EitherAnswer | View

@@ -32,6 +32,7 @@ from grapevine.gossip.counts import is_count, read_count
 from grapevine.gossip.delivery import Delivery
 from grapevine.gossip.effects import Answer, Effect, Exchange, GetView, Inbox, View
 from grapevine.gossip.shards import EncodedShards, Float32Shards
+from grapevine.gossip.views import StateId
 from grapevine.topology import RingSchedule, Schedule, TopologyError, build
 
 PHASES = 1 << 12
@@ -186,6 +187,9 @@ class RingAlgorithm(Algorithm):
         super().__init__(state)
         self.ring = Ring(state, self.whole_bytes)
         self.finished_in = 0
+
+    def state_id(self) -> StateId:
+        return StateId(self.state.samples_clock, self.finished_in)
 
     @classmethod
     def num_shards(cls, num_peers: int, num_elements: int, wire: WireFormat) -> int:

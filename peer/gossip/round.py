@@ -1,13 +1,4 @@
-"""How the daemon and the simulator (the hosts) run one round of an algorithm, and the report of a finished round.
-
-A host runs a round like this:
-
-    generator = algorithm.round(schedule.plan(k, peer))
-    step = advance(generator, None)                     # run until the first effect
-    while not isinstance(step, Update):
-        answer = ...                                    # carry out the effect: compute gradients, exchange vectors, ...
-        step = advance(generator, answer)               # run until the next effect; the daemon uses a thread if this takes long
-    report = RoundReport.of(plan, step, coordination, timing, algorithm.state)
+"""The report of a finished round, and the function that lets an algorithm continue its round.
 
 Only `advance` may change the model of a peer. Metrics, log, status page and summary are all computed from the reports.
 """

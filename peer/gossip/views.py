@@ -58,11 +58,12 @@ class Views:
     view: the current view. None until the peers agree.
     target, target_round: the state and the round with which the peers of the view continue.
     sources: the peers that have this state.
-    is_current: whether this peer has this state. Otherwise it must copy the state."""
+    is_current: whether this peer has this state. Otherwise it must copy the state.
+    is_assumed: whether the view is that of `assume_all`. Set this to False when a link is lost or another peer makes a proposal."""
 
     def __init__(self, coordination: Coordination, state: Callable[[], StateId]) -> None:
         self.view: View | None = None
-        self.is_current = False
+        self.is_current = self.is_assumed = False
         self.target = StateId()
         self.target_round = 0
         self.sources: list[int] = []
@@ -78,6 +79,12 @@ class Views:
         self._has_failed = False  # the last sum failed, so a new view is necessary
 
     # events
+
+    def assume_all(self) -> None:
+        """Begin with a view of all peers, without an agreement. This is for simulations, in which all peers train from the beginning."""
+        self._last = self._wanted = tuple(range(self._coordination.members.num_slots))
+        self.view = self._agreed = View(0, self._wanted)
+        self.is_current = self.is_assumed = True
 
     def begin_round(self) -> None:
         """Handle the beginning of a round, in which this peer has a new vector for the sum. An earlier vector for the same round must have
@@ -99,11 +106,17 @@ class Views:
         if not self.is_sum_broken:  # otherwise another member has already begun a later epoch
             self._has_failed, self._since = True, now
         self._summing_from = self.view = None
+        self.is_assumed = False
 
-    def begin_copy(self) -> None:
-        """Record that this peer begins to copy the state of another one. Until the copy is complete, this peer proposes no members for the
-        next sum."""
+    def begin_copy(self) -> list[int]:
+        """Record that this peer begins to copy the state of another one. Until the copy is complete, it proposes no members for the next
+        sum. Return the peers from which to copy, or none if this peer has the state already and only needs the round."""
         self._is_copying = True
+        if self._state() == self.target:
+            return []
+        # Sorted by the distance from this peer, so that several peers copy from different ones.
+        peer, num_slots = self._coordination.peer, self._coordination.members.num_slots
+        return sorted(self.sources, key=lambda slot: (slot - peer) % num_slots)
 
     def state_is_whole(self) -> None:
         """Handle the end of a round or of a copy. After this, the training state of this peer must not change until the next sum."""
@@ -133,6 +146,8 @@ class Views:
     def update(self, now: float) -> float | None:
         """Propose which peers should take part in the next sum, if that is due, and update `view`. Return the time at which the host must
         call this method again at the latest. None: only after the next change."""
+        if self.is_assumed:
+            return None
         coordination = self._coordination
         own = coordination.members.own
         if own.state not in (State.READY, State.TRAINING):

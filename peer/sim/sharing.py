@@ -24,8 +24,8 @@ from grapevine.sharing.steps import Steps
 from grapevine.sim.device import Device
 
 if TYPE_CHECKING:
-    from grapevine.sim.environment import Environment
-    from grapevine.sim.host import SimPeer
+    from grapevine.sim.driver import SimPeer
+    from grapevine.sim.simulator import Simulation
 
 #: So many of the last sums of large vectors are kept, for peers that are late.
 KEPT_SUMS: Final = 16
@@ -86,7 +86,7 @@ class SharedSteps:
     def __init__(
         self,
         host: SimPeer,
-        environment: Environment,
+        environment: Simulation,
         all_steps: Sequence[SharedSteps],
         sums: dict[tuple[int, int, int], Sum],
         chunk_samples: int,
@@ -346,7 +346,7 @@ class SharedSteps:
         state.params.copy_(copied.model)
         if copied.optimizer:
             cast(Any, state.optimizer).load_state_dict(copied.optimizer)
-        self._host.round = copied.round
+        self._host.coordination.round = copied.round
         if self.steps.has_ended:
             self._environment.training_ended(self._host)
         else:

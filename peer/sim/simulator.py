@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from typing import Final
 
 import torch
@@ -24,6 +24,7 @@ from grapevine.assembly import (
     make_model,
     make_optimizer,
     make_policy,
+    make_round_settings,
     make_scenario,
     make_schedule,
     make_shares,
@@ -39,20 +40,18 @@ from grapevine.config import TIMING, Config
 from grapevine.exit_codes import ExitCode, Fatal
 from grapevine.gossip.algorithm import Algorithm, Optimizer, RoundBroken
 from grapevine.gossip.algorithms import ALGORITHMS
-from grapevine.gossip.delivery import PRESETS
 from grapevine.gossip.gossip_round import payload_bytes
 from grapevine.gossip.round import RoundReport
 from grapevine.scenario import Network
-from grapevine.sim.accumulating import AccumulatingPeer
 from grapevine.sim.device import Device, GradientSource, NoGradients, TaskGradients
+from grapevine.sim.driver import SimPeer
 from grapevine.sim.events import EventQueue
-from grapevine.sim.host import SimPeer
 from grapevine.sim.network import NetworkModel
 from grapevine.sim.prefetching import Prefetcher, start_prefetcher
 from grapevine.sim.sharing import PartDevice, SharedSteps, Sum
 from grapevine.statistics.figures import Measured, PeerSummary
 from grapevine.statistics.observation import Observation, consensus_distance, model_of, time_at_loss
-from grapevine.training.accumulator import NONFINITE_LIMIT, InFlight
+from grapevine.training.accumulator import NONFINITE_LIMIT
 from grapevine.training.chunk import LocalGradientWorker
 from grapevine.training.evaluate import Evaluator
 from grapevine.training.task import load_task
@@ -123,29 +122,24 @@ class Simulation:
         self.evaluator: Evaluator | None = None
         self.rounds = 0
         self._progress = progress
+        self._max_rounds = [max_rounds(config, peer) for peer in range(config.peers)]
+        self._redraws_graph = config.method.redraws_graph
         self._linked: list[set[int]] = [set() for _ in range(config.peers)]
         self._num_running = config.peers
         self._params = torch.zeros(config.peers, 0)
         self._num_parameters = num_parameters
         self._full_bytes = _payload_bytes(config, num_parameters)
-        self._num_shards = ALGORITHMS[config.algorithm].num_shards(config.peers, num_parameters, make_wire(config))
+        num_shards = ALGORITHMS[config.algorithm].num_shards
+        self._num_shards = cache(partial(num_shards, num_elements=num_parameters, wire=make_wire(config)))
         self._sized = False
         self._prefetcher: Prefetcher | None = None
         self.crashed: set[int] = set()
         # For each pair of peers: how many interruptions of the network separate them now. Several can overlap.
         self._num_cuts: Counter[tuple[int, int]] = Counter()
-        self.peers: list[SimPeer] = []
+        self.peers: list[SimPeer] = []  # each peer keeps this list, so it exists before them
+        settings = make_round_settings(config)
         self.peers += [
-            SimPeer(
-                i,
-                self,
-                algorithm,
-                device,
-                make_policy(config, i),
-                in_flight=InFlight(config.in_flight),
-                round_timeout=config.round_timeout,
-                bounds=PRESETS[config.preset],
-            )
+            SimPeer(i, self, algorithm, device, make_policy(config, i), settings)
             for i, (algorithm, device) in enumerate(self._make_parts(exact))
         ]
 
@@ -204,22 +198,28 @@ class Simulation:
                 TaskGradients(gradient_worker, stream, fuse=fuse, prefetcher=self._prefetcher),
             )
 
-    # the `Environment` of the peers
+    # for the peers
 
     def linked_peers(self, peer: int) -> set[int]:
+        """Return the peers that are connected with this peer. The set is updated when connections break or return."""
         return self._linked[peer]
 
-    def vector_bytes(self, vector: Tensor) -> int:
+    def vector_bytes(self, vector: Tensor, num_members: int = 0) -> int:
         """Return how many bytes a vector takes in a message. With the task `timing`, all vectors are empty, so the size is computed from
-        num_parameters."""
+        num_parameters. num_members: how many peers form the ring of the sender, if not all."""
         if self._sized:
             return vector.numel() * vector.element_size()
-        return self._full_bytes // self._num_shards
+        return self._full_bytes // self._num_shards(num_members or len(self.peers))
+
+    def model_bytes(self) -> int:
+        """Return how many bytes a copy of the model takes in a message."""
+        return self._params[0].nbytes if self._sized else 4 * self._num_parameters
 
     def round_ended(self, peer: SimPeer, report: RoundReport) -> bool:
+        """Handle the report of a round that this peer has finished. Return whether the peer must begin another round."""
         if peer.round > self.rounds:
             self.rounds = peer.round
-        most, samples = max_rounds(self.config, peer.peer), peer.algorithm.state.samples_clock
+        most, samples = self._max_rounds[peer.peer], peer.algorithm.state.samples_clock
         is_last_sample = samples >= (self.config.max_samples or math.inf)
         if is_last_sample or (most is not None and peer.round >= most):
             self._set_stop_reason(
@@ -231,28 +231,32 @@ class Simulation:
                 peer.leave()
                 self._count_stopped_peer()
             return False
-        if self.config.method.redraws_graph:
+        if self._redraws_graph:
             self._link_up(peer.peer, peer.round)
         return True
 
     def training_ended(self, peer: SimPeer) -> None:
+        """End the rounds of this peer, because the peers that share their batches have completed the training."""
         if not peer.has_finished:
             assert peer.sharing is not None
             peer.has_finished, peer.ended_at = True, self.event_queue.now
             peer.sharing.end()
             self._count_stopped_peer()
 
-    def broken(self, peer: SimPeer, error: RoundBroken) -> None:
-        """End the run, because a peer can't finish a round without another peer, which is missing. If the missing peer has crashed, the run
-        counts as failed. If it has left in order, the run has only ended. Real runs have the same rule."""
-        if peer.coordination.members.has_left(error.peer):
+    def broken(self, peer: SimPeer, error: RoundBroken | Fatal) -> None:
+        """End the run, because a peer can't finish a round. If it needs another peer that has left in order, the run has only ended.
+        Otherwise the run counts as failed. Real runs have the same rule."""
+        if isinstance(error, RoundBroken) and peer.coordination.members.has_left(error.peer):
             self._set_stop_reason(f"peer {error.peer} left, and {self.config.algorithm} needs {error.needs}")
         else:
-            self.failure = Fatal(ExitCode.LOST, error.sentence(self.config.algorithm))
+            self.failure = (
+                error if isinstance(error, Fatal) else Fatal(ExitCode.LOST, error.sentence(self.config.algorithm))
+            )
             self._set_stop_reason(self.failure.sentence)
         self.event_queue.stopped = True
 
-    def diverged(self, peer: AccumulatingPeer) -> bool:
+    def diverged(self, peer: SimPeer) -> bool:
+        """End the run if this peer has computed too many NaN or infinite gradients in a row. Return whether it ends."""
         in_a_row = peer.device.nonfinite_in_a_row
         if in_a_row < NONFINITE_LIMIT:
             return False

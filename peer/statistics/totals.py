@@ -28,11 +28,6 @@ class Exchanges:
         self.seconds[peer] = self.seconds.get(peer, 0.0) + seconds
         self.number[peer] += 1
 
-    def add_wait(self, last: int, waited: float) -> None:
-        """Add the time for which a round waited for its exchanges. last: the neighbour whose exchange ended last. waited: the time in
-        seconds."""
-        self.waited[last] = self.waited.get(last, 0.0) + waited
-
 
 @dataclass(slots=True)
 class Totals:

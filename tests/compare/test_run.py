@@ -347,14 +347,14 @@ def test_repeated_names_run_once_and_an_empty_list_is_an_error(grapevine: Grapev
 
 def test_a_failed_run_is_reported_in_the_terminal_and_on_the_page(grapevine: Grapevine, tmp_path: Path) -> None:
     file, out = tmp_path / "crash.toml", tmp_path / "out"
-    file.write_text("[[crash]]\npeer = 1\nat = '300ms'\n")
+    file.write_text("[[crash]]\npeer = 0\nat = '300ms'\n")
     words = [
         "compare",
         "--simulate",
         "--scenario",
         str(file),
         "--algorithms",
-        "ring-all-reduce",
+        "sync-sgd",
         "--peers",
         "4",
         "--seeds",
@@ -364,9 +364,9 @@ def test_a_failed_run_is_reported_in_the_terminal_and_on_the_page(grapevine: Gra
         *words, "--closings", "barrier,first", "--max-rounds", "60", "--target-loss", "1.9", "--out", str(out)
     )
     assert done.code == 0, done.err
-    assert "ring-all-reduce needs every peer" in done.out
+    assert "sync-sgd needs its parameter server" in done.out
     page = (out / "report.html").read_text()
-    assert "ring-all-reduce needs every peer" in page
+    assert "sync-sgd needs its parameter server" in page
     assert "2 runs failed" in page
     assert "methods missed the target" not in page
 

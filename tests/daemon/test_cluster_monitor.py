@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from grapevine.daemon import awaited_peers
+from grapevine.daemon import round_runner
 from grapevine.daemon.peer import Peer
 from grapevine.gossip import digest as digests
 from grapevine.web import cluster_monitor
@@ -91,7 +91,7 @@ async def test_every_page_shows_the_peers_that_the_open_round_waits_for(
     options: dict[str, object], waits: dict[int, list[int]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With a barrier, each round waits for all peers. Peer 3 stops computing in the middle of a round, but keeps its connections."""
-    monkeypatch.setattr(awaited_peers, "REPORT_AFTER_SECONDS", 0.3)
+    monkeypatch.setattr(round_runner, "SHOWN_WAIT_SECONDS", 0.3)
     chosen = config(
         **options, closing="barrier", max_rounds=None, chunks=1, chunk_seconds=0.016, straggler=("3=pause:60s@500ms",)
     )
@@ -101,13 +101,13 @@ async def test_every_page_shows_the_peers_that_the_open_round_waits_for(
             await until(lambda peer=peer: {j: awaited for j, (awaited, _) in waits_on_page_of(peer).items()} == waits)  # type: ignore[misc]
         before = waits_on_page_of(rig.peers[1])
         await until(lambda: all(waits_on_page_of(rig.peers[1])[j][1] > before[j][1] + 0.5 for j in waits))
-        assert rig.peers[3].runner.awaited_peers.digest_fields() == {}
+        assert rig.peers[3].runner.awaited_peers() == {}
 
 
 async def test_a_page_shows_the_peers_that_wait_for_an_exchange(monkeypatch: pytest.MonkeyPatch) -> None:
     """With ring all-reduce, each peer waits for the parts of the sum that its neighbours send. After some rounds, no part arrives any
     more."""
-    monkeypatch.setattr(awaited_peers, "REPORT_AFTER_SECONDS", 0.3)
+    monkeypatch.setattr(round_runner, "SHOWN_WAIT_SECONDS", 0.3)
     rig = Rig(config(algorithm="ring-all-reduce", closing="first", max_rounds=None, chunks=1, chunk_seconds=0.016))
     wiring = rig.network.wiring = FaultyWiring()
     async with running(rig):
@@ -119,9 +119,7 @@ async def test_a_page_shows_the_peers_that_wait_for_an_exchange(monkeypatch: pyt
         for peer, (awaited, seconds) in waits_on_page_of(zero).items():
             assert set(awaited) <= {(peer - 1) % 4, (peer + 1) % 4}
             assert seconds >= 0.3
-    assert all(peer.runner.awaited_peers.digest_fields() == {} for peer in rig.peers), (
-        "a cancelled round waits for no peer"
-    )
+    assert all(peer.runner.awaited_peers() == {} for peer in rig.peers), "a cancelled round waits for no peer"
 
 
 async def test_a_page_shows_that_a_peer_is_cut_off_and_that_it_is_back() -> None:
@@ -204,7 +202,7 @@ async def test_peers_without_a_link_to_a_lost_peer_also_see_that_it_is_lost() ->
             control = rig.peers[i]._control
             assert control is not None
             # As after a missed deadline; the next control message of peer 2 would make it alive again.
-            control.deadline_missed(2)
+            control.coordination.mark_timed_out(2)
             assert rig.peers[i].monitor.membership(2) == "suspect"
             wiring.cut(2, i)
         assert all(rig.peers[i].monitor.membership(2) == "alive" for i in (0, 4, 5)), (

@@ -50,7 +50,7 @@ def linked(links: Links) -> ControlLinks:
     for peer in (1, 3):
         control.on_link_up(peer, peer)
         control.on_members(peer, [Member(peer, version=1, process=peer, state=State.TRAINING)])
-    control.open()
+    control.coordination.open(0.0)
     links.sent.clear()
     return control
 
@@ -76,7 +76,7 @@ async def test_a_lost_link_to_a_suspect_is_logged_at_level_info(
     caplog.set_level(logging.INFO, "grapevine")
     control = linked(Links())
     caplog.clear()
-    control.deadline_missed(1)
+    control.report_loss(1, "deadline", is_new_suspect=control.coordination.mark_timed_out(1))
     for peer in (1, 3):
         control.on_link_down(peer, "cut")
     assert [(record.levelname, record.getMessage()) for record in caplog.records] == [

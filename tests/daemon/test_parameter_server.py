@@ -10,10 +10,9 @@ import pytest
 import torch
 
 from grapevine.assembly import BAD_INPUT, make_model, make_optimizer, make_schedule, make_wire
-from grapevine.daemon.round_runner import Stopwatch
 from grapevine.exit_codes import ExitCode, Fatal
 from grapevine.gossip.delivery import PRESETS
-from grapevine.gossip.effects import Answer, Effect
+from grapevine.gossip.host import Action
 from grapevine.gossip.round import RoundReport
 from grapevine.sim.simulator import Simulation
 from grapevine.statistics.figures import PeerSummary
@@ -208,11 +207,11 @@ async def test_ad_psgd_averages_again_with_a_peer_that_was_suspended(monkeypatch
         runner = rig.peers[1].runner
         carry_out = runner._carry_out
 
-        async def paused(round: int, effect: Effect, clock: Stopwatch) -> Answer | None:
+        async def paused(action: Action) -> object:
             if not paused_at:
                 paused_at.append(rig.peers[0].runner.totals.rounds)
                 await asyncio.sleep(1.5)
-            return await carry_out(round, effect, clock)
+            return await carry_out(action)
 
         runner._carry_out = paused  # type: ignore[method-assign]
         async with asyncio.timeout(20):

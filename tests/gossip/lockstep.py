@@ -28,7 +28,6 @@ from grapevine.gossip.effects import (
     Inbox,
     Reply,
     View,
-    deliver,
 )
 from grapevine.gossip.round import advance
 from grapevine.gossip.wire_dtype import WireDtype
@@ -41,6 +40,12 @@ Gradients = Callable[[int, int, Tensor], tuple[Tensor, int]]
 IsLost = Callable[[int, int, int], bool]
 #: Returns the mean training loss of a peer: (round, peer, parameters [d]) -> loss.
 TrainingLoss = Callable[[int, int, Tensor], float]
+
+
+def deliver(effect: Exchange, vectors: Mapping[int, Tensor], lost: Mapping[int, str]) -> Inbox:
+    """Return the answer to an exchange whose vectors have arrived. Before that, copy them into the buffers of the exchange."""
+    received = {j: effect.buffers[j].copy_(vector) if j in effect.buffers else vector for j, vector in vectors.items()}
+    return Inbox(received, lost)
 
 
 def changing_losses(round: int, i: int, x: Tensor) -> float:

@@ -11,10 +11,10 @@ from torch import Tensor
 
 from grapevine.gossip.algorithm import PeerState, RoundBroken
 from grapevine.gossip.compression import wire_format
-from grapevine.gossip.effects import Answer, Effect, Exchange, GetView, Inbox, View, deliver
+from grapevine.gossip.effects import Answer, Effect, Exchange, GetView, Inbox, View
 from grapevine.gossip.ring import WHOLE_BYTES, Ring, sends_whole_vectors
 from grapevine.gossip.wire_dtype import WireDtype
-from tests.gossip.lockstep import PlainSGD
+from tests.gossip.lockstep import PlainSGD, deliver
 
 D = 13
 FP32 = wire_format(WireDtype.parse("fp32"))

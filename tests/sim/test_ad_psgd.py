@@ -9,7 +9,7 @@ import torch
 
 from grapevine.config import Config
 from grapevine.gossip.round import RoundReport
-from grapevine.sim.host import SimPeer
+from grapevine.sim.driver import SimPeer
 from grapevine.sim.simulator import Simulation
 from tests.daemon.rig import config
 

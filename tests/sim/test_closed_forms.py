@@ -12,7 +12,7 @@ import pytest
 
 from grapevine.config import Config, validated
 from grapevine.gossip.round import RoundReport
-from grapevine.sim.host import SimPeer
+from grapevine.sim.driver import SimPeer
 from grapevine.sim.simulator import Simulation
 
 PEERS = CHUNKS = 8

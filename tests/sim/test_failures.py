@@ -8,18 +8,20 @@ from __future__ import annotations
 import inspect
 import sys
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import pytest
+import torch
 
 from grapevine.exit_codes import ExitCode
 from grapevine.gossip.algorithms import ALGORITHMS
 from grapevine.gossip.closing import CLOSINGS
 from grapevine.gossip.coordination import Status
+from grapevine.gossip.ring import RingAlgorithm
 from grapevine.sim.simulate import simulate
 from grapevine.sim.simulator import Simulation
 from grapevine.training.stragglers import TraceEnded
-from tests.daemon.rig import config
+from tests.daemon.rig import TASK, config
 
 
 def play(tmp_path: Path, scenario: str, **options: object) -> Simulation:
@@ -86,11 +88,52 @@ def test_a_crash_drops_the_exchanges_of_that_peer_and_delays_no_other(
     assert summary["stop_reason"] == "crashed"
 
 
-def test_a_crash_ends_the_run_of_a_ring_with_an_error(tmp_path: Path) -> None:
-    run = play(tmp_path, "[[crash]]\npeer = 2\nat = '5s'\n", algorithm="ring-all-reduce")
-    assert run.failure is not None
-    assert "ring-all-reduce needs every peer" in run.failure.sentence
-    assert run.event_queue.now < 7
+@pytest.mark.parametrize("closing", ["first", "barrier"])
+@pytest.mark.parametrize("algorithm", ["ring-all-reduce", "slowmo", "diloco"])
+def test_a_ring_continues_without_a_crashed_peer(tmp_path: Path, algorithm: str, closing: str) -> None:
+    run = play(tmp_path, "[[crash]]\npeer = 2\nat = '5s'\n", algorithm=algorithm, closing=closing)
+    assert (run.failure, run.stop_reason) == (None, "60 rounds are done")
+    assert [peer.round for peer in run.peers] == [60, 60, 12, 60, 60, 60]
+    assert {cast(RingAlgorithm, run.peers[i].algorithm).ring.view.members for i in run.alive()} == {(0, 1, 3, 4, 5)}
+    assert run.event_queue.now == pytest.approx(60 * 0.4, rel=0.02), "no peer waits for the crashed one"
+
+
+def test_a_smaller_ring_sends_larger_shards(tmp_path: Path) -> None:
+    """A member of a ring of N peers sends 2 (N - 1) / N times the model in a round. Here 2 of 3 peers remain."""
+    file = tmp_path / "crash.toml"
+    file.write_text("[[crash]]\npeer = 2\nat = '1ms'\n")
+    chosen = config(peers=3, algorithm="ring-all-reduce", task="timing", max_rounds=10, scenario=str(file))
+    run = Simulation(chosen, num_parameters=1_000_000)
+    run.run()
+    assert run.peers[0].bytes_sent == pytest.approx(10 * 4_000_000, rel=0.05)
+
+
+def ring_with_model(tmp_path: Path, scenario: str, **options: object) -> Simulation:
+    """Run ring all-reduce with AdamW on a slow network. Check that all remaining peers end with the same bits."""
+    scenario += "[network]\nlatency = '50ms'\njitter = '20ms'\n"
+    run = play(tmp_path, scenario, algorithm="ring-all-reduce", task=TASK, chunks=1, optimizer="adamw", **options)
+    assert run.failure is None
+    assert {run.peers[i].round for i in run.alive()} == {run.config.max_rounds}
+    assert all(torch.equal(model, run.models()[0]) for model in run.models())
+    return run
+
+
+def test_the_remaining_peers_of_a_ring_use_each_gradient_once_whenever_a_peer_crashes(tmp_path: Path) -> None:
+    """If no peer has finished the interrupted sum, all repeat it. Otherwise the others copy the state of a peer that has the result."""
+    crashed_samples_in_last_sum = set()
+    for at in range(40, 90, 2):
+        run = ring_with_model(tmp_path, f"[[crash]]\npeer = 2\nat = {at / 100}\n", max_rounds=5, weighting="samples")
+        batch, clock = run.config.batch_size, run.peers[0].algorithm.state.samples_clock
+        assert [run.peers[i].totals.samples for i in run.alive()] == [5 * batch] * 5
+        crashed_samples_in_last_sum.add((clock - run.samples()) / batch)
+    assert crashed_samples_in_last_sum == {0, 1}, "both cases have occurred"
+
+
+def test_a_ring_is_joined_again_after_a_partition(tmp_path: Path) -> None:
+    """The two peers that were cut off copy the state of the larger group, which has trained on more samples."""
+    run = ring_with_model(tmp_path, "[[partition]]\npeers = [0, 1]\nat = 1\nuntil = 12\n", max_rounds=50)
+    assert {cast(RingAlgorithm, peer.algorithm).ring.view.members for peer in run.peers} == {tuple(range(6))}
+    assert run.peers[0].totals.rounds < run.peers[3].totals.rounds == 50
 
 
 @pytest.mark.parametrize("closing", CLOSINGS)

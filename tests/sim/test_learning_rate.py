@@ -10,7 +10,7 @@ from grapevine.config import Config
 from grapevine.gossip.algorithms import ALGORITHMS
 from grapevine.gossip.round import RoundReport
 from grapevine.methods import METHODS
-from grapevine.sim.host import SimPeer
+from grapevine.sim.driver import SimPeer
 from grapevine.sim.simulator import Simulation
 from tests.daemon.rig import Rig, config
 from tests.daemon.tasks import Linear

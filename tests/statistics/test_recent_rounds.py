@@ -40,9 +40,7 @@ def test_a_digest_has_shares_of_the_recent_rounds() -> None:
     assert recent_rounds.digest(totals, Exchanges(), 0.0).computing == 0.0
     for round, chunks in enumerate((8, 2)):
         totals.add(report(round, chunks=chunks))
-    exchanges = Exchanges()
-    exchanges.add_wait(1, 0.25)
-    exchanges.add_wait(4, 0.5)
+    exchanges = Exchanges(waited={1: 0.25, 4: 0.5})
     digest = recent_rounds.digest(totals, exchanges, 2.0)
     assert (digest.computing, digest.waiting, digest.exchanging, digest.mixing) == (0.5, 0.25, 0.125, 0.0625)
     assert digest.finished_fraction == 10 / 16

@@ -64,9 +64,6 @@ class ADPSGD(Algorithm):
     def make_schedule(cls, options: ScheduleOptions) -> Schedule:
         return PairSchedule(options.topology, options.seed)
 
-    def gathers_from(self, peer: int) -> bool:
-        return peer < self.state.peer
-
     def round(self, plan: RoundPlan) -> RoundGenerator:
         state, size = self.state, self._message.numel()
         lost: dict[int, str] = {}
