@@ -107,6 +107,10 @@ class Outliers:
     def refusal(self, peer: int, mine: Tensor, theirs: Tensor, kind: int = MODELS) -> str | None:
         """Return why the vectors [d] of this peer and of a neighbour may not be averaged. None: they may. kind: MODELS, or CHANGES for
         vectors that are changes of models."""
+        if not mine.numel():  # a simulation without a model
+            if kind == MODELS:
+                self._accepted.append(0.0)
+            return None
         cut = ((mine[start:stop], theirs[start:stop]) for start, stop in pieces(mine.numel()))
         return self.refusal_of_pieces(peer, cut, kind)
 
