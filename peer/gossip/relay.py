@@ -36,7 +36,7 @@ import torch
 from torch import Tensor
 
 from grapevine.gossip import relay_message
-from grapevine.gossip.relay_message import Change
+from grapevine.gossip.relay_message import ModelChange
 
 #: How much less a change counts for each other process that trains at the same time. This value was found by simulations with SGD.
 OVERLAP: Final = 0.15
@@ -61,10 +61,10 @@ FASTEST: Final = 1000.0
 SILENCE: Final = (5.0, 2.0)
 
 #: Received messages as (origin, number, message). The origin is the id of the sender. Messages of the same origin are in order.
-Arrived: TypeAlias = list[tuple[bytes, int, Change]]
+Arrived: TypeAlias = list[tuple[bytes, int, ModelChange]]
 
 
-class Layout(NamedTuple):
+class VectorSizes(NamedTuple):
     """The sizes of the two parts of a model's vector: parameters, then float buffers."""
 
     num_params: int
@@ -74,7 +74,7 @@ class Layout(NamedTuple):
 class _LastMessage(NamedTuple):
     """The last message of another process, and when it arrived."""
 
-    change: Change
+    change: ModelChange
     received_at: float
 
 
@@ -105,7 +105,7 @@ class Relay:
     num_active: the number of processes that train now, including this one.
     """
 
-    def __init__(self, origin: bytes, layout: Layout, num_processes: int, *, different_data: bool = False) -> None:
+    def __init__(self, origin: bytes, layout: VectorSizes, num_processes: int, *, different_data: bool = False) -> None:
         self.origin = origin
         self.layout = layout
         self.pending = torch.zeros(sum(layout))
@@ -201,7 +201,7 @@ class Relay:
 
     # the other processes
 
-    def _receive(self, origin: bytes, change: Change, now: float) -> None:
+    def _receive(self, origin: bytes, change: ModelChange, now: float) -> None:
         self.progress[origin] = change.progress
         if origin == self.origin:  # after a copy of a state, a process can receive its own messages
             return

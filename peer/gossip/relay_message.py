@@ -64,7 +64,7 @@ class Part(NamedTuple):
 _EMPTY: Final = Part(torch.zeros(0, dtype=torch.int64), torch.zeros(0))
 
 
-class Change(NamedTuple):
+class ModelChange(NamedTuple):
     """A decoded message of the relay algorithm: the changes of the sender's model, and statistics of the sender."""
 
     progress: float
@@ -123,7 +123,7 @@ def encode(progress: float, speed: float, seconds: float, acknowledged: tuple[by
     return _HEAD.pack(min(progress, MOST_SAMPLES), speed, seconds, *acknowledged) + parts
 
 
-def decode(body: bytes, sizes: tuple[int, int]) -> Change | None:
+def decode(body: bytes, sizes: tuple[int, int]) -> ModelChange | None:
     """Return the message that these bytes encode, or None if the bytes are invalid. sizes: (the number of parameters, the number of float
     buffers) of the model."""
     at = _HEAD.size
@@ -152,7 +152,7 @@ def decode(body: bytes, sizes: tuple[int, int]) -> Change | None:
         at = end
     if at != len(body):
         return None
-    return Change(progress, speed, seconds, (known, number), (parts[0], parts[1]))
+    return ModelChange(progress, speed, seconds, (known, number), (parts[0], parts[1]))
 
 
 def _write_gaps(positions: NDArray[np.int64]) -> bytes:

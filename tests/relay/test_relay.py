@@ -8,7 +8,7 @@ import torch
 
 from grapevine.gossip.algorithm import PeerState
 from grapevine.gossip.algorithms.relay import RelaySGD
-from grapevine.gossip.relay import LARGEST_WEIGHT, OVERLAP, Arrived, Layout, Relay
+from grapevine.gossip.relay import LARGEST_WEIGHT, OVERLAP, Arrived, Relay, VectorSizes
 from grapevine.gossip.relay_message import decode
 from tests.gossip.lockstep import PlainSGD
 
@@ -24,7 +24,7 @@ class Cluster:
     def __init__(
         self, speeds: list[float], delay: float = 0.0, *, buffers: int = 0, different_data: bool = False
     ) -> None:
-        layout = Layout(SIZE - buffers, buffers)
+        layout = VectorSizes(SIZE - buffers, buffers)
         ids = [bytes([i]) * 16 for i in range(len(speeds))]
         self.relays = [Relay(each, layout, len(speeds), different_data=different_data) for each in ids]
         self.models = [torch.zeros(SIZE) for _ in speeds]

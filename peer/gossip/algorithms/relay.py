@@ -24,8 +24,8 @@ from grapevine.gossip.broadcast import Broadcast
 from grapevine.gossip.delivery import Delivery
 from grapevine.gossip.effects import Accumulate, Accumulated, Publish
 from grapevine.gossip.frames import ORIGIN_BYTES, Data
-from grapevine.gossip.relay import Arrived, Layout, Relay
-from grapevine.gossip.relay_message import Change
+from grapevine.gossip.relay import Arrived, Relay, VectorSizes
+from grapevine.gossip.relay_message import ModelChange
 from grapevine.topology import RoundPlan
 
 MIN_LOG_BYTES: Final = 1 << 25
@@ -43,11 +43,11 @@ class RelaySGD(Algorithm):
     def __init__(self, state: PeerState) -> None:
         super().__init__(state)
         params = state.params
-        layout = Layout(state.num_parameters, params.numel() - state.num_parameters)
+        layout = VectorSizes(state.num_parameters, params.numel() - state.num_parameters)
         origin = token_bytes(ORIGIN_BYTES)
         self.relay = Relay(origin, layout, state.num_peers, different_data=state.different_data)
         self.broadcast: Broadcast = Broadcast(origin, self._receive, max(params.nbytes, MIN_LOG_BYTES))
-        self._arrived: deque[tuple[bytes, int, Change]] = deque()
+        self._arrived: deque[tuple[bytes, int, ModelChange]] = deque()
         self._before = torch.empty_like(params)  # the model before the last step of the optimizer
         self._early_changes: Tensor | None = None  # the sum of the changes that are not in the model yet
 
