@@ -14,11 +14,11 @@ from typing import Any, Final, Protocol
 import torch
 from torch import Tensor
 
-from grapevine.daemon.vector_sum import VectorSum, wait_for
+from grapevine.daemon.vector_sum import VectorSum, time_limit, wait_for
 from grapevine.gossip.closing import CloseReason
 from grapevine.gossip.effects import Accumulated
 from grapevine.sharing.events import Begin, Copy, Donate, Event, Failed, Load, Result, Transfer
-from grapevine.sharing.lead import SMALL_BYTES, weighted_mean
+from grapevine.sharing.lead import OTHER_MODEL, SMALL_BYTES, weighted_mean
 from grapevine.sharing.messages import Close, Gradient, Message, Offer, Origin, Plan, decode, encode
 from grapevine.sharing.pace import Pace
 from grapevine.sharing.parts import Part
@@ -27,11 +27,12 @@ from grapevine.transport.base import ExchangeKey, Transport
 
 log = logging.getLogger("grapevine.peer")
 
-#: A copy of a state is given up after so many seconds, and one more for each of so many bytes.
-COPY_SECONDS: Final = 60.0
-COPY_BYTES: Final = 1_000_000
 #: States use the last phase of a step, after all exchanges of gradients.
 STATE_PHASE: Final = 1 << 20
+SEND_STATE: Final = "send the state"
+#: After the end of the training, a peer waits so many seconds for others that need its final state. It checks this after each pause.
+FINAL_SECONDS: Final = 60.0
+FINAL_PAUSE_SECONDS: Final = 0.02
 
 
 class Loop(Protocol):
@@ -106,6 +107,8 @@ class Stepping:
     def begin(self, after: str, origin: Origin | None = None, whole_seconds: float = 0.0) -> None:
         """The loop has a model and wants to begin. For the parameters, see `Steps.begin`."""
         self.steps.begin(self.now, after, origin, whole_seconds)
+        if whole_seconds:
+            self.pace.whole_seconds.append(whole_seconds)
         self._handle()
 
     def add(self, gradient: Gradient, vector: Tensor, loss: float | None = None) -> None:
@@ -123,7 +126,7 @@ class Stepping:
     def saved(self, state: Tensor) -> None:
         """Send the state of the loop, as bytes, to the machines that need it."""
         machines, self._donates_to = self._donates_to, ()
-        self._spawn(self._send_state(state, machines, self._state_of), "send the state")
+        self._spawn(self._send_state(state, machines, self._state_of), SEND_STATE)
 
     def take_report(self) -> tuple[Accumulated, float]:
         """Return (what this loop has computed since the last call, how many seconds it has computed)."""
@@ -138,6 +141,12 @@ class Stepping:
         """The loop has ended normally."""
         self.steps.end(self.now)
         self._handle()
+
+    async def wait_until_needless(self) -> None:
+        """After the end: wait until no other machine needs the final state of this one. A copy that has begun has its own deadline."""
+        until = self.now + FINAL_SECONDS
+        while self.steps.is_needed and (self.now < until or SEND_STATE in [task.get_name() for task in self._tasks]):  # noqa: ASYNC110
+            await asyncio.sleep(FINAL_PAUSE_SECONDS)
 
     # events of the links
 
@@ -210,6 +219,8 @@ class Stepping:
                 self._use(plan)
             case Load(plan):
                 self._use(plan)
+            case Result(done) if not self._fits(done.vector):
+                event = Failed(OTHER_MODEL)
             case Result(done):
                 self._donates_to, self._state_of = done.donates_to, done.after
                 self.num_new_steps += 1
@@ -220,6 +231,9 @@ class Stepping:
             case Donate(to):
                 self._donates_to = (*self._donates_to, to)
         self._loop.handle(event)
+
+    def _fits(self, mean: Tensor | None) -> bool:
+        return mean is None or self._vector is None or mean.numel() == self._vector.numel()
 
     def _use(self, plan: Plan | None) -> None:
         if plan is not None:
@@ -247,10 +261,7 @@ class Stepping:
             self._send(machine, Offer(origin.step, state.numel()))
         key = ExchangeKey(origin.step, STATE_PHASE)
         handles = {j: self._transport.exchange(j, key, state, None, atomic=False) for j in machines}
-        began = self.now
-        lost = await wait_for(handles, COPY_SECONDS + state.numel() / COPY_BYTES)
-        if lost is None and self.steps.leading is not None:
-            self.steps.leading.wire.link_speed = len(machines) * state.numel() / max(self.now - began, 1e-6)
+        await wait_for(handles, time_limit(len(machines) * state.numel()))
 
     def _receive_offer(self, peer: int, offer: Offer) -> None:
         self._offers[peer] = offer
@@ -259,12 +270,12 @@ class Stepping:
     async def _copy(self, copy: Copy) -> None:
         """Receive the state of another machine for the loop."""
         try:
-            async with asyncio.timeout(COPY_SECONDS):
+            async with asyncio.timeout(time_limit(0)):
                 offer = await self._wait_for_offer(copy)
             state = await self._loop.allocate(offer.num_bytes)
             key = ExchangeKey(offer.step, STATE_PHASE)
             handle = self._transport.exchange(copy.donor, key, None, state, atomic=False)
-            lost = await wait_for({copy.donor: handle}, COPY_SECONDS + offer.num_bytes / COPY_BYTES)
+            lost = await wait_for({copy.donor: handle}, time_limit(len(self.steps.links) * offer.num_bytes))
         except (TimeoutError, OSError, ValueError) as error:
             log.warning(
                 "peer %d can't copy the state of peer %d: %s", self.steps.slot, copy.donor, str(error) or "no answer"

@@ -38,9 +38,13 @@ from grapevine.sharing.messages import (
     Wake,
     Welcome,
 )
+from grapevine.sharing.plan import Wire
 
-#: A lead is lost if it has sent nothing for so many seconds, although this machine waits for it.
+#: A lead is lost if it has sent nothing for so many seconds, although this machine waits for it. Each time that it was only slow, this
+#: time doubles, up to the limit. Each step multiplies it by the last number, so that it slowly returns.
 SILENT_SECONDS: Final = 0.6
+MAX_SILENT_SECONDS: Final = 4.8
+SILENT_DECAY: Final = 0.999
 #: How long a machine that begins to train waits for a lead with a lower number.
 FIRST_LEAD_SECONDS: Final = 10.0
 NO_FINAL_MODEL: Final = "the other machines have ended the training, and this one could not copy the model"
@@ -57,9 +61,17 @@ class Steps:
     origin: the state of the model after the last result that this machine has received. None before the start.
     is_member: whether this machine gets the results of the steps.
     min_machines: how many machines must have joined before the first step. can_rest: as in `Lead`. is_copy: as in
-    `Join`."""
+    `Join`. has_slow_links: as in `Wire`."""
 
-    def __init__(self, slot: int, min_machines: int = 1, *, can_rest: bool = True, is_copy: bool = False) -> None:
+    def __init__(
+        self,
+        slot: int,
+        min_machines: int = 1,
+        *,
+        can_rest: bool = True,
+        is_copy: bool = False,
+        has_slow_links: bool = False,
+    ) -> None:
         self.slot = slot
         self.outbox: list[tuple[int, Message]] = []
         self.events: list[Event] = []
@@ -77,8 +89,10 @@ class Steps:
         self.min_machines = min_machines
         self._can_rest = can_rest
         self._is_copy = is_copy
+        self._has_slow_links = has_slow_links
         self._has_begun = False
         self._is_copying = False
+        self._copies_from = -1
         self._has_copy = False  # the state is here, but the loop still computes
         self._copied: Origin | None = None  # the state that is being copied
         self._is_waiting = False  # whether the loop waits for an event
@@ -93,6 +107,7 @@ class Steps:
         self._summed: tuple[tuple[int, int], Tensor] | None = None
         self._early: deque[Done] = deque()  # results whose vectors are still on their way
         self._heard_at = 0.0  # the last sign of life of the lead
+        self._silent_seconds = SILENT_SECONDS
         self._silent: int | None = None  # a lead that was lost because it was silent; it may only have been slow
         self._election = Election(slot)
         self._other_lead: tuple[int, Hello] | None = None  # one that this lead has met while its loop trained alone
@@ -134,7 +149,7 @@ class Steps:
         elif self._kept:
             self._deliver(self._kept.popleft())
         elif self.has_ended:
-            self._finish()
+            self._finish_if_due()
         elif self.is_member:
             self._send_gradient(now)
         elif self.lead is not None:
@@ -155,6 +170,7 @@ class Steps:
         if key not in self._transfers:
             return  # this sum is being repeated
         self._transfers.remove(key)
+        self._heard_at = now
         if vector is not None:
             self._summed = key, vector
         if self.slot in close.weights:
@@ -162,13 +178,14 @@ class Steps:
         early, self._early = self._early, deque()
         for done in early:
             self._receive_done(done, now)
+        self._finish_if_due()
         self._flush(now)
 
     def copied(self, has_state: bool, now: float) -> bool:
         """Handle the end of a `Copy`. has_state: whether the host has received the state. Return whether it will be loaded."""
         if not self._is_copying:
             return False  # this machine has missed more steps since then
-        self._is_copying, self._has_copy, self._waits = False, has_state, False
+        self._is_copying, self._has_copy, self._waits, self._heard_at = False, has_state, False, now
         if has_state:
             self.is_member |= self.has_ended  # then no message follows
             self._load()
@@ -192,6 +209,7 @@ class Steps:
         if self.has_ended:
             self._need_no_more()
         elif self._has_begun:  # otherwise the program has not trained
+            self._donor = self.slot
             self._to_lead(End(self.slot), now)
         self._flush(now)
 
@@ -213,6 +231,8 @@ class Steps:
 
     def link_down(self, peer: int, now: float) -> None:
         self.links.discard(peer)
+        if peer == self._copies_from:
+            self.copied(False, now)
         if self._other_lead is not None and self._other_lead[0] == peer:
             self._other_lead = None
         if self.leading is not None:
@@ -226,8 +246,10 @@ class Steps:
         """Handle a message of another machine, or of the lead on this machine."""
         if peer == self.lead:
             self._heard_at = now
-        elif peer == self._silent and self.lead is None:
-            self._follow(peer, self.term, now)
+        if peer == self._silent:
+            self._silent, self._silent_seconds = None, min(2 * self._silent_seconds, MAX_SILENT_SECONDS)
+            if self.lead is None:
+                self._follow(peer, self.term, now)
         match message:
             case Hello():
                 self._meet(peer, message, now)
@@ -255,7 +277,7 @@ class Steps:
         elif self._election.next_at is not None and now >= self._election.next_at:
             self._election.repeat(self._members())
             self._report_loss(now)
-        elif self._waits_for_lead() and now >= self._heard_at + SILENT_SECONDS:
+        elif self._waits_for_lead() and now >= self._heard_at + self._silent_seconds:
             assert self.lead is not None
             self._election.ignore(self.lead)
             self._silent = self.lead
@@ -268,9 +290,13 @@ class Steps:
             return self.leading.next_at()
         if self._election.next_at is not None:
             return self._election.next_at
-        return self._heard_at + SILENT_SECONDS if self._waits_for_lead() else None
+        return self._heard_at + self._silent_seconds if self._waits_for_lead() else None
 
     def _waits_for_lead(self) -> bool:
+        """Return whether this machine expects signs of life. On a slow link, they wait for seconds behind the bytes of a large vector. So
+        during a transfer, only the end of the link or the deadline of the transfer shows that the lead is lost."""
+        if self._transfers or self._is_copying:
+            return False
         return self.lead is not None and self._mine is not None and self.is_member and not self.has_ended
 
     # the lead
@@ -321,14 +347,17 @@ class Steps:
             self.leading.go_on(now)
 
     def _follow(self, lead: int, term: int, now: float) -> None:
-        self.lead, self.term, self.is_member, self._heard_at, self._silent = lead, term, False, now, None
+        self.lead, self.term, self.is_member, self._heard_at = lead, term, False, now
         self._forget_sums()
         self._election.end()
         if self._has_begun:
             self._join(now)
 
     def _join(self, now: float) -> None:
-        if self._is_copying or self._is_resting:
+        if self._is_copying or self._is_resting or self.has_ended:
+            return
+        if self._donor == self.slot:  # the loop has ended, and the last lead was lost before it had announced that
+            self._to_lead(End(self.slot), now)
             return
         self._heard_at = now
         self._to_lead(Join(self.origin, self._kind, self._waits, self._whole_seconds, self._is_copy), now)
@@ -366,8 +395,9 @@ class Steps:
         self._election.end()
         if self.origin is None:
             self.origin = self._loop_origin = Origin(0, self.term, self.slot)
-        self.leading = Lead(self.slot, self.term, self.origin, now, self.min_machines, can_rest=self._can_rest)
-        self.leading.can_donate = self._mine is None
+        min_machines = self.min_machines if self.plan is None else 1  # the lost lead will not join
+        self.leading = Lead(self.slot, self.term, self.origin, now, min_machines, can_rest=self._can_rest)
+        self.leading.can_donate, self.leading.wire = self._mine is None, Wire(has_slow_links=self._has_slow_links)
         if self.plan is not None:
             self.leading.plan = self.plan
             self.leading.rest(self.links - self.plan.parts.keys())
@@ -437,7 +467,7 @@ class Steps:
         self.is_member, self.plan = True, welcome.plan or self.plan
         if welcome.donor is not None:
             self.origin = self._copied = welcome.origin
-            self._is_copying, self._has_copy = True, False
+            self._is_copying, self._has_copy, self._copies_from = True, False, welcome.donor
             self._kept.clear()
             self.events.append(Copy(welcome.donor, welcome.origin))
         elif self._mine is not None:
@@ -469,6 +499,7 @@ class Steps:
                 vector = vector.clone()  # the next sum will use the same memory
             done = done._replace(vector=vector)
         self.origin, self.plan = done.after, done.plan or self.plan
+        self._silent_seconds = max(SILENT_DECAY * self._silent_seconds, SILENT_SECONDS)
         if done.plan is not None and done.plan.resting:
             self._change_team(done.plan, now)
         if self._mine is not None and not (self._kept or self._is_copying or self._has_copy):
@@ -522,9 +553,17 @@ class Steps:
         self.has_ended, self._donor = True, end.donor
         if self.leading is not None:
             self.outbox += [(link, end) for link in self.links]
-        if self.is_member and not (self._kept or self._is_copying or self._has_copy):
+        if self.is_member and not self._is_behind:
             self._need_no_more()  # a machine that has not begun yet may still need the model
-        if self._is_waiting and not (self._kept or self._is_copying or self._has_copy):
+        self._finish_if_due()
+
+    @property
+    def _is_behind(self) -> bool:
+        """Whether the loop will still get results or a state."""
+        return bool(self._kept or self._early or self._is_copying or self._has_copy)
+
+    def _finish_if_due(self) -> None:
+        if self.has_ended and self._is_waiting and not self._is_behind:
             self._finish()
 
     def _need_no_more(self) -> None:
@@ -543,6 +582,6 @@ class Steps:
             self.events.append(Failed(NO_FINAL_MODEL))
             return
         self._has_tried = self._is_copying = True
-        self._copied = self.origin
+        self._copied, self._copies_from = self.origin, self._donor
         self.outbox.append((self._donor, Join(None)))
         self.events.append(Copy(self._donor, None))
