@@ -109,7 +109,7 @@ class Cluster:
         self._computes_since = time.monotonic()
         joined = self._join()
         self.batches = Batches(joined.seed, self._begin, are_whole=whole_batches)
-        self.gradients = Gradients(self, self._weight)
+        self.gradients = Gradients(self, self._weight, print_notice)
         self.gradients.on_step = self._after_step
         self.gradients.agreement = Agreement(
             lambda: 0.0 if whole_batches else self.batches.digest / 2**32, print_notice

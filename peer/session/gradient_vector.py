@@ -24,13 +24,14 @@ PARALLEL: Final = 1 << 15
 
 
 class GradientVector:
-    """Contains the gradients of some parameters, then the float buffers of their modules, the numbers of `Agreement`, and the loss.
+    """Contains the gradients of some parameters, then the float buffers of their modules, the numbers of `Agreement`, the density
+    (losses.py), and the loss.
 
     After a sum, the `.grad` of a parameter is a part of this vector, so nothing is copied back. This is possible for contiguous float32
     gradients in main memory. Others get a copy.
 
     kind: identifies the shapes of the parameters and buffers. num_exact: the number of elements after the gradients.
-    marks: the elements for `Agreement`. loss: the last element."""
+    marks: the elements for `Agreement`."""
 
     def __init__(self, parameters: Sequence[Tensor], buffers: Sequence[Buffer], adder: Adder, is_sparse: bool) -> None:
         """is_sparse: whether a parameter without a gradient gets a sparse one from the other machines."""
@@ -42,7 +43,7 @@ class GradientVector:
         self._buffers = [buffer for buffer in buffers if (b := buffer.tensor) is not None and b.is_floating_point()]
         self._own_buffers = self._common_buffers = self._read_buffers()
         self._sizes = [p.numel() * (2 if p.is_complex() else 1) for p in parameters]
-        self.num_exact = self._own_buffers.numel() + NUM_MARKS + 1
+        self.num_exact = self._own_buffers.numel() + NUM_MARKS + 2
         text = f"{[[*shape] for shape in self.shapes]} {self._own_buffers.numel()}"
         self.kind = hashlib.sha256(text.encode()).hexdigest()[:16]
         self._num_references: int | None = (
@@ -55,31 +56,37 @@ class GradientVector:
         """Return whether the vector is for these parameters, and their shapes are still the same."""
         return [*map(id, parameters)] == self._ids and [parameter.shape for parameter in parameters] == self.shapes
 
-    def write(self, scale: float, loss: float | None) -> tuple[int, bool]:
-        """Copy the gradients into the vector, divided by `scale`. Return one bit for each parameter that has a gradient, and whether all
-        gradients are finite."""
+    def write(self, scale: float, density: float, loss: float) -> tuple[int, bool]:
+        """Copy the gradients into the vector, multiplied by `scale`. Return one bit for each parameter that has a gradient, and whether
+        all gradients are finite.
+
+        The machines weight their vectors by samples. So gradient and loss are multiplied by the density, and `read` divides them by the
+        mean density of all machines."""
         present = self._copy()
-        if scale != 1:
-            self._gradient.mul_(1 / scale)
+        if not density:  # a mean of no tokens is NaN
+            self._gradient.zero_()
+        elif scale * density != 1:
+            self._gradient.mul_(scale * density)
         if self._buffers:
             self._own_buffers = self._read_buffers()
             torch.nan_to_num(self._own_buffers, 0.0, 0.0, 0.0, out=self._exact)
-        if loss is not None:
-            self.loss.fill_(loss)
+        self.vector[-2], self.vector[-1] = density, loss * density
         is_finite = math.isfinite(self._gradient.sum().item()) or bool(self._gradient.isfinite().all())
         if not is_finite:
             self._gradient.zero_()
         return present, is_finite
 
-    def read(self, present: int, is_finite: bool, scale: float) -> None:
-        """Give each parameter its part of the mean gradient, multiplied by `scale`.
+    def read(self, present: int, is_finite: bool, scale: float) -> float:
+        """Give each parameter its part of the mean gradient, multiplied by `scale`. Return the mean loss.
 
         If the gradient of any machine was not finite, all gradients become NaN. Then the script does the same as with a whole batch."""
         self._num_references = self._count_references() - self._num_shared
+        density, loss = map(float, self.vector[-2:].tolist())
+        density = density if density > 0 and abs(density - 1) > ROUNDING else 1.0
         if not is_finite:
             self._gradient.fill_(math.nan)
-        elif scale != 1:
-            self._gradient.mul_(scale)
+        elif scale != density:
+            self._gradient.mul_(scale / density)
         for number, (parameter, part) in enumerate(zip(self.parameters, self._parts, strict=True)):
             if present >> number & 1:
                 self._set_gradient(number, parameter, part)
@@ -87,6 +94,7 @@ class GradientVector:
                 setattr(parameter.grad, IS_MEAN, True)
         if is_finite and present and self._buffers:
             self._read_buffers_back()
+        return loss / density
 
     def mark(self) -> None:
         """Treat the present gradients as the mean of all machines."""
@@ -104,8 +112,7 @@ class GradientVector:
         num_gradient = sum(self._sizes)
         self.vector = self._adder.allocate(num_gradient + self.num_exact)
         self._gradient = self.vector[:num_gradient]
-        self._exact, self.marks = self.vector[num_gradient:-1].split([self._own_buffers.numel(), NUM_MARKS])  # type: ignore[no-untyped-call]
-        self.loss = self.vector[-1]
+        self._exact, self.marks = self.vector[num_gradient:-2].split([self._own_buffers.numel(), NUM_MARKS])  # type: ignore[no-untyped-call]
         self.vector[num_gradient:].zero_()
         parts = zip(self._gradient.split(self._sizes), self.parameters, strict=True)  # type: ignore[no-untyped-call]
         self._parts = [_shape(part, parameter) for part, parameter in parts]

@@ -92,19 +92,23 @@ class Gradients:
     """Replaces the gradients of a script by the mean over all machines.
 
     adder: the connection to the other machines. weight: returns the number of samples in the gradient; called once for each sum.
+    warn: as in `Losses`.
 
     Attributes that the owner can set:
     on_step: called with the optimizer after each step. Steps that GradScaler skips do not count, nor does a step inside another one.
     is_whole_process: whether all models in this process belong to the training, so that a new machine also needs those without optimizer.
     agreement: compares the machines in each sum; None: nobody does.
     num_whole: returns how many samples the batch of this step has on all machines together; 0: unknown.
-    loss: the mean loss of the last gradient, of this machine's part; None: unknown.
+    loss: the loss of the last whole batch, as this machine's part estimates it; None: unknown.
+    whole_loss: the loss of the last whole batch, in several numbers if the step has accumulated batches.
     is_alone: called with the weight of a gradient. Returns whether this machine makes the step without the others. Then nothing is done, so
     that short steps are as fast as without this class.
     on_refusal: called with a sentence when the script creates an optimizer whose gradients can't be added up. From then on, there are no
     sums. So the script must compute whole batches itself."""
 
-    def __init__(self, adder: Adder, weight: Callable[[], float]) -> None:
+    def __init__(
+        self, adder: Adder, weight: Callable[[], float], warn: Callable[[str], object] = lambda _: None
+    ) -> None:
         self.on_step: Callable[[Optimizer], object] = lambda _: None
         self.is_whole_process = False
         self.agreement: Agreement | None = None
@@ -112,6 +116,7 @@ class Gradients:
         self.on_refusal: Callable[[str], object] = lambda _: None
         self.num_whole: Callable[[], float] = lambda: 0.0
         self.loss: float | None = None
+        self.whole_loss: Sequence[float | Tensor] = ()
         self.refusal: str | None = None
         self._adder = adder
         self._weight = weight
@@ -120,7 +125,7 @@ class Gradients:
         self._num_optimizers = 0
         self._has_new = False  # whether the script has created optimizers since the last garbage collection
         self._changes = _Changes()
-        self._losses = Losses()
+        self._losses = Losses(warn)
         # What the last steps have trained, because another machine may need it after the script has dropped it.
         self._recent: deque[tuple[Optimizer, list[object]]] = deque(maxlen=RECENT_STEPS)
         self._buffers = ModelBuffers()
@@ -287,7 +292,7 @@ class Gradients:
             trained.is_summed = True
             weight = self._weight()
             if self.is_alone(weight):
-                self._losses.take()
+                self.whole_loss, _ = self._losses.take(0.0, 0.0)
                 vector.mark()
                 return loss
             mean = self._add_up(optimizer, trained, vector, weight, scale, _number(loss))
@@ -306,17 +311,13 @@ class Gradients:
         scale: Callable[[], float],
         loss: float | None,
     ) -> float | None:
-        """Replace the gradients by their mean over all machines, and the last loss too. Return this loss; None: it is unknown.
-
-        If the loss is a sum over samples, so is the gradient. It is divided by the samples of this machine, and the mean is multiplied by
-        those of the whole batch."""
-        printed = self._losses.take()
-        loss = _number(printed) if loss is None else loss
-        whole = self.num_whole() if self._losses.are_sums else 0.0
-        own, whole = (weight or 1.0, whole) if whole else (1.0, 1.0)
-        self.loss = None if loss is None else loss / own if weight else 0.0
+        """Replace the gradients by their mean over all machines, and the last loss too. Return this loss; None: it is unknown."""
+        printed, (factor, density) = self._losses.take(weight, self.num_whole())
+        if loss is None and printed:
+            loss = sum(map(float, printed))
+        self.loss = None if loss is None else loss * factor if weight and density else 0.0
         with one_thread(vector.vector):
-            present, is_finite = vector.write(scale() * own, self.loss)
+            present, is_finite = vector.write(factor / scale(), density, self.loss or 0.0)
         if self.agreement is not None:
             self.agreement.write(vector.marks, vector.parameters)
         contribution = Contribution(
@@ -336,12 +337,13 @@ class Gradients:
             vector.reset_buffers()
         # The scale may have changed, if the state of another machine was restored.
         with one_thread(vector.vector):
-            vector.read(total.present, total.is_finite, scale() * whole)
+            mean = vector.read(total.present, total.is_finite, scale())
         if loss is None:
             return None
-        mean = vector.loss.item() * whole
-        if printed is not None and total.weight and total.is_finite:
-            printed.fill_(mean)
+        if total.weight and total.is_finite:
+            self.whole_loss = [mean]
+            if len(printed) == 1:
+                printed[0].fill_(mean)
         return mean
 
     def _vector(self, optimizer: Optimizer, trained: _Trained, parameters: list[Tensor]) -> GradientVector:

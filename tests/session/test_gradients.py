@@ -17,7 +17,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch.nn.functional import mse_loss
+from torch.nn.functional import cross_entropy, mse_loss
 from torch.nn.utils import clip_grad_norm_  # imported before any hook exists, as many libraries do
 from torch.optim import LBFGS, SGD, Adam, AdamW, Optimizer, SparseAdam
 from torch.optim.swa_utils import AveragedModel
@@ -25,6 +25,7 @@ from torch.utils.data import DataLoader
 
 from grapevine.session.agreement import MAX_DIFFERENT, NUM_MARKS, Agreement
 from grapevine.session.gradients import Gradients
+from grapevine.session.losses import COMPARING, MIXED
 from grapevine.session.training_state import StateError
 from grapevine.sharing.contribution import Contribution, Sum
 
@@ -80,7 +81,8 @@ class Machine:
         self.adder = GlooAdder()
         self.num_steps = 0
         self._samples = self._last = 0
-        self.gradients = Gradients(self.adder, self._weight)
+        self.warnings: list[str] = []
+        self.gradients = Gradients(self.adder, self._weight, self.warnings.append)
         self.gradients.on_step = self._count_step
 
     def _count_step(self, _: Optimizer) -> None:
@@ -90,11 +92,11 @@ class Machine:
         self._last, self._samples = self._samples or self._last, 0
         return self._last
 
-    def part(self, batch: Tensor) -> Tensor:
+    def part(self, batch: Tensor, *, is_whole: bool = False) -> Tensor:
         """Return this machine's part of a batch."""
         if self.rank is None:
             return batch
-        own = batch[:FIRST_PART] if self.rank == 0 else batch[FIRST_PART:]
+        own = batch if is_whole else batch[:FIRST_PART] if self.rank == 0 else batch[FIRST_PART:]
         self._samples += len(own)
         return own
 
@@ -179,11 +181,11 @@ def make_model() -> nn.Sequential:
     return nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 1))
 
 
-def batches(machine: Machine, num: int = STEPS) -> Iterator[tuple[Tensor, Tensor]]:
+def batches(machine: Machine, num: int = STEPS, num_whole: int = 0) -> Iterator[tuple[Tensor, Tensor]]:
     generator = torch.Generator().manual_seed(1)
-    for _ in range(num):
+    for number in range(num):
         x = torch.randn(BATCH, 4, generator=generator)
-        x = machine.part(x)
+        x = machine.part(x, is_whole=number < num_whole)
         yield x, x.sum(1, keepdim=True).sin()
 
 
@@ -215,44 +217,80 @@ def test_optimizers(share: Share, optimizer: Callable[..., Optimizer]) -> None:
     assert result.num_sums == result.num_steps == STEPS
 
 
-def train_and_print(machine: Machine, criterion: Callable[[Tensor, Tensor], Tensor]) -> list[Tensor]:
-    """Return the losses that the script sees after each step, and the model."""
+def classes(targets: Tensor) -> Tensor:
+    return (targets[:, 0] > 0).long()
+
+
+def tokens(outputs: Tensor, targets: Tensor, **options: Any) -> Tensor:
+    """Return the loss of sequences of four tokens, some of which are padding."""
+    labels = torch.where(is_token(targets), (targets > 0).long(), -100)
+    scores = torch.cat([outputs, -outputs], 1)[:, :, None] * torch.arange(1.0, 5.0)
+    return cross_entropy(scores, labels, **options)
+
+
+def is_token(targets: Tensor) -> Tensor:
+    return targets.abs() > torch.tensor([0.0, 0.4, 0.7, 0.9])
+
+
+def similarities(outputs: Tensor, targets: Tensor) -> Tensor:
+    return cross_entropy(outputs @ targets.T, torch.arange(len(outputs)))
+
+
+#: The arguments are the outputs, the targets, and the weights of a layer.
+LOSSES: dict[str, Callable[[Tensor, Tensor, Tensor], Tensor]] = {
+    "mean": lambda o, t, w: mse_loss(o, t),
+    "sum": lambda o, t, w: mse_loss(o, t, reduction="sum"),
+    "own sum": lambda o, t, w: 0.5 * (o - t).square().sum() - 0.1 * torch.sum(o),
+    "sum of means": lambda o, t, w: (o - t).square().mean(1).sum(),
+    "sum by a constant": lambda o, t, w: (o - t).square().sum() / BATCH,
+    "own mean": lambda o, t, w: (o - t).square().sum() / len(o),
+    "mean by a factor": lambda o, t, w: 1 / (2 * len(o)) * (o - t).square().sum(),
+    "mean over the second dimension": lambda o, t, w: (o - t).T.square().sum(0).mean(),
+    "loop": lambda o, t, w: torch.stack([(a - b).square().sum() for a, b in zip(o, t, strict=True)]).mean(),
+    "tasks": lambda o, t, w: (torch.stack([mse_loss(o, t), o.mean()]) * torch.tensor([1.0, 0.1])).sum(),
+    "penalty": lambda o, t, w: mse_loss(o, t) + 0.1 * w.square().sum() / 2,
+    "class weights": lambda o, t, w: cross_entropy(torch.cat([o, -o], 1), classes(t), torch.tensor([1.0, 9.0])),
+    "tokens": lambda o, t, w: tokens(o, t) + 0.1 * w.abs().sum(),
+    "smoothed tokens": lambda o, t, w: tokens(o, t, label_smoothing=0.1),
+    "tokens of Trainer": lambda o, t, w: tokens(o, t, reduction="sum") / is_token(t).sum(),
+    "selection": lambda o, t, w: (o - t).square()[t > -0.5].mean(),
+    "parts without tokens": lambda o, t, w: ((o - t).square() * (t > 0.4)).sum() / (t > 0.4).sum(),
+}
+INEXACT: dict[str, Callable[[Tensor, Tensor, Tensor], Tensor]] = {
+    "mean and sum": lambda o, t, w: mse_loss(o, t) + o.square().sum(),
+    "sum and penalty": lambda o, t, w: mse_loss(o, t, reduction="sum") + w.square().sum(),
+    "contrastive": lambda o, t, w: similarities(o, t),
+    "distances": lambda o, t, w: torch.cdist(o, t).min(1).values.mean(),
+}
+
+
+def train_and_print(machine: Machine, name: str) -> list[Tensor]:
+    """Return which warnings have appeared, the losses that the script sees after each step, and the model."""
     model = make_model()
     optimizer = SGD(model.parameters(), lr=0.01)
     machine.gradients.num_whole = lambda: BATCH
     scaler = torch.amp.GradScaler("cpu", init_scale=1024.0)
     losses = []
-    for x, y in batches(machine):
+    for x, y in batches(machine, num_whole=2):
         optimizer.zero_grad()
-        loss = criterion(model(x), y)
+        loss = (LOSSES | INEXACT)[name](model(x), y, next(model.parameters()))
         scaler.scale(loss).backward()  # type: ignore[no-untyped-call]
         scaler.step(optimizer)
         scaler.update()
         losses.append(loss.item())
-    return [torch.tensor(losses), *model.parameters()]
+    warnings = [machine.warnings.count(sentence) for sentence in (MIXED, COMPARING)]
+    return [torch.tensor(warnings), torch.tensor(losses), *model.parameters()]
 
 
-def own_sum(outputs: Tensor, targets: Tensor) -> Tensor:
-    return 0.5 * (outputs - targets).square().sum() - 0.1 * torch.sum(outputs)
+@pytest.mark.parametrize("name", LOSSES)
+def test_gradient_and_loss_are_those_of_the_whole_batch(share: Share, name: str) -> None:
+    check(share, partial(train_and_print, name=name))
 
 
-def own_mean(outputs: Tensor, targets: Tensor) -> Tensor:
-    return (outputs - targets).square().sum() / len(outputs)
-
-
-def task_losses(outputs: Tensor, targets: Tensor) -> Tensor:
-    return (torch.stack([mse_loss(outputs, targets), outputs.mean()]) * torch.tensor([1.0, 0.1])).sum()
-
-
-@pytest.mark.parametrize(
-    "criterion",
-    [mse_loss, partial(mse_loss, reduction="sum"), own_sum, own_mean, task_losses],
-    ids=["mean", "sum", "own sum", "own mean", "tasks"],
-)
-def test_after_a_step_the_loss_is_that_of_the_whole_batch(
-    share: Share, criterion: Callable[[Tensor, Tensor], Tensor]
-) -> None:
-    check(share, partial(train_and_print, criterion=criterion))
+@pytest.mark.parametrize("name", INEXACT)
+def test_a_loss_that_needs_whole_batches_is_reported_once(share: Share, name: str) -> None:
+    for result in share(partial(train_and_print, name=name)):
+        assert result.values[0] == ([1, 0] if "sum" in name else [0, 1])
 
 
 def train_clipped(machine: Machine, clip: Callable[[nn.Module], object]) -> list[Tensor]:
