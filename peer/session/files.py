@@ -3,8 +3,8 @@
 All copies have the same model, so only the first one writes checkpoints and results. What the others write goes to a folder of their own,
 which the launcher deletes at the end. If they read such a file again, they get their own.
 
-Before its first step, a script may download data or prepare them for other programs. So until then, only checkpoints are redirected. Files
-that are still open at the first step, such as a log, are redirected then.
+Before its first step, a script may download data or prepare them for other programs. So until then, new files other than checkpoints are
+not redirected. Those that are still open at the first step, such as a log, are redirected then.
 """
 
 from __future__ import annotations
@@ -30,8 +30,12 @@ from grapevine.session.patching import Method, patched
 TEMPORARY: Final = Path(gettempdir())
 #: Files in these folders are no results of a training, unless the script runs in such a folder, or names a folder for temporary files.
 SYSTEM_FOLDERS: Final = (TEMPORARY, *map(Path, ("/dev", "/proc", "/sys")))
-#: `OwnFiles` replaces this function in `os`.
-_delete: Final = os.unlink
+#: `OwnFiles` replaces these functions.
+_delete, _open = os.unlink, open
+#: The names that torch and safetensors give the arguments of a function that saves: first the content, then the path.
+SAVING: Final = ("obj", "tensors", "f", "filename")
+#: A file that gets a name with one of these ends is a checkpoint. Lightning first writes a temporary file.
+CHECKPOINTS: Final = (".ckpt", ".pt", ".pth", ".safetensors")
 
 
 class OwnFiles:
@@ -42,26 +46,22 @@ class OwnFiles:
         self._has_begun = has_begun
         self._numbers = count()
         self._written: dict[Path, Path] = {}
-        # those that were opened before the first step: the file, its path, and whether it appends
-        self._early: list[tuple[weakref.ref[IO[Any]], Path, bool]] = []
+        self._early: list[tuple[weakref.ref[IO[Any]], Path]] = []  # those that were created before the first step
 
     def begin(self) -> None:
         """Redirect the files that the script has opened before its first step and still writes, because this step comes now."""
-        for reference, path, appends in self._early:
+        for reference, path in self._early:
             file = reference()
             if file is None or file.closed:
                 continue
             with suppress(OSError):
                 file.flush()
-                if (own := self._written.get(path)) is None:
-                    own = self._folder / f"{next(self._numbers)}-{path.name}"
-                    shutil.copyfile(path, own)
+                own = self._find(path) or self._copy(path, path)
                 position = os.lseek(file.fileno(), 0, os.SEEK_CUR)
-                new = os.open(own, os.O_RDWR | (os.O_APPEND if appends else 0) | getattr(os, "O_BINARY", 0))
+                new = os.open(own, os.O_RDWR | getattr(os, "O_BINARY", 0))
                 os.dup2(new, file.fileno(), inheritable=False)
                 os.close(new)
                 os.lseek(file.fileno(), position, os.SEEK_SET)
-                self._written[path] = own
         self._early.clear()
 
     def write(self, save: Method) -> Method:
@@ -71,7 +71,7 @@ class OwnFiles:
         def new(content: Any, target: Any, *args: Any, **options: Any) -> Any:
             return save(content, self._own(target) if _is_path(target) else target, *args, **options)
 
-        return new
+        return _by_position(new, *SAVING)
 
     def read(self, load: Method) -> Method:
         """Return a new version of a function whose first argument is the path of a file that it reads."""
@@ -80,7 +80,7 @@ class OwnFiles:
         def new(source: Any, *args: Any, **options: Any) -> Any:
             return load(self._find(source) or source, *args, **options)
 
-        return new
+        return _by_position(new, "f", "filename", "path")
 
     def open(self, old: Method) -> Method:
         """Return a new version of `open`."""
@@ -89,14 +89,11 @@ class OwnFiles:
         def new(file: Any, mode: str = "r", *args: Any, **options: Any) -> Any:
             own = self._find(file)
             writes_result = own is None and {*mode} & {*"wax+"} and self._is_result(file)
-            if writes_result and self._has_begun():
-                before = Path(file).read_bytes() if {*mode} & {*"ar"} and os.path.exists(file) else None
-                own = self._own(file)
-                if before is not None:
-                    own.write_bytes(before)
+            if writes_result and (self._has_begun() or "a" in mode or os.path.isfile(file)):
+                own = self._copy(file, file) if {*mode} & {*"ar"} and os.path.exists(file) else self._own(file)
             opened = old(own or file, mode, *args, **options)
             if writes_result and own is None:
-                self._early.append((weakref.ref(opened), _absolute(file), "a" in mode))
+                self._early.append((weakref.ref(opened), _absolute(file)))
             return opened
 
         return new
@@ -116,10 +113,33 @@ class OwnFiles:
                     unused, self._written[moved] = self._written.get(moved), file
                 if unused is not None:
                     _delete(unused)
-            if not own and ("dir_fd" in options or not (self._has_begun() and self._is_result(source))):
+            if own or ("dir_fd" not in options and self._has_begun() and self._is_result(source)):
+                return
+            if target and self._has_begun() and self._is_result(target[0]) and os.path.isfile(source):
+                self._copy(source, target[0])  # a temporary file becomes a result
+                _delete(source)
+            else:
                 old(source, *target, **options)
 
-        return new
+        return _by_position(new, "src", "dst", "path")
+
+    def link(self, old: Method) -> Method:
+        """Return a new version of `os.symlink`, with which scripts name their best checkpoint."""
+
+        @wraps(old)
+        def new(source: Any, target: Any, *args: Any, **options: Any) -> None:
+            if not (self._has_begun() and self._is_result(target)):
+                old(source, target, *args, **options)
+            elif own := self._find(Path(target).parent / source):
+                self._copy(own, target)
+
+        return _by_position(new, "src", "dst")
+
+    def _copy(self, source: Any, target: Any) -> Path:
+        """Copy a file to the path of this process for another one, and return this path."""
+        with _open(source, "rb") as old, _open(self._own(target), "wb") as new:
+            shutil.copyfileobj(old, new)
+        return self._own(target)
 
     def _find(self, path: Any) -> Path | None:
         """Return the path of this process for a file that it has written. None: it has not."""
@@ -142,6 +162,17 @@ class OwnFiles:
             if absolute.is_relative_to(folder) and not (is_here and folder in here.parents):
                 return folder == TEMPORARY != absolute and _is_named(folder / absolute.relative_to(folder).parts[0])
         return not any(part.startswith(".") for part in (absolute.relative_to(here) if is_here else absolute).parts)
+
+
+def _by_position(function: Method, *names: str) -> Method:
+    """Return a version of a function that gets the arguments with these names by position."""
+
+    @wraps(function)
+    def new(*args: Any, **options: Any) -> Any:
+        first = [options.pop(name) for name in names if name in options]
+        return function(*args, *first, **options)
+
+    return new
 
 
 def _absolute(path: Any) -> Path:
@@ -175,18 +206,33 @@ def recorded_files() -> Iterator[list[Path]]:
         @wraps(save)
         def new(content: Any, target: Any, *args: Any, **options: Any) -> Any:
             done = save(content, target, *args, **options)
-            if isinstance(target, str | os.PathLike):
-                written.append(Path(target))
+            if _is_path(path := target if _is_path(target) else getattr(target, "name", None)):
+                written.append(Path(path))
             return done
 
-        return new
+        return _by_position(new, *SAVING)
 
-    with patched(torch, "save", record), patched(safetensors, "save_file", record):
+    def follow(move: Method) -> Method:
+        @wraps(move)
+        def new(source: Any, target: Any, **options: Any) -> None:
+            if _is_path(target) and Path(target).suffix in CHECKPOINTS:
+                written.append(Path(target))
+            move(source, target, **options)
+
+        return _by_position(new, "src", "dst")
+
+    with (
+        patched(torch, "save", record),
+        patched(safetensors, "save_file", record),
+        patched(os, "replace", follow),
+        patched(os, "rename", follow),
+    ):
         yield written
 
 
 def place_of_model(written: Sequence[Path]) -> Path | None:
     """Return the last file that was written. If there are several in a folder of their own, as in a checkpoint, return the folder."""
+    written = [path for path in written if path.exists()]
     if not written:
         return None
     last = written[-1]
@@ -208,7 +254,9 @@ def own_files(folder: Path, has_begun: Callable[[], bool]) -> Iterator[OwnFiles]
             (safetensors, "save_file", files.write),
             (torch, "load", files.read),
             (safetensors, "load_file", files.read),
-            (os, "stat", files.read),
+            (sys.modules["safetensors"], "safe_open", files.read),
+            *((os, name, files.read) for name in ("stat", "chmod", "utime", "listxattr") if hasattr(os, name)),
+            (os, "symlink", files.link),
             (os, "replace", files.change),
             (os, "rename", files.change),
             (os, "remove", files.change),

@@ -5,15 +5,17 @@ from __future__ import annotations
 import os
 import shutil
 import sys
+import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import safetensors.torch
 import torch
 
 from grapevine.session import files
-from grapevine.session.files import OwnFiles, common_folders, own_files
+from grapevine.session.files import OwnFiles, common_folders, own_files, place_of_model, recorded_files
 
 
 class Training:
@@ -59,19 +61,22 @@ def test_only_the_first_copy_writes_results(training: Training, tmp_path: Path) 
 def test_a_log_that_is_open_at_the_first_step_is_written_by_the_first_copy_only(
     training: Training, tmp_path: Path
 ) -> None:
-    before = names(tmp_path)
-    with open("log.csv", "a") as log, Path("log.csv").open("a") as same, open("old.pt", "w") as table:
+    before = sorted([*names(tmp_path), "new.csv"])
+    Path("old.pt").write_text("the first copy has already written this file")
+    with open("log.csv", "a") as log, Path("log.csv").open("a") as same, open("new.csv", "w") as table:
         table.write("epoch,loss\n")
+        log.write("header\n")
+        log.flush()
         training.has_begun = True
         training.files.begin()
         log.write("second\n")
         log.flush()
         same.write("third\n")
         table.write("0,0.5\n")
-    assert Path("log.csv").read_text() == "first\nsecond\nthird\n"
-    assert Path("old.pt").read_text() == "epoch,loss\n0,0.5\n"
+    assert Path("log.csv").read_text() == "first\nheader\nsecond\nthird\n"
+    assert Path("new.csv").read_text() == "epoch,loss\n0,0.5\n"
     assert names(tmp_path) == before
-    for name, text in (("log.csv", b"first\n"), ("old.pt", b"epoch,loss\n")):
+    for name, text in (("log.csv", b"first\n"), ("old.pt", b"first\n"), ("new.csv", b"epoch,loss\n")):
         with os.fdopen(os.open(name, os.O_RDONLY), "rb") as common:
             assert common.read() == text
 
@@ -90,6 +95,34 @@ def test_a_checkpoint_can_replace_an_older_one(training: Training, tmp_path: Pat
     os.remove("best.pt")
     assert names(tmp_path) == before
     assert not names(training.folder)
+
+
+def test_a_checkpoint_can_be_copied_linked_and_moved_from_a_temporary_file(training: Training, tmp_path: Path) -> None:
+    before = names(tmp_path)
+    training.has_begun = True
+    descriptor, temporary = tempfile.mkstemp()
+    with os.fdopen(descriptor, "wb") as file:
+        torch.save(torch.ones(2), file)
+    shutil.move(temporary, "last.pt")
+    shutil.copy2("last.pt", "copy.pt")
+    os.symlink("copy.pt", "best.pt")
+    assert torch.equal(torch.load("best.pt"), torch.ones(2))
+    assert names(tmp_path) == before
+    assert not os.path.exists(temporary)
+
+
+def test_paths_can_be_keyword_arguments(training: Training, tmp_path: Path) -> None:
+    before = names(tmp_path)
+    training.has_begun = True
+    with recorded_files() as written:
+        torch.save(obj=torch.ones(2), f="a.pt")
+        safetensors.torch.save_file({"x": torch.ones(3)}, filename="b.safetensors")
+    assert written == [Path("a.pt"), Path("b.safetensors")]
+    os.rename(src="a.pt", dst="c.pt")
+    assert len(torch.load(f="c.pt")) == 2
+    with safetensors.safe_open("b.safetensors", "pt") as saved:
+        assert len(saved.get_tensor("x")) == 3
+    assert names(tmp_path) == before
 
 
 def test_folders_of_checkpoints_can_be_moved_and_deleted(training: Training, tmp_path: Path) -> None:
@@ -127,6 +160,17 @@ def test_a_script_can_prepare_data_and_use_temporary_files(training: Training, t
     Path(".cache/compiled").write_text("code")
     shutil.rmtree(".cache")
     assert {"data.txt"} == {*names(tmp_path)} - {"log.csv", "old.pt", "best.pt"}
+
+
+def test_the_place_of_the_model_is_known_after_it_was_moved(tmp_path: Path) -> None:
+    with recorded_files() as written:
+        torch.save(torch.ones(2), tmp_path / "new.tmp")
+        os.replace(tmp_path / "new.tmp", tmp_path / "best.ckpt")
+        assert place_of_model(written) == tmp_path / "best.ckpt"
+        (tmp_path / "last").mkdir()
+        with (tmp_path / "last" / "model").open("wb") as file:
+            torch.save(torch.ones(2), file)
+        assert place_of_model(written) == tmp_path / "last" / "model"
 
 
 def test_another_copy_may_have_created_a_folder(tmp_path: Path) -> None:
