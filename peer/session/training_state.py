@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
@@ -9,6 +10,7 @@ import torch
 from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
 from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 
 from grapevine.session.model_buffers import ModelBuffers, untrained_weights
@@ -19,6 +21,8 @@ State = dict[str, Any]
 
 #: Marks the attributes of an object in the state of an optimizer, such as the projection of GaLore or a tensor with 8 bits for each value.
 OBJECT: Final = "__object__"
+#: A loop can make so many more steps than the machine whose schedule it has copied. OneCycleLR refuses steps after its last one.
+SPARE_STEPS: Final = 8
 
 
 class StateError(Exception):
@@ -36,6 +40,7 @@ def read_state(
         "optimizers": [_read_optimizer(optimizer, buffers, everything) for optimizer in optimizers],
         "untrained": [tensor.detach() for tensor in untrained_weights(everything)] if is_whole else [],
         "scalers": [scaler.state_dict() for scaler in scalers],
+        "schedulers": [numbers(vars(scheduler)) for scheduler in _schedulers(optimizers)],
     }
 
 
@@ -65,6 +70,27 @@ def restore_state(
     for scaler, values in zip(scalers, state["scalers"], strict=False):
         if values and scaler.is_enabled():
             scaler.load_state_dict(values)
+    schedulers = _schedulers(optimizers)
+    if len(schedulers) == len(state["schedulers"]):
+        for scheduler, values in zip(schedulers, state["schedulers"], strict=True):
+            _restore_numbers(vars(scheduler), values)
+            if hasattr(scheduler, "total_steps"):
+                scheduler.last_epoch = max(min(scheduler.last_epoch, scheduler.total_steps - SPARE_STEPS), 0)
+
+
+def _schedulers(optimizers: Sequence[Optimizer]) -> list[LRScheduler]:
+    """Return the learning-rate schedulers of these optimizers, in the same order on all machines."""
+    found = [each for each in gc.get_objects() if issubclass(type(each), LRScheduler)]
+    inner = {id(child): number for each in found for number, child in enumerate(getattr(each, "_schedulers", ()))}
+    found.sort(key=lambda each: (inner.get(id(each), -1), type(each).__name__))
+    return [each for optimizer in optimizers for each in found if getattr(each, "optimizer", None) is optimizer]
+
+
+def _restore_numbers(group: dict[str, Any], values: dict[str, Any]) -> None:
+    own = numbers(group)
+    for name, value in values.items():
+        if name in own and own[name] != value:
+            replace(group, name, value)
 
 
 def _read_optimizer(optimizer: Optimizer, buffers: ModelBuffers, everything: Iterable[Tensor]) -> State:
@@ -84,10 +110,7 @@ def _read_optimizer(optimizer: Optimizer, buffers: ModelBuffers, everything: Ite
 
 def _restore_optimizer(optimizer: Optimizer, saved: State) -> None:
     for group, settings in zip(optimizer.param_groups, saved["settings"], strict=False):
-        own = numbers(group)
-        for name, value in settings.items():
-            if name in own and own[name] != value:
-                replace(group, name, value)
+        _restore_numbers(group, settings)
     states = iter(saved["states"])
     for group in optimizer.param_groups:
         on_device = bool(group.get("capturable") or group.get("fused"))

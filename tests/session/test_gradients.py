@@ -20,10 +20,12 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy, mse_loss
 from torch.nn.utils import clip_grad_norm_  # imported before any hook exists, as many libraries do
 from torch.optim import LBFGS, SGD, Adam, AdamW, Optimizer, SparseAdam
+from torch.optim import lr_scheduler as schedulers
 from torch.optim.swa_utils import AveragedModel
 from torch.utils.data import DataLoader
 
 from grapevine.session.agreement import MAX_DIFFERENT, NUM_MARKS, Agreement
+from grapevine.session.cluster import MAX_LATE
 from grapevine.session.gradients import Gradients
 from grapevine.session.losses import COMPARING, MIXED
 from grapevine.session.training_state import StateError
@@ -822,6 +824,36 @@ def test_a_machine_that_joins_late_copies_the_mean_of_earlier_weights() -> None:
     joining.gradients.restore(state)
     for name, value in mean.state_dict().items():
         torch.testing.assert_close(value, expected[name], rtol=0, atol=0)
+
+
+SCHEDULERS: dict[str, Callable[[Optimizer], schedulers.LRScheduler]] = {
+    "function": lambda optimizer: schedulers.LambdaLR(optimizer, lambda step: 1 / (1 + step)),
+    "one cycle": lambda optimizer: schedulers.OneCycleLR(optimizer, 0.1, 30),
+    "phases": lambda optimizer: schedulers.SequentialLR(
+        optimizer, [schedulers.LinearLR(optimizer, 0.1, 1, 4), schedulers.LinearLR(optimizer, 1, 0.1, 20)], [4]
+    ),
+}
+
+
+@pytest.mark.parametrize("name", SCHEDULERS)
+def test_a_machine_that_has_missed_steps_continues_the_schedule_of_the_others(name: str) -> None:
+    member, joining = Training(SGD), Training(SGD)
+    first, second = SCHEDULERS[name](member.optimizer), SCHEDULERS[name](joining.optimizer)
+
+    def train(training: Training, scheduler: schedulers.LRScheduler, num_steps: int) -> list[float]:
+        rates = []
+        for seed in range(num_steps):
+            training.step(seed)
+            scheduler.step()
+            rates.append(training.optimizer.param_groups[0]["lr"])
+        return rates
+
+    train(member, first, 7)
+    train(joining, second, 2)
+    joining.gradients.restore(copy.deepcopy(member.gradients.state()))
+    assert train(joining, second, 23) == train(member, first, 23)
+    joining.gradients.restore(copy.deepcopy(member.gradients.state()))
+    train(joining, second, MAX_LATE + 1)  # a loop that gets the final state still completes its step
 
 
 def test_a_state_that_does_not_fit_changes_nothing() -> None:
