@@ -66,6 +66,8 @@ def join(
     metrics_port: int = 0,
     preset: Literal["local", "lan", "wan"] | None = None,
     listen: str | None = None,
+    whole_batches: bool = False,
+    local_steps: int = 1,
 ) -> Cluster:
     """Connect your training loop to a cluster. Use the result in a `with` statement.
 
@@ -76,7 +78,8 @@ def join(
     min_peers: the number of peers that must be connected before the loop starts. metrics_port: the port of the web page and of `/metrics`;
     0: any free port, -1: none. preset: how long peers wait for each other. Use `wan` for machines that are far apart. None: `local` if all
     processes run on one machine, otherwise `lan`. listen: only for the machine with the first address, if this is the address of a router
-    or container host: the HOST:PORT at which connections arrive here. Raises ClusterError."""
+    or container host: the HOST:PORT at which connections arrive here. whole_batches, local_steps: as the options of `grapevine run`. Raises
+    ClusterError."""
     optimizers = [*map(_without_wrapper, [optimizer] if hasattr(optimizer, "step") else optimizer)]
     addresses = [address] if isinstance(address, str) else list(address)
     for each in [*addresses, *([] if listen is None else [listen])]:
@@ -93,6 +96,7 @@ def join(
         "metrics_port": metrics_port,
         "preset": preset,
         "listen": listen,
+        "whole_batches": whole_batches,
     }
     daemon = subprocess.Popen(
         command("grapevine.session.daemon", json.dumps(request, default=str)),
@@ -105,7 +109,9 @@ def join(
     )
     assert daemon.stdout is not None
     try:
-        cluster = JoinedCluster(connect(daemon.stdout.readline().strip(), 0), min_peers)
+        cluster = JoinedCluster(
+            connect(daemon.stdout.readline().strip(), 0), min_peers, local_steps, whole_batches=whole_batches
+        )
     except BaseException:
         _wait_for(daemon)
         raise
