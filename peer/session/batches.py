@@ -35,6 +35,7 @@ from grapevine.session.passes import (
     finish,
     follow_epoch,
     pass_of,
+    place_in_script,
     read_batch,
     replay,
 )
@@ -130,6 +131,11 @@ class Batches:
     def num_whole(self) -> int:
         """How many samples the last step should have on all machines together; 0: unknown."""
         return self._steps.num_whole
+
+    @property
+    def is_first_part(self) -> bool:
+        """Whether the script has received a part of a batch for the first time, and has made no step with it yet."""
+        return self._steps.is_first_part
 
     @property
     def digest(self) -> int:
@@ -252,6 +258,7 @@ class Batches:
                 self._order.write(self._next_order)
                 self._next_order = ""
             current = Pass(loader, source, self._num_passes, self._steps.next_number, self._seed, self._order)
+            current.place = place_in_script()
             self._num_passes += 1
         follow_epoch(loader, source)
         source.latest = current
@@ -292,7 +299,7 @@ class Batches:
     def _next_part(self, progress: Progress, length: int) -> Part | None:
         """Return this machine's part of the next batch; None: the batch is not divided."""
         is_evaluation = self._modes.is_evaluation and not progress.source.ignores_mode
-        if not progress.source.is_training or is_evaluation or not torch.is_grad_enabled():
+        if not progress.is_training or is_evaluation or not torch.is_grad_enabled():
             return None
         is_first_of_step = progress.num_requested % (self._steps.batches_per_step or 1) == 0
         return self._schedule.next_part(progress.first + progress.num_requested, length, is_first_of_step)

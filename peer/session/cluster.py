@@ -185,7 +185,7 @@ class Cluster:
     def add_up(self, vector: Tensor, contribution: Contribution) -> Sum:
         began = time.monotonic()
         total = self._add_up(vector, contribution, began - self._computes_since)
-        if total.weight:
+        if total is not SKIPPED:
             self.pace.add(time.monotonic() - began, contribution.weight, total.weight, vector.nbytes)
             self.pace.num_missing += max(self.batches.num_whole - total.weight, 0.0)
             for sentence in self.pace.news():

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import os
+import traceback
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, TypedDict
+from pathlib import Path
+from typing import Any, Final, TypedDict
 from zlib import crc32
 
 from torch import nn
@@ -25,6 +28,9 @@ from grapevine.session.random_order import (
     samplers,
 )
 from grapevine.session.streams import Answer
+
+#: The folder of Grapevine's code.
+OWN_FOLDER: Final = str(Path(__file__).parents[1]) + os.sep
 
 
 class Position(TypedDict):
@@ -50,7 +56,7 @@ class Source:
 
     is_training: an optimizer has made a step with these batches. ignores_mode: its passes begin while the model is still in evaluation
     mode. longest: the size of its largest batch; 0: unknown. epoch, history: as in `Position`. is_behind: the script's own epochs are too
-    low, because it started later than the others."""
+    low, because it started later than the others. places: those of its passes with which an optimizer has made a step."""
 
     is_training: bool = False
     ignores_mode: bool = False
@@ -59,6 +65,7 @@ class Source:
     is_behind: bool = False
     history: list[tuple[int, int]] = field(default_factory=list)
     latest: Pass | None = None
+    places: set[int | None] = field(default_factory=lambda: {None})
 
 
 class Sources:
@@ -121,7 +128,8 @@ class Progress:
 
     number: the number of the pass. first: the number of its first batch in the whole training. num_ahead: how many batches a framework
     receives before the loop uses them. length: the number of batches; None: unknown. num_new: how many batches came since the last step.
-    steps: how many batches came before each step of this pass."""
+    steps: how many batches came before each step of this pass. place: identifies the loop of the script that reads it; None: the training
+    loop. Scripts also read their training data to evaluate the model, often without `no_grad` and `eval`."""
 
     def __init__(self, source: Source, number: int, first: int) -> None:
         self.source, self.number, self.first = source, number, first
@@ -130,6 +138,12 @@ class Progress:
         self.start = ""
         self.steps: list[int] = []
         self.has_ended = False
+        self.place: int | None = None
+
+    @property
+    def is_training(self) -> bool:
+        """Whether an optimizer has made a step with batches of this source, from the same loop."""
+        return self.source.is_training and self.place in self.source.places
 
     @property
     def is_over(self) -> bool:
@@ -209,6 +223,12 @@ class Pass(Progress):
         except StopIteration:
             self._is_exhausted = True
             raise
+
+
+def place_in_script() -> int:
+    """Return a number that identifies the present calls in the code of the user."""
+    calls = ((frame.f_code.co_filename, line) for frame, line in traceback.walk_stack(None))
+    return hash(tuple(call for call in calls if "-packages" not in call[0] and not call[0].startswith(OWN_FOLDER)))
 
 
 def follow_epoch(loader: DataLoader[Any], source: Source) -> None:

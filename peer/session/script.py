@@ -7,6 +7,7 @@ For the script, everything is the same as with `python SCRIPT`, except that its 
 
 from __future__ import annotations
 
+import builtins
 import gc
 import os
 import runpy
@@ -16,6 +17,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from functools import partial
+from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from tempfile import mkdtemp
 from types import CodeType, FrameType, ModuleType, TracebackType
@@ -28,14 +30,17 @@ if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
 from grapevine.loop.channel import CORES, FILES, STARTED, VARIABLE
 from grapevine.session.cluster import Cluster, ClusterError, connect, print_notice
 from grapevine.session.files import OwnFiles, common_folders, own_files, place_of_model, recorded_files
+from grapevine.session.passes import OWN_FOLDER
 from grapevine.user_modules import search_as_script
 
 #: If ctrl-C arrives again within so many seconds, it is the same one.
 SAME_SIGNAL_SECONDS: Final = 1.0
-#: Tracebacks leave out calls in this folder.
-OWN_FOLDER: Final = str(Path(__file__).parents[1]) + os.sep
-#: They never contain calls in the files that start the script.
+#: Tracebacks never contain calls in the files that start the script.
 STARTING: Final = {"<frozen runpy>", runpy.__file__, __file__}
+FIXED_SIZE: Final = (
+    "this error came with the first batch of which this machine got only a part; if the script expects a fixed batch size, use len(batch) "
+    "instead, or --whole-batches"
+)
 
 
 def run(words: Sequence[str], *, is_module: bool) -> None:
@@ -50,7 +55,7 @@ def run(words: Sequence[str], *, is_module: bool) -> None:
     search_as_script(path.parent)
     main = ModuleType("__main__")
     main.__file__ = str(Path(name).absolute())
-    main.__dict__["__builtins__"] = __builtins__
+    main.__dict__.update(__builtins__=builtins, __cached__=None, __loader__=SourceFileLoader("__main__", main.__file__))
     sys.modules["__main__"] = main  # worker processes of a DataLoader find the script there
     code: CodeType = compile(path.read_bytes(), main.__file__, "exec", dont_inherit=True)
     exec(code, main.__dict__)
@@ -63,6 +68,10 @@ def _summarize(cluster: Cluster, script: str, model: Path | None) -> None:
         return
     for sentence in cluster.pace.summary():
         print_notice(sentence)
+    if losses := cluster.gradients.whole_loss:
+        print_notice(f"the loss of the last whole batch is {sum(map(float, losses)):.4g}")
+    if cluster.pace.num_machines > 1 and cluster.batches.num_whole:
+        print_notice("sums over training batches that the script has printed contain only the samples of this machine")
     if model is not None:
         print_notice(f"the model is in {model}")
 
@@ -148,6 +157,8 @@ def main() -> NoReturn:
             code = 0
         else:
             print_error(error)
+            if cluster is not None and cluster.batches.is_first_part:
+                print_notice(FIXED_SIZE)
     if cluster is not None:
         cluster.close(is_complete=not code)
         if not code:

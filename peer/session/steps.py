@@ -23,6 +23,7 @@ class Steps:
         self._modes = modes
         self._received: deque[Batch] = deque(maxlen=MAX_RECEIVED)
         self._weight = 1.0
+        self._has_used_part = False
         self.latest: list[Progress] = []
         self.batches_per_step: int | None = None
         self.count = self.next_number = self.num_samples = self.num_whole = self.digest = self.num_repeated = 0
@@ -30,6 +31,10 @@ class Steps:
     @property
     def has_divided_batch(self) -> bool:
         return any(batch.is_divided for batch in self._received)
+
+    @property
+    def is_first_part(self) -> bool:
+        return not self._has_used_part and any(batch.num_own < batch.num_samples for batch in self._received)
 
     def receive(self, batch: Batch) -> None:
         """Add a batch that the loop has received."""
@@ -57,6 +62,7 @@ class Steps:
             self.num_samples += sum(batch.num_own for batch in used)
             self.num_whole = sum(batch.num_samples for batch in divided)
             self.digest = used[-1].digest
+            self._has_used_part |= any(batch.num_own < batch.num_samples for batch in used)
         self.num_repeated = 0 if used or self.num_whole else self.num_repeated + 1
         self._modes.on_step()
         return self._weight
@@ -73,6 +79,7 @@ class Steps:
         found = list(dict.fromkeys(batch.origin for batch in self._received))
         first = self.next_number
         for progress in found:
+            progress.source.places.add(progress.place)
             if not progress.source.is_training:
                 progress.source.is_training, progress.first = True, first
                 self.next_number = max(self.next_number, first + progress.num_received)
@@ -115,4 +122,4 @@ class Steps:
 
 
 def _is_evaluation(batch: Batch) -> bool:
-    return batch.origin.is_over and (batch.is_evaluation or not batch.origin.source.is_training)
+    return batch.origin.is_over and (batch.is_evaluation or not batch.origin.is_training)

@@ -531,6 +531,23 @@ def test_an_evaluation_of_the_training_data_uses_whole_batches() -> None:
     assert weights == [4.0] * 5
 
 
+def test_an_evaluation_of_the_training_data_needs_neither_no_grad_nor_eval() -> None:
+    loop = Loop()
+    loader = DataLoader(SAMPLES, 10)
+    with loop.batches.active():
+        for _ in range(3):
+            weights = loop.train(loader)
+            assert sizes(loader) == [10] * 5
+    assert weights == [4.0] * 5
+
+
+def test_only_the_first_part_can_explain_an_error() -> None:
+    loop = Loop()
+    with loop.batches.active():
+        found = [(loop.batches.is_first_part, loop.batches.samples_of_step()) for _ in DataLoader(SAMPLES, 10)]
+    assert found == [(False, 10), (False, 10), (True, 4), (False, 4), (False, 4)]
+
+
 def test_frozen_layers_in_evaluation_mode_are_no_evaluation() -> None:
     loop = Loop()
     frozen = nn.Linear(1, 1)
@@ -569,16 +586,15 @@ def test_another_thread_can_evaluate_the_training_data_during_a_step() -> None:
         found.extend(sizes(loader))
 
     with loop.batches.active():
-        loop.train(loader)
-        position = loop.batches.state()["num_passes"]
-        for number, _ in enumerate(loader):
-            if number in (0, 2):
-                thread = threading.Thread(target=evaluate)
-                thread.start()
-                thread.join()
-            assert loop.batches.samples_of_step() == 4
+        for epoch in range(2):
+            for number, _ in enumerate(loader):
+                if epoch and number in (0, 2):
+                    thread = threading.Thread(target=evaluate)
+                    thread.start()
+                    thread.join()
+                assert loop.batches.samples_of_step() == (4 if epoch or number > 1 else 10)
     assert found == [10] * 10
-    assert loop.batches.state()["num_passes"] == position + 1
+    assert loop.batches.state()["num_passes"] == 2
 
 
 def test_a_script_can_train_in_a_thread() -> None:

@@ -26,6 +26,7 @@ def typed(number: int):
 
 assert typed.__annotations__["number"] is int
 assert Path(__file__).is_absolute()
+assert __spec__ or (__builtins__.len is len and __loader__.path == __file__)
 assert sys.modules["__main__"].fail is fail
 try:
     fail(sys.argv[1])
@@ -91,7 +92,7 @@ def test_the_mean_of_an_epoch_without_data_is_no_error(
     """When the training is complete, a machine that was late gets no more data, and many scripts divide by the number of batches."""
     (tmp_path / "train.py").write_text("losses = []\nprint(sum(losses) / len(losses))\n")
     cluster = SimpleNamespace(
-        batches=SimpleNamespace(num_empty_passes=num_empty_passes),
+        batches=SimpleNamespace(num_empty_passes=num_empty_passes, is_first_part=False),
         gradients=SimpleNamespace(),
         pace=Pace(),
         activate=lambda: None,
