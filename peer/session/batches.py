@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import itertools
 import threading
+import weakref
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -42,6 +43,7 @@ from grapevine.session.passes import (
 from grapevine.session.patching import Method, patched
 from grapevine.session.random_order import (
     OrderState,
+    StepRandom,
     advance_generators,
     has_drawn,
     seed_generators,
@@ -103,6 +105,7 @@ class Batches:
         self._next_order = (
             ""  # the random numbers of the next passes, if this machine continues with the state of another one
         )
+        self._random = StepRandom(seed)
         self._modes = Modes()
         self._steps = Steps(self._modes)
         self._sources = Sources()
@@ -174,6 +177,9 @@ class Batches:
         if self._thread is None and threading.get_ident() in self._threads:
             self._thread = threading.get_ident()
         weight = self._steps.finish()
+        self._random.leave_batch()
+        if all(p.is_over or p.num_received == p.length for p in self._steps.latest):
+            self._random.leave_pass(self._num_passes)
         if self._schedule.num_late and not self._steps.latest:  # a script without a DataLoader
             self._schedule.num_late -= 1
             return 0.0
@@ -220,6 +226,8 @@ class Batches:
         count, index = samples.stop - samples.start, self._own.num_requested
         self._own.num_requested += 1
         self._steps.receive(Batch(self._own, index, count, length, part is not None, self._modes.is_evaluation))
+        if self._has_begun:
+            self._random.enter(self._own_seed, is_pass=False)
         return batch if part is None else cut(batch, samples if count else slice(0, 1))
 
     # passes
@@ -296,10 +304,13 @@ class Batches:
 
     # parts
 
+    def _trains_with(self, progress: Progress) -> bool:
+        is_evaluation = self._modes.is_evaluation and not progress.source.ignores_mode
+        return progress.is_training and not is_evaluation and torch.is_grad_enabled()
+
     def _next_part(self, progress: Progress, length: int) -> Part | None:
         """Return this machine's part of the next batch; None: the batch is not divided."""
-        is_evaluation = self._modes.is_evaluation and not progress.source.ignores_mode
-        if not progress.is_training or is_evaluation or not torch.is_grad_enabled():
+        if not self._trains_with(progress):
             return None
         is_first_of_step = progress.num_requested % (self._steps.batches_per_step or 1) == 0
         return self._schedule.next_part(progress.first + progress.num_requested, length, is_first_of_step)
@@ -372,9 +383,16 @@ class Batches:
             finally:
                 self._starting = before
             attach(current, iterator, loader)
+            weakref.finalize(iterator, self._after_pass, current.source).atexit = False
             return iterator
 
         return new
+
+    def _after_pass(self, source: Source) -> None:
+        """Handle that the script has dropped the iterator of a pass, for instance with `break`."""
+        is_idle = not (self._starting or self._reading) and self._is_own_thread()
+        if _active is self and is_idle and source.is_training and self._random.is_own:
+            self._random.leave_pass(self._num_passes)
 
     def _is_other_loop(self) -> bool:
         """Return whether this is not the training loop, but another thread that evaluates the model, or a data set that reads a loader."""
@@ -448,6 +466,8 @@ class Batches:
                 return next(current.replacement)
             if self._stops(current.source):
                 raise StopIteration
+            if self._has_begun and self._trains_with(current) and current.num_received != current.length:
+                self._random.enter(self._own_seed)
             return self._receive(current, partial(read, iterator))
 
         return new

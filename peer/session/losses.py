@@ -144,6 +144,10 @@ class Losses:
                     self._warn_once(COMPARING)
         self._sizes[samples] = shapes
 
+    def forget_shapes(self) -> None:
+        """Compare the shapes again, because the script may use another loss from now on."""
+        self._shapes, self._sizes = None, {}
+
     def _warn_once(self, sentence: str) -> None:
         if sentence not in self._warnings:
             self._warnings.add(sentence)

@@ -7,6 +7,7 @@ numbers of its own. They replace those of the script only while a sampler or a s
 from __future__ import annotations
 
 import os
+import pickle
 import random
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -84,7 +85,7 @@ class CommonRandom:
         if self._order is not None and not self._order.is_separate:
             self._saved.append(())
             return
-        seed = crc32(repr((self._seeds, self._num_uses)).encode())
+        seed = _mixed(self._seeds, self._num_uses)
         self._num_uses += 1
         others = () if self._only_torch else (random.getstate(), get_bit_generator())
         self._saved.append((torch.default_generator.get_state(), *others))
@@ -109,6 +110,57 @@ class CommonRandom:
         if others:
             random.setstate(others[0])
             set_bit_generator(others[1])
+
+
+class StepRandom:
+    """Gives each machine random numbers of its own while it computes its parts, and all machines the same ones in between.
+
+    So they agree when the script shuffles or splits its data, evaluates with noise, or creates another model."""
+
+    def __init__(self, seed: int) -> None:
+        self._seed = seed
+        self._num_entered = self._num_left = 0
+        self._own = -1  # the seed of the last `enter`
+        self._common: Tensor | None = None  # the state of torch's generator at `enter`; None after `leave`
+        self._others: object = None  # the states of `random` and numpy at `enter`
+
+    def enter(self, own_seed: int, *, is_pass: bool = True) -> None:
+        """Use this machine's own random numbers. is_pass: for a pass over a loader, and not for one batch."""
+        if self._common is None:
+            self._common = torch.default_generator.get_state()
+            self._others = _other_states() if is_pass else None
+            self._num_entered, self._num_left = self._num_entered + 1, 0
+            self._own = _mixed(self._seed, own_seed, "own", self._num_entered)
+            torch.default_generator.manual_seed(self._own)
+
+    @property
+    def is_own(self) -> bool:
+        """Whether the random numbers are still those from `enter`. The script may have set a seed since then."""
+        return torch.initial_seed() == self._own
+
+    def leave_batch(self) -> None:
+        """Continue with the random numbers from before a single batch."""
+        if self._common is not None and self._others is None:
+            torch.default_generator.set_state(self._common)
+            self._common = None
+
+    def leave_pass(self, number: int) -> None:
+        """Continue with random numbers that depend only on the number of the pass. Generators that it has not used stay as they are."""
+        if self._others is not None:
+            self._common, self._num_left = None, self._num_left + 1
+            seed = _mixed(self._seed, number, self._num_left)
+            torch.default_generator.manual_seed(seed)
+            if _other_states() != self._others:
+                random.seed(seed)
+                numpy.random.seed(seed)
+
+
+def _mixed(*values: object) -> int:
+    return crc32(repr(values).encode())
+
+
+def _other_states() -> object:
+    return random.getstate(), pickle.dumps(numpy.random.get_state())
 
 
 def samplers(loader: DataLoader[Any]) -> Iterator[Any]:
@@ -209,14 +261,14 @@ def seeded_numpy() -> Iterator[None]:
 
 
 def advance_generators(seed: int, makes_own_batches: bool) -> None:
-    """Use some random numbers. So machines with the same seed do not drop the same units of their samples.
+    """Use some random numbers. So machines with the same seed do not drop the same units of their samples on a GPU.
 
     makes_own_batches: the script draws its batches itself, so the machines should not draw the same ones."""
     count = seed % 1_000_003
-    torch.rand(count)
     if torch.cuda.is_available():
         for device in range(torch.cuda.device_count()):
             torch.rand(count % 1009, device=f"cuda:{device}")
     if makes_own_batches:
+        torch.rand(count)
         random.seed(random.getrandbits(32) + seed)
         numpy.random.random(count)

@@ -391,6 +391,31 @@ def test_the_state_of_random_is_not_saved_for_each_batch(monkeypatch: pytest.Mon
             assert getstate.call_count == expected
 
 
+@pytest.mark.parametrize("kind", ["epochs", "break", "own batches"])
+def test_random_numbers_differ_in_steps_and_are_the_same_between_epochs(kind: str) -> None:
+    """Between two epochs, scripts shuffle their data or create the next model of a cross-validation."""
+
+    def epoch() -> Iterator[Any]:
+        if kind == "own batches":
+            return map(take_part, torch.arange(50).split(10))
+        return islice(DataLoader(SAMPLES, 10), 4 if kind == "break" else None)
+
+    def train(part: Part) -> tuple[list[float], list[float]]:
+        loop, inside, between = Loop(part), [], []
+        with loop.batches.active():
+            for _ in range(3):
+                for batch in epoch():
+                    inside.append(torch.rand(()).item())
+                    (torch.rand if kind == "own batches" else use_random_numbers)(len(numbers(batch)))
+                    loop.batches.samples_of_step()
+                between += [nn.Linear(1, 1).weight.item(), random.random(), np.random.random()]
+        return inside[2:], between
+
+    (first_inside, first), (second_inside, second) = train(PARTS[0]), train(PARTS[2])
+    assert first == second
+    assert len({*first, *first_inside, *second_inside}) == len(first) + 2 * len(first_inside)
+
+
 def test_machines_augment_their_samples_differently() -> None:
     def seeds(part: Part) -> list[int]:
         loader = DataLoader(Seeds(), 8, num_workers=1)
