@@ -215,7 +215,7 @@ class Cluster:
         if self._local is not None:
             self._local.add(contribution.weight)
             return own
-        contribution = contribution._replace(has_own_batch=self.batches.problem is not None)
+        contribution = contribution._replace(has_own_batch=self.batches.problem is not None, num_made=self._num_sums)
         return self.exchange(vector, contribution, computed) or own
 
     def exchange(self, vector: Tensor, contribution: Contribution, computed: float | None = None) -> Sum | None:

@@ -19,7 +19,9 @@ class Contribution(NamedTuple):
     settings: the settings of the optimizer, such as its learning rate, as JSON.
     num_exact: how many elements at the end of the vector are no gradients, such as the running means of BatchNorm. They are never
     rounded.
-    has_own_batch: whether the machine has used a batch of its own, because the script's batches can't be divided."""
+    has_own_batch: whether the machine has used a batch of its own, because the script's batches can't be divided.
+    num_made: how many gradients the script has computed. A script that has missed steps is behind in its learning-rate schedule, so the
+    settings of the one with the most gradients apply."""
 
     kind: str
     weight: float
@@ -28,6 +30,7 @@ class Contribution(NamedTuple):
     settings: str
     num_exact: int = 0
     has_own_batch: bool = False
+    num_made: int = 0
 
 
 class Sum(NamedTuple):

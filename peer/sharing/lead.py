@@ -68,12 +68,10 @@ COPY_SECONDS: Final = 60.0
 
 class Machine:
     """What the lead knows about one machine. is_awaited: whether a step waits for its gradient. missed: how many steps it is
-    behind. num_empty: how many steps it has made without a sample. is_new: whether it joined after the first step, so that its
-    learning-rate schedule may be wrong."""
+    behind. num_empty: how many steps it has made without a sample."""
 
-    def __init__(self, *, is_awaited: bool, is_new: bool) -> None:
+    def __init__(self, *, is_awaited: bool) -> None:
         self.is_awaited = is_awaited
-        self.is_new = is_new
         self.missed = self.num_empty = 0
 
 
@@ -259,7 +257,7 @@ class Lead:
 
     def _add(self, slot: int, *, is_awaited: bool) -> None:
         if slot not in self.machines:
-            self.machines[slot] = Machine(is_awaited=is_awaited, is_new=self.origin.step > 0 and slot != self.slot)
+            self.machines[slot] = Machine(is_awaited=is_awaited)
             if slot not in self._woken:
                 self._team.reset()
             self._woken.discard(slot)
@@ -425,7 +423,7 @@ class Lead:
         present = 0
         for about in abouts:
             present |= about.present
-        model = min(gradients, key=lambda slot: (self.machines[slot].is_new if slot in self.machines else True, slot))
+        model = min(gradients, key=lambda slot: (-gradients[slot].about.num_made, slot))
         return Sum(
             weight=sum(about.weight for about in abouts),
             present=present,

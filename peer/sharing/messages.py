@@ -279,10 +279,10 @@ def _bits(value: Any) -> int:
 
 
 def _contribution(value: Any) -> Contribution:
-    kind, weight, present, is_finite, settings, num_exact, has_own_batch = value
+    kind, weight, present, is_finite, settings, num_exact, has_own_batch, num_made = value
     return Contribution(
         *(_text(kind), _amount(weight), _bits(present), bool(is_finite), _text(settings)),
-        *(_number(num_exact), bool(has_own_batch)),
+        *(_number(num_exact), bool(has_own_batch), _number(num_made)),
     )
 
 

@@ -40,6 +40,18 @@ def test_a_machine_ten_times_slower_gets_a_smaller_part() -> None:
     assert 0.02 < shares[3] < 0.06
 
 
+def test_a_step_has_the_learning_rate_of_the_script_that_has_missed_the_fewest_steps() -> None:
+    origin = Origin(50, 1, 0)
+    lead = Lead(0, 1, origin, 0.0)
+    for slot in range(3):
+        lead.join(slot, Join(origin), 0.0)
+    for slot, num_made in enumerate((3, 50, 20)):
+        about = Contribution("model", 1.0, 1, True, f"rate {num_made}", num_made=num_made)
+        lead.add(slot, gradient_of(50)._replace(about=about), 0.1)
+    assert lead.last is not None
+    assert lead.last.sum.settings == "rate 50"
+
+
 def test_a_machine_that_was_too_slow_for_a_single_sample_is_measured_again() -> None:
     origin = Origin(0, 1, 0)
     lead = Lead(0, 1, origin, 0.0, 2, can_rest=False)
