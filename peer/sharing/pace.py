@@ -16,8 +16,6 @@ from grapevine.sharing.parts import Part
 MAX_STEPS: Final = 1000
 #: The summary names a reason if the gain is below this fraction of the number of machines.
 GOOD: Final = 0.75
-#: The summary mentions samples that are in no step if they are more than this fraction.
-MISSING: Final = 0.01
 #: The reason is the exchange of gradients if it takes more than this fraction of a step.
 WAITING: Final = 0.2
 #: A sentence about the gain appears after so many seconds with the same number of machines.
@@ -97,9 +95,12 @@ class Pace:
             else ""
         )
         yield f"{self.num_steps} steps in {seconds:.1f} s{share}"
-        if self.num_missing > MISSING * self._all:
+        if self.num_missing:
             missing = self.num_missing / (self.num_missing + self._all)
-            yield f"{missing:.0%} of the samples were left out, because a machine was late; so the result differs from that of one machine"
+            yield (
+                f"{self.num_missing:.0f} samples ({missing:.1%}) were left out, because a machine was late; so the result differs from "
+                "that of one machine"
+            )
         yield from self._sentences()
 
     def news(self) -> Iterator[str]:

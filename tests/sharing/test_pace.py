@@ -7,14 +7,14 @@ import pytest
 from grapevine.sharing.pace import Pace
 
 
-@pytest.mark.parametrize(("num_missing", "percent"), [(0, None), (1, None), (80, "20%")])
+@pytest.mark.parametrize(("num_missing", "percent"), [(0, None), (1, "1 samples (0.3%)"), (80, "80 samples (20.0%)")])
 def test_samples_that_were_left_out_are_mentioned(num_missing: int, percent: str | None) -> None:
     pace = Pace()
     for _ in range(11):
         pace.add(0.0, own=16.0, total=32.0, num_bytes=4)
     pace.num_missing = num_missing
     found = [sentence for sentence in pace.summary() if "left out" in sentence]
-    assert [sentence.split()[0] for sentence in found] == ([percent] if percent else [])
+    assert [sentence.partition(" were")[0] for sentence in found] == ([percent] if percent else [])
 
 
 def test_the_reason_for_a_small_gain_is_a_machine_that_has_left() -> None:
