@@ -213,6 +213,11 @@ class Batches:
         """End all loops over training data now, as if there were no more data."""
         self._has_ended = True
 
+    def explains(self, error: BaseException | None) -> bool:
+        """Return whether an error probably comes from an epoch without data, for instance from its mean loss."""
+        kinds = (ZeroDivisionError, UnboundLocalError, StopIteration, IndexError)
+        return self.num_empty_passes > 0 and (isinstance(error, kinds) or "empty" in str(error))
+
     def take_part(self, batch: T) -> T:
         """Return this machine's part of a batch that the loop has made itself. Each call counts as one batch."""
         if not torch.is_grad_enabled() or self._steps.has_divided_batch:

@@ -163,11 +163,17 @@ class Cluster:
         self.is_connected = False
         self._connection.close()
 
+    def has_run_out(self, error: BaseException | None) -> bool:
+        """Return whether the loop has failed only because the training is complete. If so, inform the user."""
+        if has_run_out := self.batches.explains(error):
+            print_notice(f"the training is complete; the loop has ended in an epoch that had no data left ({error!r})")
+        return has_run_out
+
     def __enter__(self) -> Cluster:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, *_: object) -> bool:
-        is_complete = kind is None or issubclass(kind, TrainingComplete)
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> bool:
+        is_complete = kind is None or issubclass(kind, TrainingComplete) or self.has_run_out(error)
         self.close(is_complete=is_complete)
         return kind is not None and is_complete
 

@@ -206,7 +206,8 @@ def recorded_files() -> Iterator[list[Path]]:
         @wraps(save)
         def new(content: Any, target: Any, *args: Any, **options: Any) -> Any:
             done = save(content, target, *args, **options)
-            if _is_path(path := target if _is_path(target) else getattr(target, "name", None)):
+            path: Any = target if _is_path(target) else getattr(target, "name", None)
+            if _is_path(path):
                 written.append(Path(path))
             return done
 

@@ -151,9 +151,7 @@ def main() -> NoReturn:
         print_notice("interrupted")
         code = 130
     except BaseException as error:
-        if cluster is not None and cluster.batches.num_empty_passes and isinstance(error, ZeroDivisionError):
-            # the script has computed the mean of an epoch
-            print_notice("the training is complete; this script has ended in an epoch that had no data left")
+        if cluster is not None and cluster.has_run_out(error):
             code = 0
         else:
             print_error(error)

@@ -397,7 +397,7 @@ def test_random_numbers_differ_in_steps_and_are_the_same_between_epochs(kind: st
 
     def epoch() -> Iterator[Any]:
         if kind == "own batches":
-            return map(take_part, torch.arange(50).split(10))
+            return map(take_part, torch.arange(50).view(5, 10))
         return islice(DataLoader(SAMPLES, 10), 4 if kind == "break" else None)
 
     def train(part: Part) -> tuple[list[float], list[float]]:

@@ -330,6 +330,29 @@ def test_clipping_sees_the_gradient_of_the_whole_batch(share: Share, clip: Calla
     assert check(share, partial(train_clipped, clip=clip)).num_sums == STEPS
 
 
+def load_and_swap(machine: Machine) -> list[Tensor]:
+    """Save other weights between two steps, and later continue from them."""
+    model = make_model()
+    optimizer = Adam(model.parameters(), lr=0.01)
+    other, file = make_model().state_dict(), io.BytesIO()
+    for number, (x, y) in enumerate(batches(machine)):
+        optimizer.zero_grad()
+        torch.autograd.backward(mse_loss(model(x), y))
+        optimizer.step()
+        if number == 1:
+            own = copy.deepcopy(model.state_dict())
+            model.load_state_dict(other)
+            torch.save(model.state_dict(), file)
+            model.load_state_dict(own)
+        if number == 3:
+            model.load_state_dict(other)
+    return [*model.parameters(), *torch.load(io.BytesIO(file.getvalue())).values()]
+
+
+def test_a_script_saves_and_trains_the_weights_that_it_has_loaded(share: Share) -> None:
+    check(share, load_and_swap)
+
+
 def train_accumulating(machine: Machine) -> list[Tensor]:
     model = make_model()
     optimizer = Adam(model.parameters(), lr=0.01)

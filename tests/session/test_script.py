@@ -5,15 +5,16 @@ from __future__ import annotations
 import signal
 import subprocess
 import sys
+from contextlib import nullcontext
 from pathlib import Path
-from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
-from grapevine.loop.channel import VARIABLE
+from grapevine.loop.channel import VARIABLE, Joined
 from grapevine.session import script
+from grapevine.session.cluster import Cluster
 from grapevine.session.own_batches import num_samples
-from grapevine.sharing.pace import Pace
 
 SCRIPT = """
 import sys
@@ -81,23 +82,28 @@ def test_a_traceback_has_no_calls_inside_grapevine(capsys: pytest.CaptureFixture
     assert "own_batches.py" not in printed
 
 
-@pytest.mark.parametrize(("num_empty_passes", "code"), [(0, 1), (1, 0)])
+@pytest.mark.parametrize(
+    ("num_empty_passes", "line", "code"),
+    [
+        (0, "sum(losses) / len(losses)", 1),
+        (1, "sum(losses) / len(losses)", 0),
+        (1, "max(losses)", 0),
+        (1, "open('/')", 1),
+    ],
+)
 def test_the_mean_of_an_epoch_without_data_is_no_error(
     num_empty_passes: int,
+    line: str,
     code: int,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     """When the training is complete, a machine that was late gets no more data, and many scripts divide by the number of batches."""
-    (tmp_path / "train.py").write_text("losses = []\nprint(sum(losses) / len(losses))\n")
-    cluster = SimpleNamespace(
-        batches=SimpleNamespace(num_empty_passes=num_empty_passes, is_first_part=False),
-        gradients=SimpleNamespace(),
-        pace=Pace(),
-        activate=lambda: None,
-        close=lambda *, is_complete: None,
-    )
+    (tmp_path / "train.py").write_text(f"losses = []\nprint({line})\n")
+    monkeypatch.setattr(Cluster, "_join", lambda _: Joined(0, 0, 0, "", ""))
+    cluster = Cluster(Mock())
+    cluster.is_connected, cluster.batches.num_empty_passes = False, num_empty_passes
     monkeypatch.setattr(script, "connect", lambda variable, number: None)
     monkeypatch.setattr(script, "Cluster", lambda *args, **options: cluster)
     monkeypatch.setattr(signal, "signal", lambda *args: None)
@@ -108,4 +114,6 @@ def test_the_mean_of_an_epoch_without_data_is_no_error(
     with pytest.raises(SystemExit) as ended:
         script.main()
     assert ended.value.code == code
-    assert ("ZeroDivisionError" in capsys.readouterr().err) == bool(code)
+    assert ("Traceback" in capsys.readouterr().err) == bool(code)
+    with nullcontext() if code == 0 else pytest.raises((OSError, ZeroDivisionError)), cluster:  # as in `grapevine.join`
+        eval(line, {"losses": []})
