@@ -69,7 +69,7 @@ def _summarize(cluster: Cluster, script: str, model: Path | None) -> None:
     for sentence in cluster.pace.summary():
         print_notice(sentence)
     if losses := cluster.gradients.whole_loss:
-        print_notice(f"the loss of the last whole batch is {sum(map(float, losses)):.4g}")
+        print_notice(f"the loss of the last step is {sum(map(float, losses)):.4g}")
     if cluster.pace.num_machines > 1 and cluster.batches.num_whole:
         print_notice("sums over training batches that the script has printed contain only the samples of this machine")
     if model is not None:
