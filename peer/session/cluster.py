@@ -109,7 +109,7 @@ class Cluster:
         self._computes_since = time.monotonic()
         joined = self._join()
         self.batches = Batches(joined.seed, self._begin, are_whole=whole_batches)
-        self.gradients = Gradients(self, self._weight)
+        self.gradients = Gradients(self, self._weight, print_notice)
         self.gradients.on_step = self._after_step
         self.gradients.agreement = Agreement(
             lambda: 0.0 if whole_batches else self.batches.digest / 2**32, print_notice
@@ -166,11 +166,17 @@ class Cluster:
         self.is_connected = False
         self._connection.close()
 
+    def has_run_out(self, error: BaseException | None) -> bool:
+        """Return whether the loop has failed only because the training is complete. If so, inform the user."""
+        if has_run_out := self.batches.explains(error):
+            print_notice(f"the training is complete; the loop has ended in an epoch that had no data left ({error!r})")
+        return has_run_out
+
     def __enter__(self) -> Cluster:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, *_: object) -> bool:
-        is_complete = kind is None or issubclass(kind, TrainingComplete)
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> bool:
+        is_complete = kind is None or issubclass(kind, TrainingComplete) or self.has_run_out(error)
         self.close(is_complete=is_complete)
         return kind is not None and is_complete
 
@@ -188,7 +194,7 @@ class Cluster:
     def add_up(self, vector: Tensor, contribution: Contribution) -> Sum:
         began = time.monotonic()
         total = self._add_up(vector, contribution, began - self._computes_since)
-        if total.weight:
+        if total is not SKIPPED:
             self.pace.add(time.monotonic() - began, contribution.weight, total.weight, vector.nbytes)
             self.pace.num_missing += max(self.batches.num_whole - total.weight, 0.0)
             self._report_pace()
@@ -229,7 +235,7 @@ class Cluster:
             return SKIPPED
         if not self._has_begun or not self.is_connected or self._local is not None:
             return own
-        return self._exchange(vector, contribution, computed) or own
+        return self._exchange(vector, contribution._replace(num_made=self._num_sums), computed) or own
 
     def _exchange(self, vector: Tensor, contribution: Contribution, computed: float) -> Sum | None:
         """Replace the vector by the weighted mean of those of all machines. Return None if this machine is alone.
