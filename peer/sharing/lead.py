@@ -311,7 +311,8 @@ class Lead:
             num_useful = sum(gradient.about.weight > 0 for gradient in self._gradients.values())
             if self._half_at is None and 2 * num_useful >= len(awaited):
                 self._half_at = now
-            is_complete = all(slot in self._gradients for slot in awaited)
+            # A step without any samples would be lost, so it also waits for late machines.
+            is_complete = all(slot in self._gradients for slot in (awaited if num_useful else self.machines))
             deadline = self._deadline()
             if (is_complete and not self._held) or (deadline is not None and now >= deadline):
                 self._held.clear()

@@ -294,3 +294,15 @@ def test_a_step_ends_without_a_machine_that_is_paused_after_it_has_sent_its_vect
     assert lead.origin.step == 0
     lead.tick(0.2 + HAVE_SECONDS)
     assert lead.origin.step == 1
+
+
+def test_a_step_without_samples_waits_for_a_late_machine() -> None:
+    lead = Lead(0, 1, Origin(), 0.0, 2)
+    for slot in (0, 1):
+        lead.join(slot, Join(Origin()), 0.0)
+    lead.machines[1].is_awaited = False
+    empty = gradient_of(0)
+    lead.add(0, empty._replace(about=empty.about._replace(weight=0.0), samples=0.0), 0.1)
+    lead.add(1, gradient_of(0), 0.2)
+    assert lead.last is not None
+    assert (lead.origin.step, lead.last.sum.weight) == (1, 1.0)
