@@ -350,10 +350,11 @@ class Batches:
     # hooks in torch
 
     @contextmanager
-    def active(self) -> Iterator[None]:
-        """Divide the training batches of all loops that run inside a `with` block."""
+    def active(self, *, has_seed: bool = False) -> Iterator[None]:
+        """Divide the training batches of all loops that run inside a `with` block. has_seed: the script has set a seed already."""
         global _active
-        seed_generators(self._seed)
+        if not has_seed:
+            seed_generators(self._seed)
         _active = self
         with (
             patched(DataLoader, "__iter__", self._start_pass),

@@ -122,7 +122,8 @@ class Cluster:
 
     def activate(self) -> None:
         """Share the batches and the gradients of this process from now on."""
-        self._patches.enter_context(self.batches.active())
+        has_seed = torch.initial_seed() < 2**32  # torch's own first seed has 64 random bits
+        self._patches.enter_context(self.batches.active(has_seed=has_seed))
         self._patches.enter_context(self.gradients.active())
 
     # for the user

@@ -7,7 +7,6 @@ numbers of its own. They replace those of the script only while a sampler or a s
 from __future__ import annotations
 
 import os
-import pickle
 import random
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -160,7 +159,7 @@ def _mixed(*values: object) -> int:
 
 
 def _other_states() -> object:
-    return random.getstate(), pickle.dumps(numpy.random.get_state())
+    return random.getstate(), [numpy.asarray(field).tobytes() for field in numpy.random.get_state()]
 
 
 def samplers(loader: DataLoader[Any]) -> Iterator[Any]:

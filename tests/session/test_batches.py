@@ -873,3 +873,11 @@ def test_the_tokens_of_transformers_can_be_divided() -> None:
     assert type(part) is transformers.BatchEncoding
     assert part.input_ids.shape == (4, 3)
     assert part["labels"] == [0, 1, 2, 3]
+
+
+def test_a_seed_that_the_script_has_set_before_it_joins_stays() -> None:
+    torch.manual_seed(5)
+    alone = torch.rand(3)
+    torch.manual_seed(5)
+    with Batches(77, lambda: None).active(has_seed=True):
+        assert torch.equal(torch.rand(3), alone)
