@@ -160,8 +160,7 @@ def test_the_help_names_the_algorithms_with_another_default(option: str) -> None
 def test_the_recommended_algorithms_continue_without_any_lost_peer() -> None:
     text = RoundBroken(3, "link_down").sentence("slowmo")
     assert text.startswith(
-        "peer 3 was lost in the middle of a round (link_down); slowmo needs every peer in the simulator: "
-        "restart the run, or use"
+        "peer 3 was lost in the middle of a round (link_down); slowmo needs every peer: restart the run, or use"
     )
     named = [name for name in ALGORITHMS if name in text and name != "slowmo"]
     assert named == ["dpsgd", "matcha"]
