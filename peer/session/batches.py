@@ -105,7 +105,7 @@ class Batches:
         self._next_order = (
             ""  # the random numbers of the next passes, if this machine continues with the state of another one
         )
-        self._random = StepRandom(seed)
+        self._random = StepRandom()
         self._modes = Modes()
         self._steps = Steps(self._modes)
         self._sources = Sources()
@@ -216,7 +216,8 @@ class Batches:
     def explains(self, error: BaseException | None) -> bool:
         """Return whether an error probably comes from an epoch without data, for instance from its mean loss."""
         kinds = (ZeroDivisionError, UnboundLocalError, StopIteration, IndexError)
-        return self.num_empty_passes > 0 and (isinstance(error, kinds) or "empty" in str(error))
+        lacks_values = isinstance(error, ValueError | RuntimeError) and "empty" in str(error)
+        return self.num_empty_passes > 0 and (isinstance(error, kinds) or lacks_values)
 
     def take_part(self, batch: T) -> T:
         """Return this machine's part of a batch that the loop has made itself. Each call counts as one batch."""

@@ -313,7 +313,7 @@ class Gradients:
         loss: float | None,
     ) -> float | None:
         """Replace the gradients by their mean over all machines, and the last loss too. Return this loss; None: it is unknown."""
-        printed, (factor, density) = self._losses.take(weight, self.num_whole())
+        printed, (factor, density) = self._losses.take(weight, self.num_whole(), trained.number)
         if loss is None and printed:
             loss = sum(map(float, printed))
         self.loss = None if loss is None else loss * factor if weight and density else 0.0

@@ -88,15 +88,17 @@ class Losses:
         self._warnings: set[str] = set()
         self._values: list[Tensor | None] = []  # of the backward passes since the last call of `take`
         self._terms: list[list[Term]] = []
-        self._sums: dict[tuple[int, int], _Sum] = {}  # by the number of terms, and the position among them
+        self._sums: dict[
+            tuple[int, int, int], _Sum
+        ] = {}  # by the optimizer, the number of terms, and the position among them
         self._shapes: list[list[int]] | None = None  # in the last loss; None: the next backward pass reads them
         self._sizes: dict[float, list[list[int]]] = {}  # number of samples -> shapes
         self._scaled: tuple[Any, Any] = (None, None)  # the last result of GradScaler, and the loss from which it comes
 
-    def take(self, samples: float, whole: float) -> tuple[list[Tensor], Weighting]:
+    def take(self, samples: float, whole: float, optimizer: int = 0) -> tuple[list[Tensor], Weighting]:
         """Return the values of the losses since the last call, and their weighting. The script sees changes of the values.
 
-        samples: of this machine. whole: of all machines; 0: the batch was not divided."""
+        samples: of this machine. whole: of all machines; 0: the batch was not divided. optimizer: its number in the script."""
         values, losses, self._values, self._terms = self._values, self._terms, [], []
         known = [value for value in values if value is not None]
         known = known if len(known) == len(values) else []
@@ -104,12 +106,12 @@ class Losses:
             return known, Weighting()
         each = samples / len(losses)
         self._compare_shapes(each, is_divided=samples < whole)
-        counts = [self._count(terms, each, is_divided=samples < whole) for terms in losses]
+        counts = [self._count(terms, each, optimizer, is_divided=samples < whole) for terms in losses]
         if all(count is None for count in counts):
             return known, Weighting(factor=(whole or samples) / samples)
         return known, Weighting(density=sum(each if count is None else count for count in counts) / samples)
 
-    def _count(self, terms: list[Term], samples: float, *, is_divided: bool) -> float | None:
+    def _count(self, terms: list[Term], samples: float, optimizer: int, *, is_divided: bool) -> float | None:
         """Return over how many values a loss is a mean. Return None if it is a sum."""
         counts, num_totals, num_over_samples = [], 0, 0
         for position, unread in enumerate(terms):
@@ -117,7 +119,7 @@ class Losses:
             if term.shape is None:
                 counts += [] if term.count is None else [float(term.count) * term.divisor]
                 continue
-            known = self._sums.setdefault((len(terms), position), _Sum(term, samples))
+            known = self._sums.setdefault((optimizer, len(terms), position), _Sum(term, samples))
             if known.is_total(term, samples):
                 num_totals += 1
                 num_over_samples += term.shape != known.first.shape
@@ -217,6 +219,8 @@ def terms_of(loss: Tensor) -> list[Term]:
             number = node._saved_other if is_first else node._saved_self
             if name.startswith("DivB") and not is_first:
                 found.append(term)
+            elif name.startswith("MulB") and _are_weights(number) and not inputs[0].name().startswith("Stack"):
+                found.append(term._replace(shape=None))
             elif isinstance(number, Tensor) and number.numel() != 1:
                 nodes.append((inputs[0], term))
             elif name.startswith("DivB"):
@@ -228,6 +232,12 @@ def terms_of(loss: Tensor) -> list[Term]:
         else:
             found.append(term)
     return found
+
+
+def _are_weights(factors: Any) -> bool:
+    """Return whether these factors turn a sum into a mean, because they add up to 1."""
+    is_many = isinstance(factors, Tensor) and factors.dim() > 0 and len(factors) > 1
+    return is_many and abs(float(factors.detach().sum()) - 1) < 1e-4 and float(factors.detach().max()) < 1
 
 
 def _inputs(node: Any) -> list[Any]:

@@ -114,10 +114,12 @@ class CommonRandom:
 class StepRandom:
     """Gives each machine random numbers of its own while it computes its parts, and all machines the same ones in between.
 
-    So they agree when the script shuffles or splits its data, evaluates with noise, or creates another model."""
+    So they agree when the script shuffles or splits its data, evaluates with noise, or creates another model. All these numbers depend
+    on the last seed that the script has set, so that a run can be repeated."""
 
-    def __init__(self, seed: int) -> None:
-        self._seed = seed
+    def __init__(self) -> None:
+        self._seed = 0
+        self._between = -1  # the seed of the last `leave_pass`
         self._num_entered = self._num_left = 0
         self._own = -1  # the seed of the last `enter`
         self._common: Tensor | None = None  # the state of torch's generator at `enter`; None after `leave`
@@ -126,6 +128,8 @@ class StepRandom:
     def enter(self, own_seed: int, *, is_pass: bool = True) -> None:
         """Use this machine's own random numbers. is_pass: for a pass over a loader, and not for one batch."""
         if self._common is None:
+            if torch.initial_seed() not in (self._own, self._between):
+                self._seed = torch.initial_seed()
             self._common = torch.default_generator.get_state()
             self._others = _other_states() if is_pass else None
             self._num_entered, self._num_left = self._num_entered + 1, 0
@@ -147,7 +151,7 @@ class StepRandom:
         """Continue with random numbers that depend only on the number of the pass. Generators that it has not used stay as they are."""
         if self._others is not None:
             self._common, self._num_left = None, self._num_left + 1
-            seed = _mixed(self._seed, number, self._num_left)
+            seed = self._between = _mixed(self._seed, number, self._num_left)
             torch.default_generator.manual_seed(seed)
             if _other_states() != self._others:
                 random.seed(seed)

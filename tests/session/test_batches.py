@@ -881,3 +881,25 @@ def test_a_seed_that_the_script_has_set_before_it_joins_stays() -> None:
     torch.manual_seed(5)
     with Batches(77, lambda: None).active(has_seed=True):
         assert torch.equal(torch.rand(3), alone)
+
+
+def test_a_script_with_a_seed_draws_the_same_numbers_in_each_run() -> None:
+    def train(seed_of_run: int) -> list[float]:
+        batches, drawn = Batches(seed_of_run, lambda: None), []
+        batches.use_part(PARTS[2], 0)
+        with batches.active():
+            torch.manual_seed(5)
+            for _ in range(3):
+                for _ in DataLoader(SAMPLES, 10):
+                    drawn.append(torch.rand(()).item())
+                    batches.samples_of_step()
+        return drawn
+
+    assert train(1) == train(2)
+
+
+def test_an_epoch_without_data_explains_no_error_of_a_file() -> None:
+    batches = Batches(0, lambda: None)
+    batches.num_empty_passes = 1
+    assert batches.explains(RuntimeError("stack expects a non-empty TensorList"))
+    assert not batches.explains(OSError("Directory not empty"))

@@ -247,6 +247,7 @@ LOSSES: dict[str, Callable[[Tensor, Tensor, Tensor], Tensor]] = {
     "sum by a constant": lambda o, t, w: (o - t).square().sum() / BATCH,
     "own mean": lambda o, t, w: (o - t).square().sum() / len(o),
     "mean by a factor": lambda o, t, w: 1 / (2 * len(o)) * (o - t).square().sum(),
+    "mean by weights": lambda o, t, w: ((o - t).square() * torch.full_like(t, 1 / len(t))).sum(),
     "mean over the second dimension": lambda o, t, w: (o - t).T.square().sum(0).mean(),
     "loop": lambda o, t, w: torch.stack([(a - b).square().sum() for a, b in zip(o, t, strict=True)]).mean(),
     "tasks": lambda o, t, w: (torch.stack([mse_loss(o, t), o.mean()]) * torch.tensor([1.0, 0.1])).sum(),
@@ -287,6 +288,14 @@ def train_and_print(machine: Machine, name: str) -> list[Tensor]:
 @pytest.mark.parametrize("name", LOSSES)
 def test_gradient_and_loss_are_those_of_the_whole_batch(share: Share, name: str) -> None:
     check(share, partial(train_and_print, name=name))
+
+
+def train_two_losses(machine: Machine) -> list[Tensor]:
+    return [*train_and_print(machine, "own mean"), *train_and_print(machine, "sum")]
+
+
+def test_a_sum_is_no_mean_because_an_earlier_model_had_one(share: Share) -> None:
+    check(share, train_two_losses)
 
 
 @pytest.mark.parametrize("name", INEXACT)

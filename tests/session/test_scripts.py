@@ -62,6 +62,8 @@ def check(folder: Path, script: str) -> None:
     logs = [(folder / "logs" / f"peer-{copy}.log").read_text() for copy in range(2)]
     if re.search(RESULT, logs[1], re.MULTILINE):  # a process that rests at the end exits without the final model
         assert result(logs[0]) == pytest.approx(result(logs[1]), rel=1e-3)
+    else:
+        assert "it is not more because" in logs[0], logs
     assert result(logs[0]) == pytest.approx(alone, rel=OTHER_SAMPLES.get(script, TOLERANCE))
     assert any("can't be divided" in log for log in logs) == (script in WHOLE_BATCHES)
     if script not in WHOLE_BATCHES:
