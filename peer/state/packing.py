@@ -40,7 +40,7 @@ DTYPES: Final = {
 
 def pack(tensors: Mapping[str, Tensor], metadata: Mapping[str, str], *, checksum: bool = False) -> Tensor:
     """Return the bytes [n] of a safetensors file that contains copies of these tensors. The types of the tensors must be in DTYPES.
-    metadata: texts that the file also contains. checksum: whether to add the CRC-32 of all tensors to them, for `is_intact`."""
+    metadata: texts that the file also contains. checksum: whether to add the CRC-32 of the file to them, for `is_intact`."""
     entries: dict[str, Any] = {"__metadata__": {**({"crc32": _NO_CHECKSUM} if checksum else {}), **metadata}}
     end, places = 0, list[tuple[int, Tensor]]()
     # Tensors with large elements come first. So each tensor begins at a multiple of its element size.
@@ -58,18 +58,19 @@ def pack(tensors: Mapping[str, Tensor], metadata: Mapping[str, str], *, checksum
             place = data[start : start + tensor.nbytes]
             place.view(tensor.dtype).view(tensor.shape).copy_(tensor.detach())
     if checksum:
-        header = header.replace(_NO_CHECKSUM.encode(), b"%08x" % zlib.crc32(data.numpy().data), 1)
+        header = header.replace(_NO_CHECKSUM.encode(), b"%08x" % zlib.crc32(data.numpy().data, zlib.crc32(header)), 1)
     packed[: len(header)] = torch.frombuffer(bytearray(header), dtype=torch.uint8)
     return packed
 
 
 def is_intact(path: Path, metadata: Mapping[str, str] | None) -> bool:
-    """Return whether the tensors in a file have the checksum in its metadata, or whether there is none. Raises OSError."""
+    """Return whether a file has the checksum in its metadata, or whether there is none. Raises OSError."""
     if metadata is None or "crc32" not in metadata:
         return True
     with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
         start = ALIGNMENT + int.from_bytes(content[:ALIGNMENT], "little")
-        return f"{zlib.crc32(memoryview(content)[start:]):08x}" == metadata["crc32"]
+        header = content[:start].replace(metadata["crc32"].encode(), _NO_CHECKSUM.encode(), 1)
+        return f"{zlib.crc32(memoryview(content)[start:], zlib.crc32(header)):08x}" == metadata["crc32"]
 
 
 def read_metadata(data: bytes | bytearray) -> object:

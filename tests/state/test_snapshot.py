@@ -86,6 +86,9 @@ def test_a_changed_number_in_a_file_is_detected(tmp_path: Path) -> None:
     path, packed = tmp_path / "checkpoint", bytearray(snapshot().pack().numpy().tobytes())
     path.write_bytes(packed)
     assert read(path).round == 7
+    path.write_bytes(packed.replace(b'"round\\", 7', b'"round\\", 6'))
+    with pytest.raises(BadSnapshot, match="damaged"):
+        read(path)
     packed[-10] ^= 1
     path.write_bytes(packed)
     with pytest.raises(BadSnapshot, match="damaged"):
