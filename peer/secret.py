@@ -48,7 +48,8 @@ def split_secrets(text: str) -> list[str]:
     """Return the secrets in a text, which are separated by white space. Invisible characters are no part of a secret, such as the
     byte-order mark with which Notepad begins a file, and the spaces without width in texts from web pages. Neither are quotes around
     it, which `echo` of Windows and `docker run --env-file` keep."""
-    return re.sub("[\u200b-\u200f\u2060\ufeff]", " ", text).strip().strip("\"'").split()
+    text = re.sub("[\u200b-\u200f\u2060\ufeff]", " ", text)
+    return re.sub(r"""(?<!\S)(["'])(.*?)\1(?!\S)""", r"\2", text).split()
 
 
 def read_token(secret: str) -> str:

@@ -11,7 +11,7 @@ from docker.join import secret_options
 from grapevine.config import ConfigError
 from grapevine.keyring import FILES, find_keyring
 from grapevine.scenario import load_scenario
-from grapevine.secret import VARIABLE, new_secret, read_token
+from grapevine.secret import VARIABLE, new_secret, read_token, split_secrets
 from grapevine.sources import load
 from grapevine.text_file import NotText, decoded
 from grapevine.topology import build
@@ -61,6 +61,8 @@ def test_an_invisible_character_is_no_part_of_a_secret(tmp_path: Path) -> None:
 
 def test_quotes_are_no_part_of_a_secret() -> None:
     assert find_keyring(None, None, {VARIABLE: f'"{SECRET}" \r\n'}) == find_keyring(None, None, {VARIABLE: SECRET})
+    assert split_secrets('"old"\r\n"new"') == split_secrets("'old new'") == ["old", "new"]
+    assert split_secrets("ends-with'") == ["ends-with'"]
 
 
 def test_paths_in_a_config_file_mean_what_they_mean_in_a_shell(tmp_path: Path) -> None:
