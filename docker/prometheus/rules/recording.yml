@@ -1,6 +1,7 @@
 # Expressions that several dashboards and alerts use. The parts of a name are: the labels, the metric, the operations.
 groups:
   - name: grapevine-recording
+    interval: 5s  # as often as the scrapes, because the last value of a run exists for only one of them
     rules:
       - record: run_peer:grapevine_rounds:rate1m
         expr: sum by (run, peer) (rate(grapevine_rounds_total[1m]))
