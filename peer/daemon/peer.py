@@ -324,6 +324,7 @@ class Peer:
             else:
                 raise Fatal(ExitCode.LOST, broken.sentence(self.config.algorithm)) from None
         finally:
+            self.runner.host.exchanger.cancel_all()  # requests for the next round
             if ring_membership is not None:
                 ring_membership.stop()
             self.snapshots.end()

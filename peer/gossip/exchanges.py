@@ -89,7 +89,7 @@ class Exchanger:
         return True
 
     def cancel_all(self) -> None:
-        """Cancel all exchanges that have not ended, because this peer ends its round without an update."""
+        """Cancel all exchanges that have not ended, because this peer ends its round without an update, or stops."""
         for exchanges in (self.pending, self.expected, self._arrived):
             while exchanges:
                 exchanges.popitem()[1].cancel("left")
