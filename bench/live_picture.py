@@ -13,7 +13,7 @@ from pathlib import Path
 from rich.console import Console
 
 from grapevine.cluster.forkserver import start_early
-from grapevine.cluster.live import Frame, View, headline
+from grapevine.cluster.live import ProgressView, Screen, headline
 from grapevine.cluster.table import Row, update_rows
 from grapevine.cluster.up import LocalRun
 from grapevine.config import Config, validated
@@ -22,7 +22,7 @@ from grapevine.statistics.observation import Observation
 from grapevine.wire.gossip_pb2 import State, StatusReply
 
 
-class LastFrame(View):
+class LastFrame(ProgressView):
     """Takes the place of the live view of `grapevine up`. It shows nothing, but keeps the last frame for the picture."""
 
     def __init__(self, config: Config) -> None:
@@ -40,7 +40,7 @@ class LastFrame(View):
         training = [status is not None and status.state == State.STATE_TRAINING for status in statuses]
         if training and all(training):
             self.console.export_text(clear=True)
-            self.console.print(Frame(headline(self._config, curve, alone), self._rows.values()))
+            self.console.print(Screen(headline(self._config, curve, alone), self._rows.values()))
 
 
 def main() -> None:

@@ -1,6 +1,6 @@
 """Grapevine: peer-to-peer training for PyTorch, in which no machine waits for a slow one.
 
-`grapevine.join` connects a training loop of the user to a cluster (peer/session/joining.py). `grapevine.part` returns this machine's part
+`grapevine.join` connects a training loop of the user to a cluster (peer/session/own_loop.py). `grapevine.part` returns this machine's part
 of a batch that the loop makes itself (peer/session/batches.py).
 """
 
@@ -18,13 +18,13 @@ __all__ = ["__version__", "join", "part"]
 
 if TYPE_CHECKING:
     from grapevine.session.batches import take_part as part
-    from grapevine.session.joining import join as join
+    from grapevine.session.own_loop import join as join
 
 
 def __getattr__(name: str) -> Any:
     """Import `join` and `part` at their first use, because these imports load torch."""
     if name == "join":
-        from grapevine.session.joining import join
+        from grapevine.session.own_loop import join
 
         return join
     if name == "part":

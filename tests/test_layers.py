@@ -6,6 +6,7 @@ import ast
 import os
 import re
 import subprocess
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -27,6 +28,14 @@ def test_functions_have_at_most_80_lines(path: Path) -> None:
 def test_file_names_describe_their_content() -> None:
     for path in SOURCES:
         assert not re.search(r"(utils?|helpers?|common|misc|manager|handler)$", path.stem), path
+
+
+def test_each_name_of_a_module_or_a_class_has_one_meaning() -> None:
+    """Only the command `simulate` and the algorithm `matcha` have the names of the modules that do their work."""
+    paths = [path for path in SOURCES if "docker" not in path.relative_to(ROOT).parts]
+    modules = Counter(path.stem for path in paths if not path.stem.startswith("__"))
+    classes = Counter(name for path in paths for name in re.findall(r"^class (\w+)", path.read_text(), re.MULTILINE))
+    assert {name for name, count in (modules | classes).items() if count > 1} == {"matcha", "simulate"}
 
 
 def test_no_module_unpickles_data() -> None:

@@ -342,9 +342,9 @@ def run(
     if log_dir is not None and local is None:
         raise ConfigError("--log-dir: this option needs --local; a single process prints to the terminal")
     from grapevine.cli.script import run_script
-    from grapevine.session.door import Request
+    from grapevine.session.door import ClusterRequest
 
-    request = Request(
+    request = ClusterRequest(
         join or [],
         num_loops=local or 1,
         min_peers=min_peers or (local if local is not None and join is None else 1),

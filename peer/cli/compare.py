@@ -16,9 +16,9 @@ from rich.live import Live
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
 from grapevine.cli.console import Reporter
-from grapevine.cluster.live import Frame, headline
-from grapevine.compare.page import write_comparison
-from grapevine.compare.results import Cell, Result, matrix
+from grapevine.cluster.live import Screen, headline
+from grapevine.compare.cells import Cell, CellResult, matrix
+from grapevine.compare.report_page import write_comparison
 from grapevine.compare.run import check_cells, config_of, open_folder, run_cells
 from grapevine.compare.tables import failures, remarks, results_table, summarise, time_table
 from grapevine.compare.watch import CellWatch
@@ -98,7 +98,7 @@ def interruptible() -> Iterator[None]:
             signal.signal(sign, handler)
 
 
-def _run(cells: Sequence[Cell], config: Config, reporter: Reporter, out: Path, *, simulated: bool) -> list[Result]:
+def _run(cells: Sequence[Cell], config: Config, reporter: Reporter, out: Path, *, simulated: bool) -> list[CellResult]:
     """Run all cells, which are the single runs of the comparison, and show the progress."""
     progress = _Progress(cells, config, reporter, simulated=simulated)
     try:
@@ -148,7 +148,7 @@ class _Progress:
             self._watch.reset()
         self._watch.add_log_line(entry)
 
-    def add_result(self, result: Result) -> None:
+    def add_result(self, result: CellResult) -> None:
         self.finished += 1
         self._bar.update(self._task, advance=1)
         self._cell = None
@@ -163,4 +163,4 @@ class _Progress:
         if cell is None:
             return self._bar
         header = headline(config_of(cell, self._config), self._watch.curve)
-        return Group(self._bar, Frame(header, self._watch.rows, spare=2) if self._watch.rows else header)
+        return Group(self._bar, Screen(header, self._watch.rows, spare=2) if self._watch.rows else header)

@@ -10,13 +10,13 @@ from typing import Final
 from grapevine.cli.options import check_address
 from grapevine.config import ConfigError
 from grapevine.event_loop import new_event_loop
-from grapevine.session.door import SLOTS, Request, free_address
-from grapevine.session.launcher import launch
+from grapevine.session.copies import launch
+from grapevine.session.door import SLOTS, ClusterRequest, free_address
 
 LAST_PORT: Final = 65535
 
 
-def run_script(request: Request, words: Sequence[str], *, is_module: bool, log_dir: Path | None) -> int:
+def run_script(request: ClusterRequest, words: Sequence[str], *, is_module: bool, log_dir: Path | None) -> int:
     """Run the copies of a script until all have ended, and return the exit code for the command. Raise ConfigError. request: the cluster,
     and the number of copies; without addresses, this machine begins a new run. words, is_module, log_dir: see `launch`."""
     if words[0].startswith("-"):

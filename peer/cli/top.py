@@ -13,7 +13,7 @@ from rich.live import Live
 from rich.text import Text
 
 from grapevine.cluster.crawl import Crawl
-from grapevine.cluster.live import Frame
+from grapevine.cluster.live import Screen
 from grapevine.cluster.table import RECENT, PeersTable, format_loss, on_topology, shares_batches, what_trains
 from grapevine.config import SCRIPT
 from grapevine.event_loop import Interrupted, add_signal_handler, unless_stopped
@@ -111,8 +111,8 @@ def _print(crawl: Crawl, console: Console, span: str = RECENT) -> None:
             console.print(part, width=PLAIN_WIDTH, crop=False)
 
 
-def _frame(crawl: Crawl) -> Frame:
-    return Frame(_header(crawl), crawl.rows.values())
+def _frame(crawl: Crawl) -> Screen:
+    return Screen(_header(crawl), crawl.rows.values())
 
 
 def _header(crawl: Crawl) -> Text:

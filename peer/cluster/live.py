@@ -43,7 +43,7 @@ SERVER_MODEL = "the parameter server's model"
 ALONE = "one machine"
 
 
-class View:
+class ProgressView:
     """Shows the progress of a run."""
 
     def __enter__(self) -> Self:
@@ -71,7 +71,7 @@ class View:
         raise NotImplementedError
 
 
-class PlainView(View):
+class PlainView(ProgressView):
     """Prints a line about the progress of the run every two seconds. It is used if the output is a file or a pipe."""
 
     def __init__(self, console: Console, *, has_one_model: bool = False) -> None:
@@ -116,7 +116,7 @@ class PlainView(View):
         self.note(f"{seconds:7.1f} s  round {mean_round:6.0f}  evaluating the loss ...")
 
 
-class JsonView(View):
+class JsonView(ProgressView):
     """Logs the progress as JSON events."""
 
     _next = 0.0
@@ -154,7 +154,7 @@ def mean_idle(statuses: Sequence[StatusReply]) -> float:
     return sum(status.idle_fraction for status in statuses) / len(statuses)
 
 
-class LiveView(View):
+class LiveView(ProgressView):
     """Shows a table of the peers in the terminal, and updates it four times a second."""
 
     def __init__(self, console: Console, config: Config) -> None:
@@ -184,10 +184,10 @@ class LiveView(View):
             header.append(f"\n{len(statuses)} machines: {gain:.1f} times as fast as the fastest one alone")
         if reason := reason_of(statuses):
             header.append(f"\n{reason}", style="dim")
-        self._live.update(Frame(header, self._rows.values()))
+        self._live.update(Screen(header, self._rows.values()))
 
 
-def make_view(console: Console, config: Config) -> View:
+def make_view(console: Console, config: Config) -> ProgressView:
     """Return the object that shows the progress of a run in a form that fits the output: a terminal, a file or pipe, or JSON."""
     if config.log_format == "json":
         return JsonView()
@@ -196,7 +196,7 @@ def make_view(console: Console, config: Config) -> View:
     return PlainView(console, has_one_model=config.method.shares_batches)
 
 
-class Frame:
+class Screen:
     """The content of the live view: a header and the table of the peers. spare: the number of lines of the terminal that the view leaves
     free."""
 

@@ -28,7 +28,7 @@ RECENT = f"of the last {SECONDS:g} s"
 MAX_STATUSES = 64
 
 
-class Share(NamedTuple):
+class Activity(NamedTuple):
     """An activity of a peer, such as computing. The table has a bar for each peer, in which characters show the share of each activity in
     the peer's time.
 
@@ -47,10 +47,10 @@ class Share(NamedTuple):
 
 #: The activities in the bar of a peer's time. Their characters differ, so that the bar is readable without colours.
 SHARES = (
-    Share("computing", "█", "#", "green"),
-    Share("mixing", "▓", "%", "magenta"),
-    Share("exchanging", "▒", "=", "cyan"),
-    Share("waiting", "░", ".", "yellow"),
+    Activity("computing", "█", "#", "green"),
+    Activity("mixing", "▓", "%", "magenta"),
+    Activity("exchanging", "▒", "=", "cyan"),
+    Activity("waiting", "░", ".", "yellow"),
 )
 
 
@@ -155,7 +155,7 @@ class PeersTable:
         yield _legend(self._span, plain=plain)
 
 
-class Layout(NamedTuple):
+class Columns(NamedTuple):
     """The columns of the table for one width of the terminal. bar, neighbors: the widths of the bar of a peer's time and of the column with
     the neighbours, in characters."""
 
@@ -181,14 +181,14 @@ HEADER_LINES = 2
 #: The layout for each width of the terminal. Each key is the smallest width that a layout needs. There is room for 999,999 rounds and
 #: 99,999 samples per second.
 LAYOUTS = {
-    110: Layout(_ALL, 20, 14),
-    80: Layout(("peer", "round", "batch loss", "samples/s", "time", "gradient age", "neighbours"), 12, 12),
-    52: Layout(("peer", "round", "batch loss", "samples/s", "time"), 12, 0),
-    0: Layout(("peer", "round", "batch loss", "time"), 6, 0),
+    110: Columns(_ALL, 20, 14),
+    80: Columns(("peer", "round", "batch loss", "samples/s", "time", "gradient age", "neighbours"), 12, 12),
+    52: Columns(("peer", "round", "batch loss", "samples/s", "time"), 12, 0),
+    0: Columns(("peer", "round", "batch loss", "time"), 6, 0),
 }
 
 
-def _layout(width: int, *, marked: bool) -> Layout:
+def _layout(width: int, *, marked: bool) -> Columns:
     """Return the layout of the table for a width of the terminal. marked: whether the table has a parameter server. Its row has a mark,
     which needs space too."""
     mark = SERVER_MARK if marked and width >= MIN_MARKED_WIDTH else ""
@@ -204,7 +204,7 @@ SERVER_MARK = "server "
 MIN_MARKED_WIDTH = 47
 
 
-def _table(rows: Sequence[Row], layout: Layout, *, plain: bool) -> Table:
+def _table(rows: Sequence[Row], layout: Columns, *, plain: bool) -> Table:
     shared = any(row.status is not None and shares_batches(row.status) for row in rows)
     columns = [name for name in layout.columns if not (shared and name in _NOT_SHARED)]
     table = Table(box=None, padding=(0, 1), header_style="dim")
@@ -219,7 +219,7 @@ def _table(rows: Sequence[Row], layout: Layout, *, plain: bool) -> Table:
     return table
 
 
-def _cells(row: Row, layout: Layout, *, plain: bool) -> dict[str, str | Text]:
+def _cells(row: Row, layout: Columns, *, plain: bool) -> dict[str, str | Text]:
     """Return the contents of a row of the table, by the name of the column. Columns whose value is not known are missing."""
     mark = layout.mark if row.is_parameter_server else ""
     cells: dict[str, str | Text] = {"peer": f"{mark}{row.peer}", "time": _time(row, layout.bar, plain=plain)}

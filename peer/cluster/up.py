@@ -20,7 +20,7 @@ from grapevine.assembly import parameter_server_of
 from grapevine.cluster.background import Background, IsCancelled
 from grapevine.cluster.checks import check
 from grapevine.cluster.launcher import Launcher
-from grapevine.cluster.live import View, reason_of
+from grapevine.cluster.live import ProgressView, reason_of
 from grapevine.cluster.observer import Observer
 from grapevine.cluster.results import Results
 from grapevine.cluster.single_machine import SingleMachine
@@ -53,7 +53,7 @@ FINAL_EVALUATION_SECONDS: Final = 5.0
 FINAL_FETCH_SECONDS: Final = 5.0
 
 
-class End(NamedTuple):
+class RunEnd(NamedTuple):
     """Why the training ended. reason: a text for the report. seconds_to_target: after how many seconds of training the target loss was
     reached."""
 
@@ -68,7 +68,7 @@ class LocalRun:
     def __init__(
         self,
         config: Config,
-        view: View,
+        view: ProgressView,
         on_start: Callable[[str], None] = lambda why_no_model: None,
         *,
         keyring: Keyring | None = None,
@@ -254,7 +254,7 @@ class LocalRun:
 
     # train
 
-    async def train(self, observer: Observer, evaluator: Awaitable[Evaluator]) -> End:
+    async def train(self, observer: Observer, evaluator: Awaitable[Evaluator]) -> RunEnd:
         """Measure the loss of the cluster until the training ends. An error is returned and not raised, so that the run still writes its
         report."""
         target = self.config.target_loss
@@ -263,12 +263,14 @@ class LocalRun:
         except Interrupted:
             with suppress(PeerUnreachable):  # fetch the final models, because those of the last evaluation may be old
                 await observer.fetch(FINAL_FETCH_SECONDS)
-            return End("interrupted")
+            return RunEnd("interrupted")
         except Fatal as fatal:
-            return End(fatal.sentence, fatal=fatal)
+            return RunEnd(fatal.sentence, fatal=fatal)
         finally:
             await asyncio.gather(*(client.close() for client in observer.clients))
-        return End(LIMIT) if seconds is None else End(f"target loss {target:g} reached", seconds_to_target=seconds)
+        return (
+            RunEnd(LIMIT) if seconds is None else RunEnd(f"target loss {target:g} reached", seconds_to_target=seconds)
+        )
 
     async def watch(self, observer: Observer, evaluator: Awaitable[Evaluator]) -> float | None:
         """Evaluate the mean model again and again, and refresh the statuses of the peers at the same time.

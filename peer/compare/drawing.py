@@ -23,7 +23,7 @@ from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 from matplotlib.ticker import FuncFormatter, MaxNLocator
 
-from grapevine.compare.results import Result
+from grapevine.compare.cells import CellResult
 
 INK, MUTED, GRID, PAPER = "#1b1f24", "#5c6470", "#dfe2e6", "#fefefe"
 #: The palette of Okabe & Ito, without yellow, which is too pale for a line, and without black, which is the colour of the text.
@@ -75,8 +75,8 @@ class Method:
 
     label: str
     algorithm: str
-    runs: Sequence[Result]
-    typical: Result
+    runs: Sequence[CellResult]
+    typical: CellResult
     color: str
     marker: str
     dashes: Any

@@ -14,6 +14,7 @@ from matplotlib.figure import Figure
 from matplotlib.patches import Rectangle
 
 from grapevine.compare import drawing
+from grapevine.compare.cells import CellResult
 from grapevine.compare.drawing import (
     COMPUTING,
     EXCHANGING,
@@ -25,7 +26,6 @@ from grapevine.compare.drawing import (
     WIDTH_POINTS,
     Method,
 )
-from grapevine.compare.results import Result
 
 #: The number of rounds that a figure shows.
 ROUNDS = 4
@@ -65,7 +65,7 @@ def gantt(scenario: str, methods: Sequence[Method]) -> Figure | None:
     return figure
 
 
-def _with_timeline(result: Result) -> list[Mapping[str, Any]]:
+def _with_timeline(result: CellResult) -> list[Mapping[str, Any]]:
     return [row for row in result.report.get("peers") or () if row.get("timeline")][:MAX_PEERS]
 
 

@@ -21,9 +21,9 @@ from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
 
 from grapevine.cluster.table import format_bytes
 from grapevine.compare import drawing
+from grapevine.compare.cells import CellResult
 from grapevine.compare.drawing import DASHES, FONT_SIZE, GRID, INK, MARKERS, OKABE_ITO, PAPER, WIDTH_POINTS, Method
 from grapevine.compare.gantt import gantt
-from grapevine.compare.results import Result
 from grapevine.compare.tables import format_number, grouped, median_run, seconds_text, seconds_to_target
 
 # Sizes are in points. ROW: the height of a label. LEFT, RIGHT: the margins of a figure. GUTTER: the width of the column with the names of
@@ -49,7 +49,7 @@ class Plot:
     svg: str
 
 
-def write_plots(results: Sequence[Result], folder: Path) -> list[Plot]:
+def write_plots(results: Sequence[CellResult], folder: Path) -> list[Plot]:
     """Write all plots for which there is data to SVG and PNG files, and return them. Raise OSError."""
     folder.mkdir(parents=True, exist_ok=True)
     algorithms = list(dict.fromkeys(result.cell.algorithm for result in results))
@@ -78,7 +78,7 @@ def write_plots(results: Sequence[Result], folder: Path) -> list[Plot]:
     return written
 
 
-def _method(runs: Sequence[Result], number: int) -> Method:
+def _method(runs: Sequence[CellResult], number: int) -> Method:
     """Return the runs of a method with their style. number: the number of the algorithm, which determines its colour and its marker."""
     cell = runs[0].cell
     return Method(
@@ -111,7 +111,7 @@ def _slugs(scenarios: Sequence[str]) -> dict[str, str]:
 # curve.
 
 
-def _points(result: Result, x: str, y: str) -> list[tuple[float, float]]:
+def _points(result: CellResult, x: str, y: str) -> list[tuple[float, float]]:
     """Return the points of a run's curve, at most about MAX_POINTS. Points with NaN or infinite values are left out."""
     points = [
         (float(seen[x]), float(seen[y]))
@@ -318,7 +318,7 @@ def staleness(scenario: str, methods: Sequence[Method]) -> Figure | None:
     return figure
 
 
-def _staleness(result: Result) -> Counter[int]:
+def _staleness(result: CellResult) -> Counter[int]:
     """Return how many gradients of a run had which staleness when they were applied, over all peers."""
     counts: Counter[int] = Counter()
     for row in result.report.get("peers") or ():

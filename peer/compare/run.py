@@ -20,7 +20,7 @@ from typing import Any
 from grapevine import own_process
 from grapevine.assembly import check_method, make_scenario, make_stragglers, make_wire
 from grapevine.cluster.forkserver import context
-from grapevine.compare.results import Cell, Result, load, save
+from grapevine.compare.cells import Cell, CellResult, load, save
 from grapevine.compare.theory import theory
 from grapevine.config import Config, ConfigError, flag, validated
 from grapevine.exit_codes import ExitCode, Fatal
@@ -143,16 +143,16 @@ def run_cells(
     folder: Path,
     *,
     simulated: bool,
-    on_result: Callable[[Result], None],
+    on_result: Callable[[CellResult], None],
     on_log: OnLog = lambda cell, entry: None,
-) -> list[Result]:
+) -> list[CellResult]:
     """Carry out all runs of a comparison whose results are not in the folder yet. Return the results of all runs, in the order of `cells`.
     Raise Fatal if a run fails before training.
 
     Each result is written to the folder immediately. base: the options that the user set for all runs. simulated: simulate the runs in
     virtual time instead of starting real processes. on_result: called with each result, first with the results that were already in the
     folder. on_log: called with each log entry of real processes."""
-    results: dict[Cell, Result] = {}
+    results: dict[Cell, CellResult] = {}
     for cell in cells:
         if (kept := load(cell, folder)) is not None:
             results[cell] = kept
@@ -164,7 +164,7 @@ def run_cells(
     with closing(reports):
         for cell, report in reports:
             expected = theory(config_of(cell, base), report, CHUNK_SECONDS if simulated else 0.0)
-            result = results[cell] = Result(cell, report, expected)
+            result = results[cell] = CellResult(cell, report, expected)
             save(result, folder)
             on_result(result)
     return [results[cell] for cell in cells]

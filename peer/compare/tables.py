@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 from rich.table import Table
 from rich.text import Text
 
-from grapevine.compare.results import Result
+from grapevine.compare.cells import CellResult
 from grapevine.gossip.algorithms import ALGORITHMS
 from grapevine.logs import plain
 
@@ -106,7 +106,7 @@ class Summary:
         return f"{self.algorithm} {self.closing}"
 
 
-def row(result: Result) -> dict[str, Any]:
+def row(result: CellResult) -> dict[str, Any]:
     """Return the row of a run in the table of all runs, by column. The last columns are metrics that the task defines."""
     values: dict[str, Any] = {name: getattr(result.cell, name) for name in _CELL}
     values["simulated"] = "simulation" in result.report
@@ -131,16 +131,16 @@ def write_json(rows: Sequence[Mapping[str, Any]], summaries: Sequence[Summary], 
     path.write_text(json.dumps(content, indent=1, allow_nan=False) + "\n")
 
 
-def grouped(results: Iterable[Result]) -> dict[str, dict[tuple[str, str], list[Result]]]:
+def grouped(results: Iterable[CellResult]) -> dict[str, dict[tuple[str, str], list[CellResult]]]:
     """Return the results grouped by scenario, and then by (algorithm, closing policy). The order of the first appearance is kept."""
-    groups: dict[str, dict[tuple[str, str], list[Result]]] = {}
+    groups: dict[str, dict[tuple[str, str], list[CellResult]]] = {}
     for result in results:
         methods = groups.setdefault(result.cell.scenario, {})
         methods.setdefault((result.cell.algorithm, result.cell.closing), []).append(result)
     return groups
 
 
-def summarise(results: Sequence[Result]) -> list[Summary]:
+def summarise(results: Sequence[CellResult]) -> list[Summary]:
     """Return a summary for each method in each scenario, in the order in which they first appear in `results`."""
     return [
         _summary(runs, methods.get((algorithm, REFERENCE), []))
@@ -169,7 +169,7 @@ class Finding:
     at_least: bool
 
 
-def finding(scenario: str, methods: Mapping[tuple[str, str], Sequence[Result]]) -> Finding | None:
+def finding(scenario: str, methods: Mapping[tuple[str, str], Sequence[CellResult]]) -> Finding | None:
     """Return the fastest methods of a scenario, None if no method reached the target. methods: an entry of `grouped`."""
     medians = {method: median_seconds(runs) for method, runs in methods.items()}
     soonest = min(medians.values())
@@ -192,33 +192,33 @@ def finding(scenario: str, methods: Mapping[tuple[str, str], Sequence[Result]]) 
     )
 
 
-def seconds_to_target(result: Result) -> float:
+def seconds_to_target(result: CellResult) -> float:
     """Return how many seconds of training a run needed to reach the target loss. Return infinity if it missed the target."""
     seconds = result.report.get("seconds_to_target")
     return math.inf if seconds is None else float(seconds)
 
 
-def median_seconds(runs: Sequence[Result]) -> float:
+def median_seconds(runs: Sequence[CellResult]) -> float:
     """Return the median time to the target loss. A run that missed the target counts as infinitely long."""
     return statistics.median(map(seconds_to_target, runs))
 
 
-def _duration(result: Result) -> float:
+def _duration(result: CellResult) -> float:
     """Return how many seconds a run needed to reach the target loss. If the run missed the target, return how long it lasted."""
     return min(seconds_to_target(result), result.report.get("wall_seconds") or 0.0)
 
 
-def median_run(runs: Sequence[Result]) -> Result:
+def median_run(runs: Sequence[CellResult]) -> CellResult:
     """Return the run with the median time to the target, then by final loss; of two in the middle, the better one."""
 
-    def order(result: Result) -> tuple[float, float]:
+    def order(result: CellResult) -> tuple[float, float]:
         loss = result.report.get("train_loss")
         return seconds_to_target(result), math.inf if loss is None else float(loss)
 
     return sorted(runs, key=order)[(len(runs) - 1) // 2]
 
 
-def _summary(runs: Sequence[Result], barrier: Sequence[Result]) -> Summary:
+def _summary(runs: Sequence[CellResult], barrier: Sequence[CellResult]) -> Summary:
     cell = runs[0].cell
     times = [seconds_to_target(result) for result in runs]
     speed_up, at_least = _speed_up(runs, barrier)
@@ -245,7 +245,7 @@ def _summary(runs: Sequence[Result], barrier: Sequence[Result]) -> Summary:
     )
 
 
-def _speed_up(runs: Sequence[Result], barrier: Sequence[Result]) -> tuple[float | None, bool]:
+def _speed_up(runs: Sequence[CellResult], barrier: Sequence[CellResult]) -> tuple[float | None, bool]:
     """Compare how fast a method reached the target with the same algorithm and the closing policy `barrier`. Return the factor (2 means
     twice as fast), and whether it is only a lower bound."""
     if not barrier:
@@ -259,7 +259,7 @@ def _speed_up(runs: Sequence[Result], barrier: Sequence[Result]) -> tuple[float 
     return (bound, True) if bound > 1 else (None, False)
 
 
-def _samples_needed(runs: Sequence[Result], barrier: Sequence[Result]) -> float | None:
+def _samples_needed(runs: Sequence[CellResult], barrier: Sequence[CellResult]) -> float | None:
     """Compare how many samples a method needed to reach the target with the same algorithm and the closing policy `barrier`. Return the
     factor: 2 means twice as many samples. Return None if a run missed the target."""
     if not barrier or not all(math.isfinite(seconds_to_target(result)) for result in (*runs, *barrier)):
@@ -268,7 +268,7 @@ def _samples_needed(runs: Sequence[Result], barrier: Sequence[Result]) -> float 
     return mine / theirs if mine and theirs else None
 
 
-def _shares_of_time(runs: Sequence[Result]) -> dict[str, float | None]:
+def _shares_of_time(runs: Sequence[CellResult]) -> dict[str, float | None]:
     """Return the shares of the training time in which the peers computed, waited and exchanged data, over all runs."""
     peers = [peer for result in runs for peer in result.report.get("peers") or []]
     computing, idle, exchanging = (
@@ -282,14 +282,14 @@ def _shares_of_time(runs: Sequence[Result]) -> dict[str, float | None]:
     return dict(zip(names, (computing / total, (idle - exchanging) / total, exchanging / total), strict=True))
 
 
-def _median(runs: Sequence[Result], name: str) -> float | None:
+def _median(runs: Sequence[CellResult], name: str) -> float | None:
     """Return the median of a column over these runs. Runs without a finite value are ignored."""
     found = [result.theory.get(name, result.report.get(name)) for result in runs]
     known = [float(value) for value in found if value is not None and math.isfinite(value)]
     return statistics.median(known) if known else None
 
 
-def _metrics(runs: Sequence[Result]) -> dict[str, float]:
+def _metrics(runs: Sequence[CellResult]) -> dict[str, float]:
     """Return, for each metric that the task defines, its median over these runs."""
     found: dict[str, list[float]] = {}
     for result in runs:
@@ -307,12 +307,12 @@ def seconds_text(seconds: float | None) -> str:
     return "not reached" if seconds is None else f"{format_number(seconds)} s"
 
 
-def failures(results: Sequence[Result]) -> list[str]:
+def failures(results: Sequence[CellResult]) -> list[str]:
     """Return a sentence for each run that failed."""
     return [f"{result.cell.key}: failed: {error}" for result in results if (error := result.report.get("error"))]
 
 
-def remarks(results: Sequence[Result], summaries: Sequence[Summary]) -> list[str]:
+def remarks(results: Sequence[CellResult], summaries: Sequence[Summary]) -> list[str]:
     """Return sentences for the user that explain values in the tables which could mislead."""
     sentences = []
     limits = {result.report["config"].get("max_rounds") for result in results} - {None}
@@ -411,7 +411,7 @@ def metric_names(entries: Sequence[Summary]) -> list[str]:
     return list(dict.fromkeys(name for entry in entries for name in entry.metrics))
 
 
-def results_table(results: Sequence[Result]) -> Table:
+def results_table(results: Sequence[CellResult]) -> Table:
     """Return the table with the results of a comparison, for a terminal of 80 columns."""
     entries = summarise(results)
     left_out = {"samples/s", "vs. barrier", *(() if any(entry.seeds > 1 for entry in entries) else ("min – max, s",))}
@@ -423,7 +423,7 @@ def results_table(results: Sequence[Result]) -> Table:
     return _table(entries, lines)
 
 
-def time_table(results: Sequence[Result]) -> Table:
+def time_table(results: Sequence[CellResult]) -> Table:
     """Return a table for the terminal that explains the speed of each method."""
     entries = summarise(results)
     return _table(entries, list(map(time_line, entries)), has_ceiling=True)

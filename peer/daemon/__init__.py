@@ -1,6 +1,6 @@
 """The daemon: runs one peer with asyncio, a trainer thread and a transport.
 
-peer.py                runs one peer from its start to its exit; assembly.py builds the parts of the peer
+peer.py                runs one peer from its start to its exit; peer_parts.py builds the parts of the peer
 process.py             runs a peer as a process: event loop, signals, HTTP server, exit code
 joining.py             brings a peer from its start to its first round
 round_runner.py        carries out the actions of the interpreter of rounds (peer/gossip/host.py)

@@ -16,7 +16,7 @@ from grapevine.daemon.broadcast_links import BroadcastLinks
 from grapevine.daemon.prometheus_metrics import PeerMetrics
 from grapevine.gossip.closing import ClosingPolicy
 from grapevine.gossip.coordination import MAY_END_ROUND, Closed, Coordination
-from grapevine.gossip.members import Change, Member, State
+from grapevine.gossip.members import Member, NewRecord, State
 from grapevine.logs import event
 from grapevine.topology import Schedule
 from grapevine.transport.base import ExchangeKey, LossReason, Transport
@@ -76,7 +76,7 @@ class ControlLinks:
         self.stepping: Stepping | None = None
         self.spans: PeerSpans | None = None
         self.required_role: Callable[[int], str] = lambda peer: ""
-        self.on_changes: Callable[[Sequence[Change]], None] = lambda changes: None
+        self.on_changes: Callable[[Sequence[NewRecord]], None] = lambda changes: None
         self.on_rival: Callable[[], None] = lambda: None
         self.on_membership: Callable[[], None] = lambda: None
         self.coordination = Coordination(
@@ -160,7 +160,7 @@ class ControlLinks:
         if changes or is_claimed:
             self.state_changed.set()
 
-    def _log_change(self, sender: int, change: Change) -> None:
+    def _log_change(self, sender: int, change: NewRecord) -> None:
         before, after = change
         slot = after.slot
         if before is None or before.state is not after.state:

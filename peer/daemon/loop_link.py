@@ -74,7 +74,7 @@ class LoopLink:
             self._on_finished(False)
             return
         match message:
-            case channel.Begin(after, whole_seconds, digest):
+            case channel.Ready(after, whole_seconds, digest):
                 self.stepping.begin(after, None if digest is None else Origin(0, digest), whole_seconds)
             case channel.Memory(number, path, num_elements):
                 self._vectors[number] = _take(Path(path), num_elements, torch.float32)
@@ -153,20 +153,20 @@ class LoopLink:
                 alone_seconds = ALONE_SECONDS if self.stepping.steps.may_train_alone() else 0.0
                 share = self._share(done.plan)
                 self._answer(
-                    done.vector, channel.Result(done.sum, share, num_behind, bool(done.donates_to), alone_seconds)
+                    done.vector, channel.Summed(done.sum, share, num_behind, bool(done.donates_to), alone_seconds)
                 )
             case Load(plan, step):
                 self._step = step
-                self.send(channel.Load(str(self._state), self._share(plan)))
+                self.send(channel.Restore(str(self._state), self._share(plan)))
                 self._state = None
             case Donate():
                 self.send(channel.Save())
             case Ended(has_model):
-                self.send(channel.Ended(has_model))
+                self.send(channel.TrainingEnded(has_model))
             case Failed(sentence):
-                self.send(channel.Failed(sentence, int(ExitCode.REFUSED)))
+                self.send(channel.DaemonFailed(sentence, int(ExitCode.REFUSED)))
 
-    def _answer(self, vector: Tensor | None, message: channel.Result) -> None:
+    def _answer(self, vector: Tensor | None, message: channel.Summed) -> None:
         """Write the sum into the vector for which the loop waits, and send the message."""
         waiting = self._waiting
         if vector is None or waiting is None:

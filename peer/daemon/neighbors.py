@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from grapevine.daemon.prometheus_metrics import PeerMetrics
-from grapevine.gossip.members import Change
+from grapevine.gossip.members import NewRecord
 from grapevine.topology import Schedule
 from grapevine.transport.base import Transport
 
@@ -34,7 +34,7 @@ class Neighbors:
         if moved := {slot: new[slot] for slot in self.wanted & new.keys()}:
             self._transport.connect(moved)
 
-    def on_members_changed(self, changes: Iterable[Change]) -> None:
+    def on_members_changed(self, changes: Iterable[NewRecord]) -> None:
         """Store the addresses in records that other peers have published about themselves."""
         self.add_addresses({change.after.slot: change.after.address for change in changes})
 

@@ -16,13 +16,13 @@ from torch import Tensor
 
 from grapevine.assembly import make_round_settings, max_rounds, parameter_server_of
 from grapevine.config import SCRIPT, Config, options_of_run
-from grapevine.daemon.assembly import Parts, assemble
 from grapevine.daemon.checkpointing import Checkpointing
 from grapevine.daemon.control_links import ControlLinks
 from grapevine.daemon.evaluation import Evaluation
 from grapevine.daemon.joining import Joining
 from grapevine.daemon.metrics import MeteredPeer
 from grapevine.daemon.neighbors import Neighbors
+from grapevine.daemon.peer_parts import Parts, assemble
 from grapevine.daemon.prometheus_metrics import LoopLag, PeerMetrics
 from grapevine.daemon.ring_membership import RingMembership
 from grapevine.daemon.round_runner import STOP_REQUESTED, RoundRunner
@@ -47,7 +47,7 @@ from grapevine.training.accumulator import NONFINITE_LIMIT, Verdict
 from grapevine.training.task import Task
 from grapevine.training.trainer import ChunkEvent
 from grapevine.transport.base import ExchangeKey, Traffic, Transport
-from grapevine.web.cluster_monitor import ClusterMonitor, End
+from grapevine.web.cluster_monitor import ClusterMonitor, PeerEnd
 from grapevine.wire.gossip_pb2 import Invitation, Neighbor, StatusReply
 from grapevine.wire.gossip_pb2 import State as StateInReply
 
@@ -540,13 +540,13 @@ class Peer:
             return {}
         return {peer: part.stop - part.start for peer, part in stepping.steps.plan.parts.items()}
 
-    def _end_of_training(self) -> End | None:
+    def _end_of_training(self) -> PeerEnd | None:
         if self._fatal is not None:
-            return End("failed", self._fatal.sentence)
+            return PeerEnd("failed", self._fatal.sentence)
         if not self.stop_reason:
             return None
         how = "finished" if self.has_reached_limit or self._is_complete else "stopped"
-        return End(how, self.stop_reason.removeprefix(STOP_REQUESTED))
+        return PeerEnd(how, self.stop_reason.removeprefix(STOP_REQUESTED))
 
     def _digest(self) -> Digest:
         """Return the present statistics of this peer, which it publishes for the web pages of all peers."""

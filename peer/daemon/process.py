@@ -15,8 +15,8 @@ import torch
 
 from grapevine.assembly import BAD_INPUT
 from grapevine.config import Config, ConfigError
-from grapevine.daemon.assembly import warm_up
 from grapevine.daemon.peer import BoundPorts, Peer
+from grapevine.daemon.peer_parts import warm_up
 from grapevine.daemon.tracing import open_tracing
 from grapevine.event_loop import new_event_loop
 from grapevine.exit_codes import ExitCode, Fatal

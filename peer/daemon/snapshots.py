@@ -19,8 +19,8 @@ from typing import Any, Final, Protocol, cast
 from torch import Tensor
 
 from grapevine.config import Config
-from grapevine.daemon.assembly import Parts
 from grapevine.daemon.checkpointing import Checkpointing
+from grapevine.daemon.peer_parts import Parts
 from grapevine.daemon.round_runner import RoundRunner
 from grapevine.gossip.algorithm import is_finite
 from grapevine.state.snapshot import BadSnapshot, Snapshot, unpack

@@ -32,7 +32,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from grapevine.gossip.frames import MAX_ORIGINS, Ack, Data, Frame, Gap, Graft, Have, Prune, Rank
+from grapevine.gossip.frames import MAX_ORIGINS, Ack, Data, Frame, Gap, Graft, Prune, Rank, Received
 
 #: After this number of seconds, a process announces its new messages to a neighbour.
 ANNOUNCE_SECONDS: Final = 0.1
@@ -148,7 +148,7 @@ class Broadcast:
     def link_up(self, peer: int) -> None:
         """Handle a new connection to this neighbour: send it the numbers of the newest known messages."""
         self.links[peer] = NeighborState(peer)
-        self._frames.append((peer, Have(dict(self.counts))))
+        self._frames.append((peer, Received(dict(self.counts))))
 
     def link_down(self, peer: int) -> None:
         """Handle the end of the connection to a neighbour. All data that was on the way is lost."""
@@ -165,7 +165,7 @@ class Broadcast:
         match frame:
             case Data():
                 self._on_data(link, frame, now)
-            case Have(counts):
+            case Received(counts):
                 for origin, number in counts.items():
                     link.counts[origin] = number
                     self._on_announcement(origin, link, now)
@@ -196,7 +196,7 @@ class Broadcast:
                 counts = {o: self.counts[o] for o in link.to_announce if link.counts.get(o, -1) < self.counts[o]}
                 link.to_announce.clear()
                 if counts:
-                    self._frames.append((peer, Have(counts)))
+                    self._frames.append((peer, Received(counts)))
         for origin, late in list(self._late.items()):
             if now >= late.since + self._patience_with(origin):
                 self._replace_parent(origin, late, now)
@@ -229,7 +229,7 @@ class Broadcast:
             if parent in self.links:
                 self._frames.append((parent, Prune(origin)))
         for peer, link in self.links.items():
-            self._frames.append((peer, Have(dict(self.counts))))
+            self._frames.append((peer, Received(dict(self.counts))))
             link.to_announce.clear()
             link.due.update(dict.fromkeys(link.grafted))
         for origin in self.counts:

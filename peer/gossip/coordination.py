@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from grapevine.gossip.closing import LEFT_BEHIND, ClosedRounds, CloseReason, ClosingPolicy
 from grapevine.gossip.digest import Digest
-from grapevine.gossip.members import MAX_BROKEN_LINKS, SLOT_KEPT_SECONDS, Change, Member, Members, Proposal, State
+from grapevine.gossip.members import MAX_BROKEN_LINKS, SLOT_KEPT_SECONDS, Member, Members, NewRecord, Proposal, State
 from grapevine.gossip.suspects import Suspects
 from grapevine.topology import RandomGraphSchedule, Schedule
 
@@ -333,7 +333,7 @@ class Coordination:
             if members and self._sender.send_members(peer, members, at_once=False):
                 self.members.sent(peer, members)
 
-    def _send_changes(self, changes: Sequence[Change], now: float) -> None:
+    def _send_changes(self, changes: Sequence[NewRecord], now: float) -> None:
         slots = {change.after.slot for change in changes}
         for peer in self._links:
             members = self.members.unsent(peer, now, slots)
@@ -501,7 +501,7 @@ class Coordination:
             self._send_newest(sender)
         return self._record_closed(closed, sender, now)
 
-    def receive_members(self, sender: int, members: Sequence[Member], now: float) -> list[Change]:
+    def receive_members(self, sender: int, members: Sequence[Member], now: float) -> list[NewRecord]:
         """Handle valid records of peers that a neighbour has sent. Return the changes: the records that were new to this peer."""
         if self._has_rounds:
             self._message_arrived(sender)

@@ -30,7 +30,7 @@ class Data(NamedTuple):
     body: bytes
 
 
-class Have(NamedTuple):
+class Received(NamedTuple):
     counts: Mapping[bytes, int]
 
 
@@ -63,7 +63,7 @@ class Gap(NamedTuple):
     rank: Rank
 
 
-Frame: TypeAlias = Data | Have | Graft | Prune | Ack | Gap
+Frame: TypeAlias = Data | Received | Graft | Prune | Ack | Gap
 
 _ENTRY: Final = struct.Struct(f">{ORIGIN_BYTES}sQ")
 _GAP: Final = struct.Struct(f">{ORIGIN_BYTES}sQQ{ORIGIN_BYTES}s")
@@ -74,7 +74,7 @@ def encode(frame: Frame) -> bytes:
     match frame:
         case Data(origin, number, body):
             return b"\x01" + _ENTRY.pack(origin, number) + body
-        case Have(counts):
+        case Received(counts):
             return b"\x02" + b"".join(_ENTRY.pack(*entry) for entry in counts.items())
         case Graft(origin, after):
             return b"\x03" + _ENTRY.pack(origin, after)
@@ -93,7 +93,7 @@ def decode(data: bytes) -> Frame | None:
     if kind == b"\x01" and len(rest) > _ENTRY.size:
         return Data(rest[:ORIGIN_BYTES], int.from_bytes(rest[ORIGIN_BYTES : _ENTRY.size]), rest[_ENTRY.size :])
     if kind == b"\x02" and len(rest) % _ENTRY.size == 0 and len(rest) <= MAX_ORIGINS * _ENTRY.size:
-        return Have(dict(_ENTRY.iter_unpack(rest)))
+        return Received(dict(_ENTRY.iter_unpack(rest)))
     if kind == b"\x03" and len(rest) == _ENTRY.size:
         return Graft(*_ENTRY.unpack(rest))
     if kind == b"\x04" and len(rest) == ORIGIN_BYTES:

@@ -125,7 +125,7 @@ class Held(NamedTuple):
     published_at: float
 
 
-class Change(NamedTuple):
+class NewRecord(NamedTuple):
     """A record of a peer that has replaced an older one. before: None if it is the first record for this slot (the number of the peer)."""
 
     before: Member | None
@@ -214,14 +214,14 @@ class Members:
 
     # changes
 
-    def publish(self, member: Member, now: float) -> Change:
+    def publish(self, member: Member, now: float) -> NewRecord:
         """Replace the record of this peer by a new one, which gets the next version. Return the change."""
         before = self.own
         after = member._replace(version=before.version + 1)
         self._store(after, now, sender=self.slot)
-        return Change(before, after)
+        return NewRecord(before, after)
 
-    def outrank_rival(self, now: float) -> Change | None:
+    def outrank_rival(self, now: float) -> NewRecord | None:
         """Take over the slot (the number of this peer) from the process that wrote the record `rival`. Call this only after that process
         has ended.
 
@@ -232,7 +232,7 @@ class Members:
             return None
         return self.publish(self.own._replace(incarnation=rival.incarnation + 1), now)
 
-    def merge(self, sender: int, members: Iterable[Member], now: float) -> list[Change]:
+    def merge(self, sender: int, members: Iterable[Member], now: float) -> list[NewRecord]:
         """Store the valid records that a neighbour has sent, if they are newer than the known ones. Return the changes."""
         changes = []
         for member in members:
@@ -247,7 +247,7 @@ class Members:
             if before is None or member.is_newer_than(before):
                 self._store(member, now, sender)
                 self._send_past_broken_links(before, member)
-                changes.append(Change(before, member))
+                changes.append(NewRecord(before, member))
             elif not before.is_newer_than(member):
                 self._unsent.get(sender, {}).pop(member.slot, None)  # the sender has the same record
         return changes

@@ -1,5 +1,5 @@
-"""The encoding of the messages of the relay algorithm (relay.py). A message contains the largest changes of the sender's model since its
-last message, and statistics of the sender.
+"""The encoding of the messages of the relay algorithm (relay_rule.py). A message contains the largest changes of the sender's model since
+its last message, and statistics of the sender.
 
     progress  float64   the contribution of this process, as the number of samples that one machine alone needs for it
     speed     float32   the samples per second of this process
@@ -49,7 +49,7 @@ _GAP: Final = 255
 NOTHING: Final = _PART.pack(0, 0, 0.0)
 
 
-class Part(NamedTuple):
+class SparseChange(NamedTuple):
     """Changes of some elements of a vector [d]: the positions of these elements [k], in ascending order, and the values [k] to add to
     them."""
 
@@ -61,7 +61,7 @@ class Part(NamedTuple):
             vector.index_add_(0, self.positions, self.values, alpha=scale)
 
 
-_EMPTY: Final = Part(torch.zeros(0, dtype=torch.int64), torch.zeros(0))
+_EMPTY: Final = SparseChange(torch.zeros(0, dtype=torch.int64), torch.zeros(0))
 
 
 class ModelChange(NamedTuple):
@@ -71,7 +71,7 @@ class ModelChange(NamedTuple):
     speed: float
     seconds: float
     acknowledged: tuple[bytes, int]
-    parts: tuple[Part, Part]
+    parts: tuple[SparseChange, SparseChange]
 
 
 def threshold(sample: Tensor, size: int) -> float:
@@ -96,7 +96,7 @@ def limit_positions(positions: NDArray[np.int64], size: int) -> NDArray[np.int64
     return positions if len(positions) <= most else positions[:: -(-len(positions) // most)]
 
 
-def encode_part(positions: Tensor, values: Tensor) -> tuple[bytes, Part]:
+def encode_part(positions: Tensor, values: Tensor) -> tuple[bytes, SparseChange]:
     """Encode the changes of some elements of a vector. Return (the bytes, the changes as the receivers decode them), because the encoding
     rounds them.
 
@@ -105,13 +105,13 @@ def encode_part(positions: Tensor, values: Tensor) -> tuple[bytes, Part]:
     most = float(values.abs().max()) if len(values) else 0.0
     scale = np.float32(min(most, LARGEST) / 127)
     if not scale > 0 or not most < math.inf:
-        return NOTHING, Part(positions[:0], values[:0])
+        return NOTHING, SparseChange(positions[:0], values[:0])
     codes = (values / float(scale)).round_().clamp_(-127, 127).to(torch.int8).numpy()
     sent = np.flatnonzero(codes)
     positions, codes = positions[torch.from_numpy(sent)], codes[sent]
     gaps = _write_gaps(positions.numpy())
     data = _PART.pack(len(codes), len(gaps), scale) + codes.tobytes() + gaps
-    return data, Part(positions, torch.from_numpy(codes.astype(np.float32)).mul_(float(scale)))
+    return data, SparseChange(positions, torch.from_numpy(codes.astype(np.float32)).mul_(float(scale)))
 
 
 def encode(progress: float, speed: float, seconds: float, acknowledged: tuple[bytes, int], parts: bytes) -> bytes:
@@ -148,7 +148,7 @@ def decode(body: bytes, sizes: tuple[int, int]) -> ModelChange | None:
         if positions is None or (count and positions[-1] >= size):
             return None
         codes = torch.from_numpy(np.frombuffer(body, np.int8, count, at).astype(np.float32))
-        parts.append(Part(torch.from_numpy(positions), codes.mul_(scale)))
+        parts.append(SparseChange(torch.from_numpy(positions), codes.mul_(scale)))
         at = end
     if at != len(body):
         return None

@@ -18,7 +18,7 @@ from typing import NamedTuple
 from grapevine.gossip.members import Checkpoint
 
 
-class Start(NamedTuple):
+class StartState(NamedTuple):
     """The state with which all peers begin the training.
 
     round: the first round. samples_clock: the number of samples in all updates before it. owner: the peer that sends its checkpoint to the
@@ -29,7 +29,9 @@ class Start(NamedTuple):
     owner: int | None
 
 
-def choose_start(offers: Mapping[int, Sequence[Checkpoint]], *, common: bool, parameter_server: int | None) -> Start:
+def choose_start(
+    offers: Mapping[int, Sequence[Checkpoint]], *, common: bool, parameter_server: int | None
+) -> StartState:
     """Return the checkpoint with which all peers begin the training.
 
     offers: the checkpoints that each peer has.
@@ -41,10 +43,10 @@ def choose_start(offers: Mapping[int, Sequence[Checkpoint]], *, common: bool, pa
         if rounds:
             newest = max(rounds)
             clocks = (own.samples_clock for peer in offers for own in offers[peer] if own.round == newest)
-            return Start(newest, max(clocks), None)
+            return StartState(newest, max(clocks), None)
     owners = [parameter_server] if parameter_server is not None and offers.get(parameter_server) else sorted(offers)
     found = [(own.samples_clock, -owner, own.round) for owner in owners for own in offers[owner]]
     if not found:
-        return Start(0, 0, None)
+        return StartState(0, 0, None)
     clock, owner, round = max(found)
-    return Start(round, clock, -owner)
+    return StartState(round, clock, -owner)

@@ -43,8 +43,8 @@ class Enter(NamedTuple):
     number: int
 
 
-class Begin(NamedTuple):
-    """The loop has its model, and reads its first batch now. It waits for `Start` or `Load`. after: the kind of its last gradient.
+class Ready(NamedTuple):
+    """The loop has its model, and reads its first batch now. It waits for `Start` or `Restore`. after: the kind of its last gradient.
 
     whole_seconds: the duration of a step with a whole batch. digest: identifies the state of the loop; None: unknown."""
 
@@ -125,7 +125,7 @@ class Start(NamedTuple):
     saves: bool
 
 
-class Result(NamedTuple):
+class Summed(NamedTuple):
     """The gradient of the whole batch is in the vector now. num_behind: how many steps the loop is late. saves: whether it must send its
     state (`Saved`) after this step. alone_seconds: for how long the loop may go on without the daemon, because no other machine takes
     part."""
@@ -137,7 +137,7 @@ class Result(NamedTuple):
     alone_seconds: float = 0.0
 
 
-class Load(NamedTuple):
+class Restore(NamedTuple):
     """The loop must continue with the state in this file, and skip the step in which it is."""
 
     path: str
@@ -148,7 +148,7 @@ class Save(NamedTuple):
     """Another machine needs the final state of the loop. The loop replies with `Saved`."""
 
 
-class Ended(NamedTuple):
+class TrainingEnded(NamedTuple):
     """The training is complete. The loop must make no more steps. has_model: if not, the process must exit."""
 
     has_model: bool
@@ -158,7 +158,7 @@ class Left(NamedTuple):
     """The reply to `Finish`: the loop may exit."""
 
 
-class Failed(NamedTuple):
+class DaemonFailed(NamedTuple):
     """The daemon ends because of an error. sentence: the error message. code: the exit code."""
 
     sentence: str
@@ -186,8 +186,8 @@ class Computed(NamedTuple):
     error: str = ""
 
 
-_FromLoop: TypeAlias = Enter | Begin | Memory | Step | Saved | Finish
-_ToLoop: TypeAlias = Joined | Others | Start | Result | Load | Save | Ended | Left | Failed
+_FromLoop: TypeAlias = Enter | Ready | Memory | Step | Saved | Finish
+_ToLoop: TypeAlias = Joined | Others | Start | Summed | Restore | Save | TrainingEnded | Left | DaemonFailed
 Message: TypeAlias = _FromLoop | _ToLoop | Compute | Computed
 _KINDS: Final = {kind.__name__: kind for kind in get_args(Message)}
 

@@ -23,8 +23,9 @@ from torch.utils.data import DataLoader, IterableDataset
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from grapevine.session.own_batches import cut, num_samples, problem_with
+from grapevine.session.part_schedule import EMPTY, PartSchedule
 from grapevine.session.passes import (
-    Batch,
+    LoaderBatch,
     Modes,
     Pass,
     Position,
@@ -50,9 +51,8 @@ from grapevine.session.random_order import (
     seeded_numpy,
     sorted_folders,
 )
-from grapevine.session.schedule import EMPTY, Schedule
-from grapevine.session.steps import Steps
-from grapevine.session.streams import Request, divided_streams, filled, prepared_workers
+from grapevine.session.step_samples import StepSamples
+from grapevine.session.streams import StreamRequest, divided_streams, filled, prepared_workers
 from grapevine.sharing.parts import WHOLE, Part
 
 T = TypeVar("T")
@@ -99,7 +99,7 @@ class Batches:
         )  # the offset is where it begins to read, as a fraction of an epoch
         self._has_begun = self._has_ended = False
         self._min_samples = 1
-        self._schedule = Schedule()
+        self._schedule = PartSchedule()
         self._own_seed = 0  # added to the seeds of worker processes, so that machines augment their samples differently
         self._order = OrderState()
         self._next_order = (
@@ -107,7 +107,7 @@ class Batches:
         )
         self._random = StepRandom()
         self._modes = Modes()
-        self._steps = Steps(self._modes)
+        self._steps = StepSamples(self._modes)
         self._sources = Sources()
         self._num_passes = self.num_empty_passes = 0
         self._starting: Pass | None = None
@@ -231,7 +231,7 @@ class Batches:
         samples = (part or WHOLE).of(length)
         count, index = samples.stop - samples.start, self._own.num_requested
         self._own.num_requested += 1
-        self._steps.receive(Batch(self._own, index, count, length, part is not None, self._modes.is_evaluation))
+        self._steps.receive(LoaderBatch(self._own, index, count, length, part is not None, self._modes.is_evaluation))
         if self._has_begun:
             self._random.enter(self._own_seed, is_pass=False)
         return batch if part is None else cut(batch, samples if count else slice(0, 1))
@@ -328,7 +328,7 @@ class Batches:
         own = indices[part.of(length)] if part and is_batch else indices
         count = 0 if part is EMPTY else len(own) if is_batch else 1
         current.requested.append(
-            Batch(
+            LoaderBatch(
                 current,
                 current.num_requested,
                 count,
@@ -341,12 +341,12 @@ class Batches:
         current.num_requested += 1
         return filled(own, indices, self._min_samples) if part and is_batch else own
 
-    def _request_stream(self, current: Pass, length: int) -> Request:
+    def _request_stream(self, current: Pass, length: int) -> StreamRequest:
         index = current.num_requested
         is_skipped = index < current.wanted
         part = None if is_skipped else self._next_part(current, length)
         current.num_requested += 1
-        return Request(length, index, part, current.order, 0 if is_skipped else self._min_samples)
+        return StreamRequest(length, index, part, current.order, 0 if is_skipped else self._min_samples)
 
     # hooks in torch
 

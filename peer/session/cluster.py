@@ -22,7 +22,18 @@ import torch
 from torch import Tensor
 
 from grapevine.loop import channel
-from grapevine.loop.channel import Ended, Failed, Joined, Load, Message, Others, Result, Save, Share, Start
+from grapevine.loop.channel import (
+    DaemonFailed,
+    Joined,
+    Message,
+    Others,
+    Restore,
+    Save,
+    Share,
+    Start,
+    Summed,
+    TrainingEnded,
+)
 from grapevine.session.agreement import Agreement
 from grapevine.session.batches import Batches
 from grapevine.session.gradients import Gradients
@@ -285,12 +296,12 @@ class Cluster:
         """Return the sum of a step, or None if the connection is lost."""
         while (message := self._receive()) is not None:
             match message:
-                case Result():
+                case Summed():
                     return self._take_result(message)
-                case Load(path, share):
+                case Restore(path, share):
                     self._load(Path(path), share)
                     return SKIPPED
-                case Ended(has_model):
+                case TrainingEnded(has_model):
                     self._end(has_model)
                     return SKIPPED
         return None
@@ -302,7 +313,7 @@ class Cluster:
             raise TrainingComplete
         self.batches.end()
 
-    def _take_result(self, result: Result) -> Sum:
+    def _take_result(self, result: Summed) -> Sum:
         self.steps += 1
         self._use(result.share)
         self._report_problem()
@@ -415,7 +426,7 @@ class Cluster:
         if self._has_begun or not self.is_connected:
             return
         self._has_begun = True
-        self._send(channel.Begin(self._kind, self._local_steps * self._whole_seconds, self._digest()))
+        self._send(channel.Ready(self._kind, self._local_steps * self._whole_seconds, self._digest()))
         if self.num_others + 1 < self._min_peers and not self._connection.poll(PATIENT_SECONDS):
             print_notice(f"waiting until {self._min_peers} machines are connected, at most two minutes")
         while (message := self._receive()) is not None:
@@ -425,10 +436,10 @@ class Cluster:
                         self._save()
                     self._use(share)
                     break
-                case Load(path, share):
+                case Restore(path, share):
                     self._load(Path(path), share)
                     break
-                case Ended(has_model):
+                case TrainingEnded(has_model):
                     self._end(has_model)
                     break
         self._takes_part = True
@@ -451,7 +462,7 @@ class Cluster:
             except (EOFError, OSError):
                 self._continue_alone("the Grapevine daemon of this loop has ended")
                 return None
-            if isinstance(message, Failed):
+            if isinstance(message, DaemonFailed):
                 if not self._takes_part:
                     raise ClusterError(message.sentence, message.code)
                 self._continue_alone(message.sentence)

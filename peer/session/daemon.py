@@ -1,7 +1,7 @@
 """The daemon of one or more training loops on this machine. It connects each loop to the cluster, as a peer of its own.
 
-`grapevine run` runs the daemon in its own process, beside the scripts. `grapevine.join` starts this module as a process, with a `Request`
-as its argument. It prints the address for the loop.
+`grapevine run` runs the daemon in its own process, beside the scripts. `grapevine.join` starts this module as a process, with a
+`ClusterRequest` as its argument. It prints the address for the loop.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ from grapevine.cluster.start import (
     take_slot,
 )
 from grapevine.config import SCRIPT, Config, ConfigError, validated
-from grapevine.daemon.assembly import Parts, identity
 from grapevine.daemon.joining import SlotTaken
 from grapevine.daemon.loop_link import LoopLink
 from grapevine.daemon.peer import BoundPorts, Peer
+from grapevine.daemon.peer_parts import Parts, identity
 from grapevine.daemon.process import open_peer, run_loop
 from grapevine.daemon.stepping import Stepping
 from grapevine.exit_codes import ExitCode, Fatal
@@ -45,9 +45,9 @@ from grapevine.gossip.algorithms.shared_batch import ScriptSteps
 from grapevine.gossip.closing import make_closing
 from grapevine.keyring import find_keyring, is_loopback, keyrings_for
 from grapevine.logs import configure_logs_from
-from grapevine.loop.channel import Failed, Joined, Left, Others
+from grapevine.loop.channel import DaemonFailed, Joined, Left, Others
 from grapevine.session.cluster import print_notice
-from grapevine.session.door import SLOTS, Door, Request
+from grapevine.session.door import SLOTS, ClusterRequest, Door
 from grapevine.sharing.steps import Steps
 from grapevine.training.trainer import ChunkEvent, Trainer
 from grapevine.transport.base import Transport
@@ -64,7 +64,7 @@ SILENT_SECONDS: Final = 10.0
 class Session:
     """Connects the loops of this machine to the cluster. joined: the numbers of the loops that have joined it."""
 
-    def __init__(self, request: Request) -> None:
+    def __init__(self, request: ClusterRequest) -> None:
         self.joined: set[int] = set()
         self._request = request
         self._neighbors: dict[int, Stepping] = {}
@@ -85,7 +85,7 @@ class Session:
                 log.exception("a training loop has lost its cluster")
             sentence = error.sentence if isinstance(error, Fatal) else str(error)
             loop = LoopLink(number, await connection, lambda _: None)
-            loop.send(Failed(sentence, code))
+            loop.send(DaemonFailed(sentence, code))
             loop.close()
 
     async def _connect(self, number: int, connection: asyncio.Future[Connection]) -> None:
@@ -251,7 +251,7 @@ def _advice(first: str) -> str:
     )
 
 
-def _options(request: Request, number: int) -> Mapping[str, object]:
+def _options(request: ClusterRequest, number: int) -> Mapping[str, object]:
     """Return the options for the peer of a loop. If the user has chosen a port for the web page, the first loop of this machine has this
     port, and the others have the next ones."""
     is_local = all(is_loopback(address.rpartition(":")[0]) for address in request.addresses)
@@ -272,7 +272,7 @@ async def main() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # ctrl-C interrupts only the loop, which ends this process
     door = Door()
     print(door.variable, flush=True)  # noqa: T201
-    session = Session(Request(**json.loads(sys.argv[1])))
+    session = Session(ClusterRequest(**json.loads(sys.argv[1])))
     await session.connect(0, door.loop(0))
     door.close()
 

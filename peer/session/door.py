@@ -19,7 +19,7 @@ from grapevine.loop.channel import Enter, receive, send_at_once
 SLOTS: Final = 32
 
 
-class Request(NamedTuple):
+class ClusterRequest(NamedTuple):
     """The cluster that loops want to join, as in `grapevine.join`. num_loops: how many loops this daemon connects. local_steps,
     whole_batches: as in `Cluster`."""
 

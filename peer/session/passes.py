@@ -27,7 +27,7 @@ from grapevine.session.random_order import (
     rotate,
     samplers,
 )
-from grapevine.session.streams import Answer
+from grapevine.session.streams import StreamBatch
 
 #: The folder of Grapevine's code.
 OWN_FOLDER: Final = str(Path(__file__).parents[1]) + os.sep
@@ -108,7 +108,7 @@ def _num_samples(dataset: Any) -> int | None:
 
 
 @dataclass(slots=True)
-class Batch:
+class LoaderBatch:
     """A batch that a loop has received, or that a loader has requested.
 
     index: its number within the pass. num_own: how many of its samples this machine computes. num_samples: of all machines; 0: unknown.
@@ -191,7 +191,7 @@ class Pass(Progress):
         self.random = CommonRandom(*self.order, only_torch=only_torch, order=None if self.is_stream else order)
         self.iterator: Callable[[], Any] = lambda: None
         self.replacement: Any = None
-        self.requested: deque[Batch] = deque()
+        self.requested: deque[LoaderBatch] = deque()
         self.num_draws = self.wanted = self.num_foreign = 0
         self._is_exhausted = False
 
@@ -294,7 +294,7 @@ def pass_of(iterator: Any) -> Pass | None:
     return getattr(iterator, "grapevine_pass", None)
 
 
-def read_batch(current: Pass, read: Callable[[], Any]) -> tuple[Batch, Any]:
+def read_batch(current: Pass, read: Callable[[], Any]) -> tuple[LoaderBatch, Any]:
     """Return the next batch of a loader, and its data."""
     try:
         data = read()
@@ -305,9 +305,11 @@ def read_batch(current: Pass, read: Callable[[], Any]) -> tuple[Batch, Any]:
         if current.requested:
             current.requested.popleft()  # the script may continue with the next batch
         raise
-    if isinstance(data, Answer):
+    if isinstance(data, StreamBatch):
         digest = crc32(f"{current.num_workers} {current.number} {data.batch}".encode())
-        return Batch(current, data.batch, data.num_own, data.num_samples, data.is_divided, False, digest), data.data
+        return LoaderBatch(
+            current, data.batch, data.num_own, data.num_samples, data.is_divided, False, digest
+        ), data.data
     return current.requested.popleft(), data
 
 

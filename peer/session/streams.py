@@ -21,7 +21,7 @@ from grapevine.sharing.parts import Part
 _patches = ExitStack()
 
 
-class Request(list[None]):
+class StreamRequest(list[None]):
     """A request for the next batch of a stream: a list with one None for each sample, as torch expects it.
 
     batch: the number of the batch within its pass. part: which samples to return; None: all. order: the seeds of the stream's random
@@ -32,11 +32,12 @@ class Request(list[None]):
         self.batch, self.part, self.order, self.min_samples = batch, part, order, min_samples
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return Request, (len(self), self.batch, self.part, self.order, self.min_samples)
+        return StreamRequest, (len(self), self.batch, self.part, self.order, self.min_samples)
 
 
-class Answer(NamedTuple):
-    """The batch that answers a `Request`. num_own: how many samples belong to this machine's part. num_samples: of the whole batch."""
+class StreamBatch(NamedTuple):
+    """The batch that answers a `StreamRequest`. num_own: how many samples belong to this machine's part. num_samples: of the whole
+    batch."""
 
     data: Any
     batch: int
@@ -58,7 +59,7 @@ class _Later:
 
 @contextmanager
 def divided_streams() -> Iterator[None]:
-    """Make the streams of this process understand a `Request` inside a `with` block."""
+    """Make the streams of this process understand a `StreamRequest` inside a `with` block."""
     fetcher = fetch._IterableDatasetFetcher
     with patched(fetcher, "__init__", _start), patched(fetcher, "fetch", _fetch):
         yield
@@ -75,7 +76,7 @@ def _start(make: Method) -> Method:
 
 def _fetch(read: Method) -> Method:
     def new(fetcher: Any, request: Any) -> Any:
-        if not isinstance(request, Request):
+        if not isinstance(request, StreamRequest):
             return read(fetcher, request)
         if fetcher.random is None:
             worker = get_worker_info()
@@ -101,16 +102,18 @@ def filled(own: Any, samples: Any, min_samples: int) -> Any:
     return own if len(own) >= min_samples else [*(own if len(own) else samples[:1])] * min_samples
 
 
-def _answer(request: Request, samples: Any, collate: Callable[[Any], Any], is_batch: bool) -> Answer:
+def _answer(request: StreamRequest, samples: Any, collate: Callable[[Any], Any], is_batch: bool) -> StreamBatch:
     """Return this machine's part of the samples. If it is empty, a sample takes its place, because a batch can't be empty."""
     if not request.min_samples:
-        return Answer(None, request.batch, 0, 0, False, True)
+        return StreamBatch(None, request.batch, 0, 0, False, True)
     if not is_batch:
-        return Answer(collate(samples), request.batch, int(request.part is None), 0, request.part is not None, False)
+        return StreamBatch(
+            collate(samples), request.batch, int(request.part is None), 0, request.part is not None, False
+        )
     if request.part is None:
-        return Answer(collate(samples), request.batch, len(samples), len(samples), False, False)
+        return StreamBatch(collate(samples), request.batch, len(samples), len(samples), False, False)
     own = samples[request.part.of(len(samples))]
-    return Answer(
+    return StreamBatch(
         collate(filled(own, samples, request.min_samples)), request.batch, len(own), len(samples), True, False
     )
 

@@ -33,7 +33,7 @@ from grapevine.sharing.messages import (
     Welcome,
 )
 from grapevine.sharing.parts import divide
-from grapevine.sharing.plan import Speeds, Team, Wire, choose, is_balanced
+from grapevine.sharing.planning import Speeds, Team, Wire, choose, is_balanced
 
 #: The usual duration of a step is the median of so many steps.
 STEPS_OF_DURATION: Final = 9

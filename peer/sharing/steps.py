@@ -38,7 +38,7 @@ from grapevine.sharing.messages import (
     Wake,
     Welcome,
 )
-from grapevine.sharing.plan import Wire
+from grapevine.sharing.planning import Wire
 
 #: A lead is lost if it has sent nothing for so many seconds, although this machine waits for it. Each time that it was only slow, this
 #: time doubles, up to the limit. Each step multiplies it by the last number, so that it slowly returns.

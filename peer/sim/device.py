@@ -24,7 +24,7 @@ import torch
 from torch import Tensor
 
 from grapevine.gossip.effects import Accumulated
-from grapevine.sim.prefetching import Prefetcher, Request
+from grapevine.sim.prefetching import GradientRequest, Prefetcher
 from grapevine.training.accumulator import Accumulator, Samples
 from grapevine.training.chunk import Chunk, LocalGradientWorker
 from grapevine.training.data import Indices, SampleStream
@@ -84,7 +84,7 @@ class TaskGradients:
         self._prefetcher = prefetcher if fuse else None
         self._drawn: deque[Indices] = deque()  # the samples of the next chunks, taken in advance
         # (the number of chunks, the request) that `prepare` has sent to the prefetcher.
-        self._requested: tuple[int, Request | None] = (0, None)
+        self._requested: tuple[int, GradientRequest | None] = (0, None)
         self._last_two = (0, 0)  # how many chunks were finished in each of the last two rounds
 
     def prepare(self, params: Tensor, num_chunks: int) -> None:

@@ -60,7 +60,7 @@ def is_useful(task: Task) -> bool:
 
 
 @dataclass(slots=True, eq=False)
-class Request:
+class GradientRequest:
     """A request for a gradient that the simulation will need.
 
     params [d]: the parameters. They must not change until the request is taken or dropped. indices: the samples.
@@ -77,21 +77,21 @@ class Prefetcher:
 
     def __init__(self, process: GradientProcess) -> None:
         self._process: GradientProcess | None = process
-        self._waiting: deque[Request] = deque()
-        self._current: Request | None = None
+        self._waiting: deque[GradientRequest] = deque()
+        self._current: GradientRequest | None = None
         self._num_finished = 0
         self._seconds = 0.0  # the shortest time of a gradient so far
         self._began_at = 0.0
 
-    def request(self, params: Tensor, indices: Indices) -> Request:
+    def request(self, params: Tensor, indices: Indices) -> GradientRequest:
         """Request the gradient of these samples at these parameters [d]."""
-        request = Request(params, indices)
+        request = GradientRequest(params, indices)
         if self._process is not None:
             self._waiting.append(request)
             self._collect()
         return request
 
-    def take(self, request: Request) -> Chunk | None:
+    def take(self, request: GradientRequest) -> Chunk | None:
         """Return the gradient that was requested. None: it is not finished, and the caller must compute it itself."""
         self._collect()
         if request is self._current:  # wait at most as long as it would take to compute the gradient here
@@ -99,7 +99,7 @@ class Prefetcher:
         self.drop(request)
         return request.chunk
 
-    def drop(self, request: Request) -> None:
+    def drop(self, request: GradientRequest) -> None:
         """Cancel a request, because its gradient is not needed any more."""
         request.is_dropped = True
         self._num_finished -= request.chunk is not None
@@ -126,7 +126,7 @@ class Prefetcher:
         except (GradientWorkerDied, GradientWorkerFailed):
             self.close()
 
-    def _finish(self, request: Request, chunk: Chunk) -> None:
+    def _finish(self, request: GradientRequest, chunk: Chunk) -> None:
         seconds = time.monotonic() - self._began_at
         self._seconds = min(self._seconds or seconds, seconds)
         self._current = None

@@ -56,7 +56,7 @@ class PartDevice(Device):
         return self._accumulator.close(round, str(CloseReason.QUOTA))
 
 
-class State(NamedTuple):
+class CopiedState(NamedTuple):
     """The training state that one peer copies from another. The fields are those of `grapevine.state.snapshot.Snapshot`."""
 
     round: int
@@ -66,7 +66,7 @@ class State(NamedTuple):
     optimizer: dict[str, Any]
 
 
-class Sum:
+class PendingSum:
     """The sum of the gradients of a large model. It ends when all members have begun it and exchanged their vectors.
 
     vectors: the gradients [d] that have arrived so far, by the number of the peer. mean, ends_at: the result, and when all have it."""
@@ -88,7 +88,7 @@ class SharedSteps:
         host: SimPeer,
         environment: Simulation,
         all_steps: Sequence[SharedSteps],
-        sums: dict[tuple[int, int, int], Sum],
+        sums: dict[tuple[int, int, int], PendingSum],
         chunk_samples: int,
     ) -> None:
         can_rest = not host.algorithm.state.different_data
@@ -111,8 +111,8 @@ class SharedSteps:
         self._effect: AddUp | None = None
         self._donates_to: tuple[int, ...] = ()
         self._copies_from: tuple[int, int | None] | None = None  # the peer, and the step of its state
-        self._states: dict[int, tuple[int, State]] = {}  # received states with their steps, by sender
-        self._copied: tuple[int, State] | None = None
+        self._states: dict[int, tuple[int, CopiedState]] = {}  # received states with their steps, by sender
+        self._copied: tuple[int, CopiedState] | None = None
 
     @property
     def _algorithm(self) -> SharedBatch:
@@ -271,7 +271,7 @@ class SharedSteps:
     def _exchange(self, close: Close) -> None:
         """Add up the gradients of a large model. Each peer adds up one part, and sends it to all others."""
         key = self.steps.term, close.step, close.attempt
-        total = self._sums.setdefault(key, Sum())
+        total = self._sums.setdefault(key, PendingSum())
         if len(self._sums) > KEPT_SUMS:
             del self._sums[next(iter(self._sums))]
         if self._effect is not None and self._host.peer in close.owners:
@@ -310,13 +310,13 @@ class SharedSteps:
     def _donate(self, peer: int) -> None:
         state, algorithm = self._algorithm.state, self._algorithm
         optimizer: dict[str, Any] = getattr(state.optimizer, "state_dict", dict)()
-        copy = State(
+        copy = CopiedState(
             self._host.round, state.samples_clock, algorithm.position, state.params.clone(), _cloned(optimizer)
         )
         arrives_at = self._arrival(peer, max(self._environment.vector_bytes(state.params), 1))
         self._events.call_at(arrives_at, self._all[peer]._receive_state, self._host.peer, self._step, copy)
 
-    def _receive_state(self, sender: int, step: int, state: State) -> None:
+    def _receive_state(self, sender: int, step: int, state: CopiedState) -> None:
         if self._is_reachable(sender):
             self._states[sender] = step, state
             self._take_state()

@@ -45,10 +45,10 @@ from grapevine.gossip.round import RoundReport
 from grapevine.scenario import Network
 from grapevine.sim.device import Device, GradientSource, NoGradients, TaskGradients
 from grapevine.sim.driver import SimPeer
-from grapevine.sim.events import EventQueue
+from grapevine.sim.event_queue import EventQueue
 from grapevine.sim.network import NetworkModel
 from grapevine.sim.prefetching import Prefetcher, start_prefetcher
-from grapevine.sim.sharing import PartDevice, SharedSteps, Sum
+from grapevine.sim.sharing import PartDevice, PendingSum, SharedSteps
 from grapevine.statistics.figures import Measured, PeerSummary
 from grapevine.statistics.observation import Observation, consensus_distance, model_of, time_at_loss
 from grapevine.training.accumulator import NONFINITE_LIMIT
@@ -151,7 +151,7 @@ class Simulation:
     def _share_batches(self) -> None:
         """Let the peers make their steps together."""
         made: list[SharedSteps] = []
-        sums: dict[tuple[int, int, int], Sum] = {}
+        sums: dict[tuple[int, int, int], PendingSum] = {}
         made += [SharedSteps(peer, self, made, sums, self.config.chunk_samples) for peer in self.peers]
         for peer, steps in zip(self.peers, made, strict=True):
             peer.sharing = steps

@@ -51,7 +51,7 @@ class Event:
 
 
 @dataclass(slots=True)
-class _Step:
+class _NewestRound:
     """The newest round of a peer that this peer knows. With it, the event log detects that the peer is stalled. Times are in seconds since
     the peer began to train.
 
@@ -92,7 +92,7 @@ class EventLog:
         # For each peer: how many of its last records in a row contradict that it is in `_stragglers`, or that it is not.
         self._changed: dict[int, int] = {}
         self._stragglers: set[int] = set()
-        self._steps: dict[int, _Step] = {}
+        self._steps: dict[int, _NewestRound] = {}
         self._lost = _Lasting()
         self._lost_since: dict[int, float] = {}
         self._alone = _Lasting()
@@ -216,13 +216,13 @@ class EventLog:
         The duration is computed from the training time in the records of the peer. So it is right even if the records arrive late."""
         peer, digest, step = member.slot, member.digest, self._steps.get(member.slot)
         if member.state is not State.TRAINING or rests or step is None or member.round < step.round:
-            self._steps[peer] = _Step(member.round, digest.seconds)
+            self._steps[peer] = _NewestRound(member.round, digest.seconds)
             return
         lasts = digest.seconds - step.since
         if member.round > step.round:
             if step.is_stalled:
                 self.add("goes-on", peer, f"peer {peer} finishes rounds again", at)
-            self._steps[peer] = _Step(member.round, digest.seconds, lasts / (member.round - step.round))
+            self._steps[peer] = _NewestRound(member.round, digest.seconds, lasts / (member.round - step.round))
         elif (
             not step.is_stalled and not digest.waits_for and lasts >= max(STALLED_SECONDS, STALLED_FACTOR * step.before)
         ):

@@ -19,7 +19,7 @@ from grapevine.assembly import in_effect
 from grapevine.config import SCRIPT, Config
 from grapevine.gossip.coordination import Coordination, Status
 from grapevine.gossip.digest import NUMBERS, Digest, publish_every
-from grapevine.gossip.members import Change, Held
+from grapevine.gossip.members import Held, NewRecord
 from grapevine.gossip.round import RoundReport
 from grapevine.statistics.event_log import Event, EventLog
 from grapevine.statistics.recent_rounds import LossCurve, RecentRounds, loss_point, mean_loss
@@ -45,7 +45,7 @@ RECENT_EVENTS = 20
 OLD_AFTER = 3.0
 
 
-class End(NamedTuple):
+class PeerEnd(NamedTuple):
     """The end of a peer's training. how: "finished", "stopped" or "failed". reason: a text for the user."""
 
     how: str
@@ -90,7 +90,7 @@ class ClusterMonitor:
         self.evaluation: Callable[[], Mapping[str, float]] = dict
         self.parts: Callable[[], Mapping[int, float]] = dict
         self.reason: Callable[[], str] = str
-        self.end: Callable[[], End | None] = lambda: None
+        self.end: Callable[[], PeerEnd | None] = lambda: None
         self._digest = digest
         self._schedule = schedule
         self._event_log = EventLog(shares_batches=self._shares_batches)
@@ -133,7 +133,7 @@ class ClusterMonitor:
     def refused(self, sentence: str) -> None:
         self._note("refused", None, f"refused: {sentence}")
 
-    def changed(self, changes: Sequence[Change]) -> None:
+    def changed(self, changes: Sequence[NewRecord]) -> None:
         """Add the changes in other peers' records to the event log, for instance that a peer trains now."""
         at = time.time()
         for _, member in changes:

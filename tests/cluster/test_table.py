@@ -9,7 +9,7 @@ import pytest
 from rich.console import Console
 from rich.text import Text
 
-from grapevine.cluster.live import Frame
+from grapevine.cluster.live import Screen
 from grapevine.cluster.table import (
     HEADER_LINES,
     HEADERS,
@@ -156,7 +156,7 @@ def test_peers_that_do_not_fit_are_counted() -> None:
     assert len(lines_of(dict(list(rows.items())[:21]), 80, height=24)) == 24, "21 peers fit exactly"
     assert len(lines_of(rows, 80, height=1)) == 5, "a terminal with one line"
     terminal = Console(width=80, height=10, file=io.StringIO(), force_terminal=True, color_system=None)
-    terminal.print(Frame(Text("what is run\n1.0 s"), rows.values()))
+    terminal.print(Screen(Text("what is run\n1.0 s"), rows.values()))
     output = terminal.file.getvalue()  # type: ignore[attr-defined]
     assert len(output.splitlines()) == 9, "the last line is for the cursor"
 

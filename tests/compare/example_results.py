@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from grapevine.compare.results import Cell, Result
+from grapevine.compare.cells import Cell, CellResult
 
 
 def example(
@@ -15,7 +15,7 @@ def example(
     *,
     seconds: float | None = 10.0,
     **report: Any,
-) -> Result:
+) -> CellResult:
     """Return the result of a run with two peers. seconds: after how many seconds the run reached the target loss 0.1. None: the run ended
     after 50 s without reaching it. report: fields of the report that differ from this example."""
     wall = 50.0 if seconds is None else seconds
@@ -44,7 +44,7 @@ def example(
         "share_of_ceiling": 5 / wall,
         "expected_speed_up": None,
     }
-    return Result(Cell(scenario, algorithm, closing, seed), {**content, **report}, theory)
+    return CellResult(Cell(scenario, algorithm, closing, seed), {**content, **report}, theory)
 
 
 def _evaluation(seconds: float, i: int) -> dict[str, float]:

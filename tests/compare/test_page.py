@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from grapevine.compare.page import element, headline, overall, render, write_comparison
-from grapevine.compare.results import Result, matrix
+from grapevine.compare.cells import CellResult, matrix
+from grapevine.compare.report_page import element, headline, overall, render, write_comparison
 from grapevine.compare.run import config_of
 from grapevine.compare.tables import summarise
 from grapevine.compare.theory import theory
@@ -68,7 +68,7 @@ def parsed(page: Path) -> Strict:
 
 
 @pytest.fixture(scope="module")
-def simulated() -> list[Result]:
+def simulated() -> list[CellResult]:
     """Return the results of short simulated runs in which one device is four times slower than the others: two runs with each of two
     closing policies."""
     base = validated({"peers": 4, "lr": 0.3, "chunk_seconds": 0.03, "target_loss": 2.28, "task": "digits"})
@@ -76,12 +76,12 @@ def simulated() -> list[Result]:
     for cell in matrix(["one-4x"], ["dpsgd"], ["barrier", "first"], 2):
         config = config_of(cell, base)
         report = simulate(config)
-        results.append(Result(cell, json.loads(json.dumps(report)), theory(config, report, 0.03)))
+        results.append(CellResult(cell, json.loads(json.dumps(report)), theory(config, report, 0.03)))
     return results
 
 
 @pytest.fixture(scope="module")
-def written(simulated: list[Result], tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
+def written(simulated: list[CellResult], tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
     return write_comparison(tmp_path_factory.mktemp("compared"), simulated)
 
 
@@ -110,7 +110,7 @@ def test_the_labels_of_plots_are_text_elements(written: list[Path]) -> None:
 
 
 def test_a_simulated_comparison_shows_the_speed_up_with_a_straggler(
-    written: list[Path], simulated: list[Result]
+    written: list[Path], simulated: list[CellResult]
 ) -> None:
     page = parsed(written[0])
     assert re.search(r"In scenario one-4x \(one device is four times slower\), dpsgd first .*× sooner", page.text)

@@ -19,7 +19,7 @@ from typer.testing import CliRunner
 from grapevine.cli.app import app
 from grapevine.cli.compare import interruptible
 from grapevine.cluster.live import progress_text
-from grapevine.compare.results import Cell, Result, load, matrix, save
+from grapevine.compare.cells import Cell, CellResult, load, matrix, save
 from grapevine.compare.run import (
     _run_command,
     check_cells,
@@ -159,9 +159,9 @@ def test_the_live_view_of_a_cell_accepts_a_loss_of_nan() -> None:
 def test_only_completely_saved_cells_are_loaded(tmp_path: Path) -> None:
     cell = Cell("none", "dpsgd", "first", 1)
     assert load(cell, tmp_path) is None
-    save(Result(cell, {"seconds_to_target": 1.5}, {"share_of_ceiling": None}), tmp_path)
+    save(CellResult(cell, {"seconds_to_target": 1.5}, {"share_of_ceiling": None}), tmp_path)
     loaded = load(cell, tmp_path)
-    assert loaded == Result(cell, {"seconds_to_target": 1.5}, {"share_of_ceiling": None})
+    assert loaded == CellResult(cell, {"seconds_to_target": 1.5}, {"share_of_ceiling": None})
     path = tmp_path / "cells" / f"{cell.key}.json"
     path.write_text(path.read_text()[:-20])
     assert load(cell, tmp_path) is None
@@ -173,7 +173,7 @@ def test_an_interrupted_comparison_continues_with_resume(tmp_path: Path) -> None
     open_folder(tmp_path, base, simulated=True, resume=False)
     seen: list[Cell] = []
 
-    def stop_after_two(result: Result) -> None:
+    def stop_after_two(result: CellResult) -> None:
         seen.append(result.cell)
         if len(seen) == 2:
             raise KeyboardInterrupt
@@ -252,7 +252,7 @@ def test_an_interrupt_between_two_results_ends_all_simulation_processes(tmp_path
     """The traceback of the interrupt refers to the process pool, so Python does not delete the pool while the traceback exists. The
     processes must end nevertheless."""
 
-    def interrupted(result: Result) -> None:
+    def interrupted(result: CellResult) -> None:
         raise KeyboardInterrupt
 
     cells = matrix(["none"], ["dpsgd"], ["first", "barrier"], 2)
@@ -284,7 +284,7 @@ def test_a_comparison_with_a_changed_scenario_file_can_not_be_resumed(tmp_path: 
     cell = Cell(str(file), "dpsgd", "first", 0)
     assert cell.key != Cell(str(tmp_path / "b" / "mine.toml"), "dpsgd", "first", 0).key
     open_folder(out, base, simulated=True, resume=False, scenarios=[str(file)])
-    save(Result(cell, {}, {}), out)
+    save(CellResult(cell, {}, {}), out)
     open_folder(out, base, simulated=True, resume=True, scenarios=[str(file), "none"])
     file.write_text("straggler = ['0=3x']\n")
     with pytest.raises(ConfigError, match=r"mine.toml has changed since the runs in"):

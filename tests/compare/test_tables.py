@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from grapevine.compare.results import Result
+from grapevine.compare.cells import CellResult
 from grapevine.compare.tables import (
     COLUMNS,
     format_number,
@@ -28,7 +28,7 @@ from grapevine.compare.tables import (
 from tests.compare.example_results import example
 
 
-def example_results() -> list[Result]:
+def example_results() -> list[CellResult]:
     """Return the results of three runs for each of two closing policies. With `barrier`, the runs need 30, 40 and 50 s to reach the target
     loss. With `first`, they need 9, 10 and 20 s."""
     return [
@@ -37,7 +37,7 @@ def example_results() -> list[Result]:
     ]
 
 
-def printed(results: list[Result]) -> str:
+def printed(results: list[CellResult]) -> str:
     console = Console(file=io.StringIO(), width=140)
     console.print(results_table(results))
     return console.file.getvalue()  # type: ignore[attr-defined, no-any-return]

@@ -16,7 +16,7 @@ from torch import Tensor
 from grapevine import methods
 from grapevine.assembly import make_accumulator, make_optimizer, make_schedule, make_shares
 from grapevine.config import Config
-from grapevine.daemon.assembly import identity
+from grapevine.daemon.peer_parts import identity
 from grapevine.gossip.algorithm import Optimizer
 from grapevine.gossip.algorithms import ALGORITHMS
 from grapevine.sim.simulator import Simulation
@@ -132,7 +132,7 @@ async def test_one_local_step_of_plain_sgd_is_a_step_with_the_mean_gradient(monk
         )
         return Accumulator(y.numel(), config.chunks, InFlight(config.in_flight), local)
 
-    monkeypatch.setattr("grapevine.daemon.assembly.make_accumulator", one_local_step)
+    monkeypatch.setattr("grapevine.daemon.peer_parts.make_accumulator", one_local_step)
     rig = Rig(settings)
     await rig.run()
     torch.testing.assert_close(final_models(rig), final_models(expected), rtol=1e-5, atol=1e-6)

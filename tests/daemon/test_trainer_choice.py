@@ -24,7 +24,7 @@ from torch import Tensor
 from grapevine.cluster.forkserver import context
 from grapevine.config import Config, ConfigError
 from grapevine.daemon import trainer_choice
-from grapevine.daemon.assembly import assemble, warm_up
+from grapevine.daemon.peer_parts import assemble, warm_up
 from grapevine.daemon.process import open_peer, run_loop
 from grapevine.daemon.trainer_choice import PROCESS_FROM, make_gradient_worker, num_cores, trainer_kind, why_no_process
 from grapevine.exit_codes import Fatal

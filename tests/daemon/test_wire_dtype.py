@@ -10,7 +10,7 @@ import torch
 
 from grapevine.assembly import handshake_options, make_schedule, make_wire
 from grapevine.config import ConfigError, flag, validated
-from grapevine.daemon.assembly import identity
+from grapevine.daemon.peer_parts import identity
 from grapevine.gossip.compression import wire_format
 from grapevine.gossip.gossip_round import payload_bytes
 from grapevine.gossip.wire_dtype import WireDtype

@@ -19,9 +19,9 @@ from grapevine.gossip.members import (
     MAX_EPOCH,
     MAX_IN_MESSAGE,
     MAX_VERSION,
-    Change,
     Member,
     Members,
+    NewRecord,
     Proposal,
     State,
     invalid_member_field,
@@ -171,11 +171,11 @@ def test_the_number_of_records_on_a_link_is_bounded() -> None:
 def test_the_record_with_the_greater_incarnation_and_then_version_is_newer() -> None:
     members = Members(0, 4)
     newest = Member(3, incarnation=1, version=2)
-    assert members.merge(1, [newest], 0.0) == [Change(None, newest)]
+    assert members.merge(1, [newest], 0.0) == [NewRecord(None, newest)]
     for old in (newest, newest._replace(version=1), newest._replace(incarnation=0, version=99)):
         assert members.merge(3, [old], 0.0) == []
     later = newest._replace(incarnation=2, version=0)
-    assert members.merge(2, [later], 0.0) == [Change(newest, later)]
+    assert members.merge(2, [later], 0.0) == [NewRecord(newest, later)]
 
 
 def test_a_process_takes_a_slot_with_the_next_incarnation() -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from grapevine.assembly import BAD_INPUT, make_schedule, make_wire
 from grapevine.config import CHOICE_OPTIONS, Config, choices, flag
-from grapevine.daemon.assembly import Parts, assemble
+from grapevine.daemon.peer_parts import Parts, assemble
 from grapevine.gossip.algorithm import Algorithm, RoundBroken
 from grapevine.gossip.algorithms import ALGORITHMS
 from grapevine.gossip.delivery import Delivery

@@ -9,7 +9,7 @@ from collections import deque
 import pytest
 
 from grapevine.gossip.broadcast import WINDOW, Broadcast, InvalidFrame
-from grapevine.gossip.frames import Ack, Data, Gap, Graft, Have, Prune, Rank, decode, encode
+from grapevine.gossip.frames import Ack, Data, Gap, Graft, Prune, Rank, Received, decode, encode
 from tests.relay.network import Network
 
 ORIGIN = bytes(range(16))
@@ -155,7 +155,7 @@ def test_an_invalid_message_is_refused_and_not_forwarded() -> None:
 def test_frames_are_decoded_and_invalid_bytes_are_refused() -> None:
     rank = Rank(7, ORIGIN)
     for frame in (
-        *(Data(ORIGIN, 5, b"body"), Have({ORIGIN: 3, bytes(16): 0}), Graft(ORIGIN, 2), Prune(ORIGIN)),
+        *(Data(ORIGIN, 5, b"body"), Received({ORIGIN: 3, bytes(16): 0}), Graft(ORIGIN, 2), Prune(ORIGIN)),
         *(Ack(9), Gap(ORIGIN, 4, rank)),
     ):
         data = encode(frame)

@@ -8,8 +8,8 @@ import torch
 
 from grapevine.gossip.algorithm import PeerState
 from grapevine.gossip.algorithms.relay import RelaySGD
-from grapevine.gossip.relay import LARGEST_WEIGHT, OVERLAP, Arrived, Relay, VectorSizes
 from grapevine.gossip.relay_message import decode
+from grapevine.gossip.relay_rule import LARGEST_WEIGHT, OVERLAP, Arrived, Relay, VectorSizes
 from tests.gossip.lockstep import PlainSGD
 
 SIZE, BATCH = 50, 16

@@ -7,14 +7,14 @@ import pytest
 import torch
 
 from grapevine.gossip import relay_message
-from grapevine.gossip.relay_message import LARGEST, LEAST_VALUES, Part, decode, encode
+from grapevine.gossip.relay_message import LARGEST, LEAST_VALUES, SparseChange, decode, encode
 
 ACKNOWLEDGED = (bytes(range(16)), 7)
 #: The number of bytes before the changes in a message.
 HEAD = 36
 
 
-def encode_largest(vector: torch.Tensor) -> tuple[bytes, Part]:
+def encode_largest(vector: torch.Tensor) -> tuple[bytes, SparseChange]:
     """Select the largest values of a vector and encode them for a message. Return the bytes, and the values after decoding."""
     generator = torch.Generator().manual_seed(0)
     sampled = torch.randint(max(len(vector), 1), (1 << 14 if len(vector) else 0,), generator=generator)

@@ -37,7 +37,7 @@ from torch.utils.data import (
 from torch.utils.data._utils.pin_memory import pin_memory
 
 from grapevine.session.batches import Batches, take_part
-from grapevine.session.streams import Answer
+from grapevine.session.streams import StreamBatch
 from grapevine.sharing.parts import WHOLE, Part
 
 Loaders = Callable[[], DataLoader[Any]]
@@ -286,7 +286,7 @@ def test_the_batches_of_a_stream_can_be_pinned() -> None:
         def pin_memory(self) -> str:
             return "pinned"
 
-    answer = Answer(Data(), 3, 1, 8, True, False)
+    answer = StreamBatch(Data(), 3, 1, 8, True, False)
     assert pin_memory(answer) == answer._replace(data="pinned")  # type: ignore[no-untyped-call]
 
 

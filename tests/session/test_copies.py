@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from grapevine.config import ConfigError
-from grapevine.session.launcher import LAST_BYTES, Copy, _open_logs
+from grapevine.session.copies import LAST_BYTES, ScriptCopy, _open_logs
 
 
 class FullDisk(io.BytesIO):
@@ -23,8 +23,8 @@ class FullDisk(io.BytesIO):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
-def start(program: str, log: io.BytesIO | None = None) -> Copy:
-    return Copy(1, [sys.executable, "-I", "-S", "-c", program], {}, log, is_shown=False)
+def start(program: str, log: io.BytesIO | None = None) -> ScriptCopy:
+    return ScriptCopy(1, [sys.executable, "-I", "-S", "-c", program], {}, log, is_shown=False)
 
 
 def test_only_the_last_output_of_a_copy_is_kept(capsys: pytest.CaptureFixture[str]) -> None:

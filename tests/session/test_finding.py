@@ -13,7 +13,7 @@ from grapevine.keyring import Keyring
 from grapevine.secret import new_secret
 from grapevine.session import daemon
 from grapevine.session.daemon import Session
-from grapevine.session.door import Request, free_address
+from grapevine.session.door import ClusterRequest, free_address
 from grapevine.transport.client import NotAdmitted, PeerUnreachable
 
 Asked = list[str]
@@ -39,7 +39,7 @@ async def test_the_first_machine_listens_at_all_addresses_if_its_name_means_loop
 ) -> None:
     monkeypatch.setattr(daemon, "address_to_listen_at", lambda address: address.replace("trainbox", "0.0.0.0"))
     address = free_address().replace("127.0.0.1", "trainbox")
-    slot = await Session(Request([address, "other:7000"]))._find_slot()
+    slot = await Session(ClusterRequest([address, "other:7000"]))._find_slot()
     assert slot.begins
     assert slot.config.listen == address.replace("trainbox", "0.0.0.0")
     assert slot.addresses == {0: address}
@@ -50,7 +50,7 @@ async def test_the_first_machine_behind_a_router_listens_at_its_own_port(
     asked: Asked, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     here = free_address()
-    slot = await Session(Request(["router:7000"], listen=here))._find_slot()
+    slot = await Session(ClusterRequest(["router:7000"], listen=here))._find_slot()
     assert (slot.begins, slot.config.listen, slot.addresses) == (True, here, {0: "router:7000"})
     with socket.socket() as first:
         host, _, port = here.rpartition(":")
@@ -63,7 +63,7 @@ async def test_the_first_machine_behind_a_router_listens_at_its_own_port(
 
         monkeypatch.setattr(daemon, "request_invitation", refuse)
         with pytest.raises(Fatal, match="a test"):
-            await Session(Request(["router:7000"], listen=here))._find_slot()
+            await Session(ClusterRequest(["router:7000"], listen=here))._find_slot()
     assert asked == [here], "a second process of this machine does not need the router"
 
 
@@ -80,7 +80,7 @@ async def test_a_machine_that_waits_says_what_may_be_wrong(asked: Asked, monkeyp
             taken.close()
 
         monkeypatch.setattr(daemon, "print_notice", read)
-        slot = await Session(Request([address]))._find_slot()
+        slot = await Session(ClusterRequest([address]))._find_slot()
     assert slot.config.listen == address
     (notice,) = notices
     assert notice.startswith(f"no peer answers at {address}. Another program of this machine uses port")
@@ -90,7 +90,7 @@ async def test_a_machine_that_waits_says_what_may_be_wrong(asked: Asked, monkeyp
 async def test_each_process_of_a_machine_has_its_own_port_for_its_page(asked: Asked) -> None:
     ports = {}
     for wanted in (9100, 0, -1):
-        session = Session(Request([free_address()], metrics_port=wanted))
+        session = Session(ClusterRequest([free_address()], metrics_port=wanted))
         ports[wanted] = [(await session._find_slot(number)).config.metrics_port for number in range(3)]
     assert ports == {9100: [9100, 9101, 9102], 0: [0, 0, 0], -1: [-1, -1, -1]}
 
@@ -102,4 +102,4 @@ async def test_a_wrong_secret_ends_the_search(asked: Asked, monkeypatch: pytest.
     monkeypatch.setattr(daemon, "request_invitation", refuse)
     monkeypatch.setattr(daemon, "can_listen", lambda _: False)
     with pytest.raises(Fatal, match="another secret"):
-        await Session(Request(["127.0.0.1:7000"]))._find_slot()
+        await Session(ClusterRequest(["127.0.0.1:7000"]))._find_slot()

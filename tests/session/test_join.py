@@ -17,7 +17,7 @@ from grapevine.cluster.start import Answer, take_slot
 from grapevine.exit_codes import ExitCode, Fatal
 from grapevine.keyring import new_keyring
 from grapevine.session.door import free_address
-from grapevine.session.joining import _without_wrapper
+from grapevine.session.own_loop import _without_wrapper
 from grapevine.wire.gossip_pb2 import Invitation, StatusReply
 
 #: A training loop without a DataLoader. The data of each machine determine only one of two weights, so the machines must train together.

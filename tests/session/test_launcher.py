@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from grapevine.loop.channel import CORES, FILES
-from grapevine.session import launcher
-from grapevine.session.door import Request, free_address
+from grapevine.session import copies as launcher
+from grapevine.session.door import ClusterRequest, free_address
 
 #: The first copy fails when the other one has written a file. The other one never ends.
 PROGRAM = """
@@ -35,7 +35,7 @@ async def test_if_the_first_copy_fails_the_others_end_and_leave_no_files(
         "_command",
         lambda number, request, words: [sys.executable, "-I", "-S", "-c", PROGRAM, str(number), FILES],
     )
-    request = Request([free_address()], num_loops=2, metrics_port=-1)
+    request = ClusterRequest([free_address()], num_loops=2, metrics_port=-1)
     assert await launcher.launch(request, [], is_module=False, log_dir=None) == 3
     assert os.listdir(tmp_path) == []
 

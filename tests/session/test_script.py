@@ -12,7 +12,7 @@ from unittest.mock import Mock
 import pytest
 
 from grapevine.loop.channel import VARIABLE, Joined
-from grapevine.session import script
+from grapevine.session import script_process as script
 from grapevine.session.cluster import Cluster
 from grapevine.session.own_batches import num_samples
 

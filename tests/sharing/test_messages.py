@@ -28,7 +28,7 @@ def test_a_model_can_have_any_number_of_parameters(message: Message) -> None:
 def test_a_loop_and_its_daemon_can_exchange_models_with_any_number_of_parameters() -> None:
     loop, daemon = Pipe()
     step = channel.Step(0, Contribution("model", 2.0, MANY, True, ""), 0.1, 2.0, 4, 0, None)
-    result = channel.Result(Sum(2.0, MANY, True, ""), None, 0, saves=False)
+    result = channel.Summed(Sum(2.0, MANY, True, ""), None, 0, saves=False)
     channel.send(loop, step)
     assert channel.receive(daemon) == step
     channel.send(daemon, result)

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from grapevine.sharing.plan import Team, Wire
+from grapevine.sharing.planning import Team, Wire
 
 
 def train(duration: Callable[[int], float], seconds: float, num_all: int = 8) -> tuple[list[int], int]:

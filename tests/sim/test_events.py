@@ -8,7 +8,7 @@ import math
 from hypothesis import given
 from hypothesis import strategies as st
 
-from grapevine.sim.events import EventQueue
+from grapevine.sim.event_queue import EventQueue
 
 
 @given(st.lists(st.sampled_from([0.0, 1.0, 1.5, 2.0, math.inf])), st.data())

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset
 
 from grapevine.sim import prefetching as module
-from grapevine.sim.prefetching import MAX_FINISHED, Request, start_prefetcher
+from grapevine.sim.prefetching import MAX_FINISHED, GradientRequest, start_prefetcher
 from grapevine.sim.simulator import Simulation
 from grapevine.training.chunk import Chunk, LocalGradientWorker
 from grapevine.training.data import Indices
@@ -82,21 +82,21 @@ class FakePrefetcher:
         self.chance = random.Random(0)
         self.taken = self.dropped = self.under_way = 0
 
-    def request(self, params: Tensor, indices: Indices) -> Request:
+    def request(self, params: Tensor, indices: Indices) -> GradientRequest:
         self.under_way += 1
-        request = Request(params, indices)
+        request = GradientRequest(params, indices)
         self.gradient_worker.load(params)
         chunk = self.gradient_worker.compute(indices)
         request.chunk = Chunk(chunk.gradient.clone(), *chunk[1:])
         return request
 
-    def take(self, request: Request) -> Chunk | None:
+    def take(self, request: GradientRequest) -> Chunk | None:
         self.under_way -= 1
         late = self.chance.random() < 0.3
         self.taken += not late
         return None if late else request.chunk
 
-    def drop(self, request: Request) -> None:
+    def drop(self, request: GradientRequest) -> None:
         self.under_way -= 1
         self.dropped += 1
 

@@ -99,7 +99,7 @@ def run_peers(main: Callable[[VirtualLoop], Coroutine[Any, Any, T]], seed: int =
     torch.set_num_threads(1)
     inline = 0 if off_loop else math_thread.INLINE
     with (
-        mock.patch("grapevine.daemon.assembly.Trainer", LoopTrainer),
+        mock.patch("grapevine.daemon.peer_parts.Trainer", LoopTrainer),
         mock.patch.object(math_thread, "INLINE", inline),
         # The random numbers must be the same if a run is repeated.
         mock.patch("grapevine.gossip.algorithms.relay.token_bytes", random.Random(seed).randbytes),

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
-from grapevine.web.cluster_monitor import ClusterMonitor, End
+from grapevine.web.cluster_monitor import ClusterMonitor, PeerEnd
 from tests.cluster.test_up import DONE_WITHIN, assert_no_orphans, start_command, wait_for
 from tests.web.rig import RunningServer, make_monitor, member, receive_records, running_server
 
@@ -198,7 +198,7 @@ def test_the_end_of_the_training_does_not_look_like_a_failure(browser: Browser) 
         page.goto(f"http://127.0.0.1:{server.port}/")
         expect(page.locator("#live")).to_have_text("live")
         expect(page.locator("#end")).to_be_hidden()
-        monitor.end = lambda: End("finished", "target loss 0.1 reached")
+        monitor.end = lambda: PeerEnd("finished", "target loss 0.1 reached")
     expect(page.locator("#end")).to_have_text(
         "Finished after 3.0 s: target loss 0.1 reached. The model is in /models/digits.safetensors."
     )

@@ -17,7 +17,7 @@ from prometheus_client import generate_latest
 
 from grapevine.daemon.prometheus_metrics import PeerMetrics
 from grapevine.web import server as web_server
-from grapevine.web.cluster_monitor import End
+from grapevine.web.cluster_monitor import PeerEnd
 from grapevine.web.page import load_page
 from grapevine.web.server import MAX_CONNECTIONS, MAX_STREAMS, WebServer
 from tests.web.rig import RunningServer, make_monitor, member, parse_response, receive_records, running_server
@@ -381,7 +381,7 @@ async def test_a_browser_that_reads_nothing_is_disconnected(monkeypatch: pytest.
 async def test_a_peer_that_ends_in_order_waits_for_prometheus(task: str, how: str, waits: bool) -> None:
     monitor = make_monitor()
     monitor.about = {**monitor.about, "task": task}
-    monitor.end = lambda: End(how, "")
+    monitor.end = lambda: PeerEnd(how, "")
     async with running_server(monitor) as server:
         await server.get("/metrics", X_Prometheus_Scrape_Timeout_Seconds="5")
         stopping = asyncio.create_task(server.server.stop())

@@ -1,6 +1,6 @@
 """Relay: each peer trains at its own speed, and sends the changes of its model to all others. No peer waits for another one.
 
-peer/gossip/relay.py explains the method, and peer/gossip/broadcast.py how the messages travel. One round of a peer is one batch:
+peer/gossip/relay_rule.py explains the method, and peer/gossip/broadcast.py how the messages travel. One round of a peer is one batch:
 
     gradient -> optimizer -> change of the model -> message to all peers
 
@@ -24,8 +24,8 @@ from grapevine.gossip.broadcast import Broadcast
 from grapevine.gossip.delivery import Delivery
 from grapevine.gossip.effects import Accumulate, Accumulated, Publish
 from grapevine.gossip.frames import ORIGIN_BYTES, Data
-from grapevine.gossip.relay import Arrived, Relay, VectorSizes
 from grapevine.gossip.relay_message import ModelChange
+from grapevine.gossip.relay_rule import Arrived, Relay, VectorSizes
 from grapevine.topology import RoundPlan
 
 MIN_LOG_BYTES: Final = 1 << 25

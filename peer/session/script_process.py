@@ -1,6 +1,6 @@
 """Runs an unmodified PyTorch script as a part of a cluster. `grapevine run` starts this module as a process for each copy of the script:
 
-    python -P -m grapevine.session.script NUMBER MIN_PEERS LOCAL_STEPS parts|whole path|module SCRIPT ARGS...
+    python -P -m grapevine.session.script_process NUMBER MIN_PEERS LOCAL_STEPS parts|whole path|module SCRIPT ARGS...
 
 For the script, everything is the same as with `python SCRIPT`, except that its batches and gradients are shared.
 """

@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 
 from grapevine.compare import drawing
+from grapevine.compare.cells import CellResult
 from grapevine.compare.drawing import short
 from grapevine.compare.plots import Plot, write_plots
-from grapevine.compare.results import Result
 from grapevine.compare.tables import (
     REFERENCE,
     TIE,
@@ -106,7 +106,7 @@ def element(name: str, *children: str, **attributes: str) -> Markup:
     return Markup(f"<{name}{opening}>{content}</{name}>")
 
 
-def write_comparison(folder: Path, results: Sequence[Result]) -> list[Path]:
+def write_comparison(folder: Path, results: Sequence[CellResult]) -> list[Path]:
     """Write report.html, plots/, results.csv and results.json to the folder. Return the paths of all files. Raise OSError."""
     folder.mkdir(parents=True, exist_ok=True)
     rows, summaries = [row(result) for result in results], summarise(results)
@@ -119,7 +119,7 @@ def write_comparison(folder: Path, results: Sequence[Result]) -> list[Path]:
     return [page, folder / "results.csv", folder / "results.json", *written]
 
 
-def render(results: Sequence[Result], summaries: Sequence[Summary], plots: Sequence[Plot]) -> str:
+def render(results: Sequence[CellResult], summaries: Sequence[Summary], plots: Sequence[Plot]) -> str:
     """Return the HTML page with the report of a comparison."""
     title = headline(results)
     head = element(
@@ -146,7 +146,7 @@ def render(results: Sequence[Result], summaries: Sequence[Summary], plots: Seque
     return f'<!DOCTYPE html>\n<html lang="en">\n{head}\n{body}\n</html>\n'
 
 
-def headline(results: Sequence[Result]) -> str:
+def headline(results: Sequence[CellResult]) -> str:
     """Return the title of the page: one sentence about the most successful case. This is the scenario in which the best method is furthest
     ahead of the fastest method with the closing policy `barrier`."""
     target = _target(results)
@@ -170,7 +170,7 @@ def _listed(names: Sequence[str]) -> str:
     return " and ".join([", ".join(shown[:-1]), shown[-1]] if len(shown) > 1 else shown)
 
 
-def overall(results: Sequence[Result], summaries: Sequence[Summary]) -> str:
+def overall(results: Sequence[CellResult], summaries: Sequence[Summary]) -> str:
     """Return sentences for the top of the page that describe the results of all methods. The title describes only the best case."""
     seeds = max((entry.seeds for entry in summaries), default=0)
     sentences = [
@@ -189,18 +189,18 @@ def overall(results: Sequence[Result], summaries: Sequence[Summary]) -> str:
     return " ".join(sentences)
 
 
-def _target(results: Sequence[Result]) -> str:
+def _target(results: Sequence[CellResult]) -> str:
     targets = {result.report["config"].get("target_loss") for result in results} - {None}
     return f"{targets.pop():g}" if len(targets) == 1 else "?"
 
 
-def _described(scenario: str, results: Sequence[Result]) -> str:
+def _described(scenario: str, results: Sequence[CellResult]) -> str:
     """Return the name of a scenario, with its description in brackets."""
     description = _description(scenario, results)
     return f"{short(scenario)} ({description})" if description else short(scenario)
 
 
-def _description(scenario: str, results: Sequence[Result]) -> str:
+def _description(scenario: str, results: Sequence[CellResult]) -> str:
     peers = next((r.report["config"].get("peers") for r in results if r.cell.scenario == scenario), None)
     try:
         return drawing.clean(load_scenario(scenario, peers or 1).description, 120)
@@ -208,12 +208,12 @@ def _description(scenario: str, results: Sequence[Result]) -> str:
         return ""
 
 
-def _extent(results: Sequence[Result]) -> str:
+def _extent(results: Sequence[CellResult]) -> str:
     kinds = {"in virtual time" if "simulation" in result.report else "as real processes" for result in results}
     return f"{len(results)} runs {' and '.join(sorted(kinds)) or '(none)'}"
 
 
-def _results_section(results: Sequence[Result], summaries: Sequence[Summary]) -> list[Markup]:
+def _results_section(results: Sequence[CellResult], summaries: Sequence[Summary]) -> list[Markup]:
     text = (
         f"Seconds until the mean model's training loss is at most {_target(results)}. Speed-ups over barrier with the same "
         f"algorithm are bold above {TIE:g}."
@@ -278,7 +278,7 @@ def _drawn(plot: Plot, title: str) -> Markup:
     return Markup(drawing.inline(plot.svg, plot.name, html.escape(title + where)))
 
 
-def _settings_section(results: Sequence[Result]) -> list[Markup]:
+def _settings_section(results: Sequence[CellResult]) -> list[Markup]:
     if not results:
         return []
     configs = [result.report["config"] for result in results]
@@ -302,7 +302,7 @@ def _settings_section(results: Sequence[Result]) -> list[Markup]:
     ]
 
 
-def _machine(result: Result) -> str:
+def _machine(result: CellResult) -> str:
     machine = result.report.get("machine") or {}
     named = (
         f"{machine.get('cpus', '?')} processors, Python {machine.get('python', '?')}, torch {machine.get('torch', '?')}"

@@ -41,7 +41,7 @@ def _short(text: str) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Result:
+class CellResult:
     """The result of one run of a comparison. report: the report of the run, see docs/reference/report.md. theory: the speed that the run
     should have in theory, see peer/compare/theory.py."""
 
@@ -65,7 +65,7 @@ def matrix(scenarios: Iterable[str], algorithms: Sequence[str], closings: Sequen
     ]
 
 
-def save(result: Result, folder: Path) -> None:
+def save(result: CellResult, folder: Path) -> None:
     """Write the result of a run to the folder of the comparison. Raise OSError."""
     path = folder / "cells" / f"{result.cell.key}.json"
     path.parent.mkdir(parents=True, exist_ok=True)
@@ -73,12 +73,12 @@ def save(result: Result, folder: Path) -> None:
     write_whole(path, path.with_suffix(".partial"), memoryview(json.dumps(content).encode()))
 
 
-def load(cell: Cell, folder: Path) -> Result | None:
+def load(cell: Cell, folder: Path) -> CellResult | None:
     """Return the result that an earlier, interrupted comparison has saved for this run. Return None if there is no valid file."""
     path = folder / "cells" / f"{cell.key}.json"
     try:
         content = json.loads(path.read_text())
         found = Cell(**content["cell"])
-        return Result(found, content["report"], content["theory"]) if found == cell else None
+        return CellResult(found, content["report"], content["theory"]) if found == cell else None
     except (OSError, ValueError, KeyError, TypeError):
         return None

@@ -22,7 +22,7 @@ from grapevine.config import ConfigError
 from grapevine.event_loop import Signals
 from grapevine.loop.channel import CORES, FILES, STARTED, VARIABLE
 from grapevine.own_process import command
-from grapevine.session.door import Door, Request
+from grapevine.session.door import ClusterRequest, Door
 
 #: This text in the arguments of the script is replaced by the number of the process.
 NUMBER: Final = "{peer}"
@@ -40,12 +40,12 @@ INTERRUPTED: Final = (-signal.SIGINT, 128 + signal.SIGINT)
 GPUS: Final = "CUDA_VISIBLE_DEVICES"
 
 
-async def launch(request: Request, words: Sequence[str], *, is_module: bool, log_dir: Path | None) -> int:
+async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bool, log_dir: Path | None) -> int:
     """Run the copies of a script until all have ended. Return the first exit code that is not 0. Raise ConfigError.
 
     request: the cluster, and the number of copies. words: the script and its arguments. log_dir: the folder for the output of the copies.
     If it is None, the terminal shows the output of the first copy, and the last lines of each one that has failed."""
-    events, copies = asyncio.get_running_loop(), list[Copy]()
+    events, copies = asyncio.get_running_loop(), list[ScriptCopy]()
 
     def stop(name: str) -> None:
         for copy in copies:
@@ -70,7 +70,7 @@ async def launch(request: Request, words: Sequence[str], *, is_module: bool, log
             command = _command(number, request, ["module" if is_module else "path", *words])
             variables = {**shared, **_resources(number, request.num_loops)}
             first = copies[0] if copies else None
-            copies.append(Copy(number, command, variables, log, first, is_shown=log_dir is None and not number))
+            copies.append(ScriptCopy(number, command, variables, log, first, is_shown=log_dir is None and not number))
             stack.callback(copies[-1].kill)
         ended = [events.run_in_executor(threads, copy.wait) for copy in copies]
         # Only the first copy writes results, so without it the others would train for nothing.
@@ -101,10 +101,10 @@ def _open_logs(folder: Path | None, number: int) -> Sequence[IO[bytes] | None]:
         raise ConfigError(f"--log-dir: can't write {error.filename}: {error.strerror}") from None
 
 
-def _command(number: int, request: Request, words: Sequence[str]) -> Sequence[str]:
+def _command(number: int, request: ClusterRequest, words: Sequence[str]) -> Sequence[str]:
     """Return the command that starts a copy of the script."""
     return [
-        *command("grapevine.session.script", str(number), str(request.min_peers)),
+        *command("grapevine.session.script_process", str(number), str(request.min_peers)),
         *(str(request.local_steps), "whole" if request.whole_batches else "parts"),
         *(word.replace(NUMBER, str(number)) for word in words),
     ]
@@ -129,7 +129,7 @@ def _resources(number: int, num_copies: int) -> Mapping[str, str]:
     return found
 
 
-class Copy:
+class ScriptCopy:
     """One copy of the script. Its output goes to the terminal, or is read here.
 
     words: the command. log: a file for the output. first: the first copy, if this is another one. is_shown: whether the process uses the
@@ -141,7 +141,7 @@ class Copy:
         words: Sequence[str],
         variables: Mapping[str, str],
         log: IO[bytes] | None,
-        first: Copy | None = None,
+        first: ScriptCopy | None = None,
         *,
         is_shown: bool,
     ) -> None:

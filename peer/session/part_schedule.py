@@ -11,7 +11,7 @@ from grapevine.sharing.parts import WHOLE, Part
 EMPTY: Final = Part(0.0, 0.0)
 
 
-class Schedule:
+class PartSchedule:
     """The parts of this machine, now and later.
 
     part: the part now. num_late: how many of the next parts are left out, because this machine is late."""

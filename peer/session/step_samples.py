@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections import deque
 from typing import Final
 
-from grapevine.session.passes import Batch, Modes, Progress
+from grapevine.session.passes import LoaderBatch, Modes, Progress
 
 #: So many batches between two steps are enough to remember. A script that only evaluates makes no steps at all.
 MAX_RECEIVED: Final = 10_000
 
 
-class Steps:
+class StepSamples:
     """Counts the samples of each step of the optimizer.
 
     latest: the passes whose batches the last step has used. next_number: the number of the next training batch that the loop receives.
@@ -21,7 +21,7 @@ class Steps:
 
     def __init__(self, modes: Modes) -> None:
         self._modes = modes
-        self._received: deque[Batch] = deque(maxlen=MAX_RECEIVED)
+        self._received: deque[LoaderBatch] = deque(maxlen=MAX_RECEIVED)
         self._weight = 1.0
         self._has_used_part = False
         self.latest: list[Progress] = []
@@ -36,7 +36,7 @@ class Steps:
     def is_first_part(self) -> bool:
         return not self._has_used_part and any(batch.num_own < batch.num_samples for batch in self._received)
 
-    def receive(self, batch: Batch) -> None:
+    def receive(self, batch: LoaderBatch) -> None:
         """Add a batch that the loop has received."""
         progress = batch.origin
         progress.num_received = batch.index + 1
@@ -104,15 +104,15 @@ class Steps:
             self.batches_per_step = progress.steps[1]
             progress.num_ahead = max(0, progress.steps[0] - progress.steps[1])
 
-    def _take_used(self) -> list[Batch]:
+    def _take_used(self) -> list[LoaderBatch]:
         """Remove and return the received batches that the gradient contains."""
         ahead = {progress: 0 if progress.is_over else progress.num_ahead for progress in self.latest}
         if not any(ahead.values()):
             everything = list(self._received)
             self._received.clear()
             return everything
-        used: list[Batch] = []
-        kept: list[Batch] = []
+        used: list[LoaderBatch] = []
+        kept: list[LoaderBatch] = []
         for batch in reversed(self._received):
             is_ahead = ahead.get(batch.origin, 0) > 0
             (kept if is_ahead else used).append(batch)
@@ -121,5 +121,5 @@ class Steps:
         return used[::-1]
 
 
-def _is_evaluation(batch: Batch) -> bool:
+def _is_evaluation(batch: LoaderBatch) -> bool:
     return batch.origin.is_over and (batch.is_evaluation or not batch.origin.is_training)
