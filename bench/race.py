@@ -1,6 +1,6 @@
 """The race: measure how long the same training needs to a target loss on one machine, with torch DDP and with Grapevine.
 
-    python bench/race.py            # execute the runs that are missing in the result file, then print the tables; about 10 minutes
+    python bench/race.py            # execute the runs that are missing in the result file, then print the tables; about 15 minutes
     python bench/race.py --table    # only print the tables of the result file
     python bench/race.py --insert   # the same, and write the first table into docs/reference/results.md
 
@@ -11,9 +11,7 @@ Methods that share the batches make the same steps as one machine, so they use t
 use the best one of GRID for each cell of the table. The learning rates are searched in virtual time, before the measurement. For the
 baselines, the search uses all seeds, and for Grapevine only the first one.
 
-Two runs execute at the same time, each from a queue of its own. The first queue has the runs that mostly sleep: one machine alone, and the
-baselines with a slow machine. The second one has all other runs. The result file keeps the finished runs, so the race continues after an
-interruption. It finishes one seed before the next.
+The result file keeps the finished runs, so the race continues after an interruption. It finishes one seed before the next.
 
 `--methods` measures others, for instance `ddp` with whole batches, or `local-sgd`.
 """
@@ -31,7 +29,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterable, Iterator
-from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -67,8 +65,6 @@ OPTIONS = {"whole-batches": ("--algorithm", "shared-batch", "--whole-batches")}
 TUNED_AS = {"whole-batches": "ddp"}
 #: The methods that use the learning rate of one machine alone.
 TUNED_ALONE = ("relay", "shared-batch", "ddp-shared")
-#: Methods in which all machines wait for the slowest one. So a slow machine makes each step longer, but does not change their number.
-BLOCKING = ("ddp", "ddp-shared", "local-sgd")
 #: Two times count as equal if they differ by less than this factor.
 TIE = 1.05
 #: The search gives up a learning rate that needs more virtual seconds than this.
@@ -88,10 +84,6 @@ class Entry:
     @property
     def key(self) -> str:
         return f"{self.method} {self.peers} {self.scenario}"
-
-    @property
-    def mostly_sleeps(self) -> bool:
-        return self.method == "alone" or (self.method in BLOCKING and self.scenario != "none")
 
     @property
     def tuned_as(self) -> Entry:
@@ -180,17 +172,10 @@ def race(saved: ResultFile, wanted: list[Entry], a: argparse.Namespace) -> None:
             )
             saved.add(f"lr {entry.key}", found)
 
-    def execute(runs: list[tuple[int, Entry]]) -> None:
-        for seed, entry in runs:
+    for seed in range(0 if a.tune else a.seeds):
+        for entry in wanted:
             if f"{entry.key} {seed}" not in saved.runs:
                 saved.add(f"{entry.key} {seed}", run(entry, saved.runs[f"lr {entry.tuned_as.key}"]["lr"], seed, a))
-
-    if a.tune:
-        return
-    runs = [(seed, entry) for seed in range(a.seeds) for entry in wanted]
-    with ThreadPoolExecutor(2) as pool:
-        queues = [[each for each in runs if each[1].mostly_sleeps == sleeps] for sleeps in (True, False)]
-        list(pool.map(execute, queues))
 
 
 @dataclass(frozen=True, slots=True)

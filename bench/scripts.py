@@ -161,8 +161,7 @@ def execute(run: Run, seed: int, is_quick: bool) -> Result | None:
         all_commands = [[*host, *each] for host, each in zip(hosts, commands(run, words, address), strict=False)]
         began = time.monotonic()
         with started(all_commands, run, folder) as machines:
-            with suppress(TimeoutError):
-                cause_fault(run, folder, machines, commands(replace(run, machines=1), words, address)[0])
+            cause_fault(run, folder, machines, commands(replace(run, machines=1), words, address)[0])
             with suppress(subprocess.TimeoutExpired):
                 machines[0].wait(MAX_SECONDS)
         whole = time.monotonic() - began
@@ -177,10 +176,11 @@ def execute(run: Run, seed: int, is_quick: bool) -> Result | None:
 
 
 def cause_fault(run: Run, folder: Path, machines: list[subprocess.Popen[bytes]], joining: Sequence[str]) -> None:
-    """Wait until the last machine has made its first steps, then cause the fault of a run. joining: the command that adds a machine.
+    """Wait until the machines have made their first steps, then cause the fault of a run. joining: the command that adds a machine.
     Raises TimeoutError if the run ends before."""
     if not run.fault:
         return
+    wait_for_pid(folder / "trains", machines[0])
     last = wait_for_pid(folder / str(run.machines - 1), machines[0])
     time.sleep(PAUSED_AFTER)
     if run.fault == "pause":

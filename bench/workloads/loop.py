@@ -123,8 +123,8 @@ def train(model: nn.Module, data: TensorDataset, test: TensorDataset, given: arg
                 reached = time.monotonic() - first_at
             if len(processor) == given.warm_up + 1:
                 began = time.monotonic()
-                if given.pids is not None:
-                    (given.pids / str(given.machine)).write_text(str(os.getpid()))
+                if given.pids is not None and not given.machine:
+                    (given.pids / "trains").write_text(str(os.getpid()))
             if len(processor) > given.steps:
                 break
     seconds = (time.monotonic() - began) * given.steps / (given.steps - given.warm_up)
@@ -146,7 +146,7 @@ def options() -> argparse.Namespace:
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--machine", type=int, default=int(os.environ.get("RANK", 0)))
     parser.add_argument("--slowness", type=float, nargs="+", default=[1.0])
-    parser.add_argument("--pids", type=Path, help="folder for the process id, which is written after the first steps")
+    parser.add_argument("--pids", type=Path, help="folder for the process ids, and for a sign after the first steps")
     return parser.parse_args()
 
 
@@ -154,6 +154,8 @@ def main() -> None:
     given = options()
     if "RANK" in os.environ:
         dist.init_process_group("gloo")
+    if given.pids is not None:
+        (given.pids / str(given.machine)).write_text(str(os.getpid()))
     torch.manual_seed(given.seed)
     model, training, test = make(given.task, given.batch * min(given.steps, 100))
     if given.ballast:
