@@ -39,6 +39,7 @@ from grapevine.gossip.host import Stopped
 from grapevine.gossip.members import Member, State
 from grapevine.gossip.outliers import CORRUPT, OUTLIER
 from grapevine.gossip.round import RoundReport
+from grapevine.keyring import is_local
 from grapevine.logs import event
 from grapevine.loop.gradient_process import GradientWorkerDied, GradientWorkerFailed
 from grapevine.state.snapshot import BadSnapshot
@@ -187,6 +188,7 @@ class Peer:
                 transport,
                 can_rest=can_rest,
                 min_samples=parts.min_samples,
+                is_local=is_local(self.config.listen) and parts.scenario.network is None,
             )
         if self.spans is not None:
             control.spans = self.spans

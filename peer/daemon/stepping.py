@@ -49,7 +49,7 @@ class Stepping:
     """The steps of one peer with the other machines. All methods run on the event loop.
 
     loop: the training loop. neighbors: other peers of the same run in this process, which need no network. on_change: called after each
-    step. pace: the measured speed of the steps."""
+    step. pace: the measured speed of the steps. small_bytes: gradients up to this size travel to the lead."""
 
     def __init__(
         self,
@@ -61,6 +61,7 @@ class Stepping:
     ) -> None:
         self.steps = steps
         self.pace = Pace()
+        self.small_bytes = SMALL_BYTES
         self.num_new_steps = 0
         self._asked_at, self._own_samples = 0.0, 0.0  # of the last gradient of the loop
         self._new_samples = self._new_losses = self._new_seconds = 0.0
@@ -119,7 +120,7 @@ class Stepping:
         self._new_samples += gradient.samples
         self._new_seconds += gradient.seconds
         self._new_losses += (loss or 0.0) * gradient.samples
-        is_small = vector.nbytes <= SMALL_BYTES
+        is_small = vector.nbytes <= self.small_bytes
         self.steps.add(gradient._replace(vector=vector) if is_small else gradient, self.now)
         self._handle()
 

@@ -22,6 +22,7 @@ from grapevine.gossip.effects import Accumulated, AddUp, BatchGradient
 from grapevine.gossip.host import Stopped, Superseded
 from grapevine.sharing.contribution import Contribution
 from grapevine.sharing.events import Begin, Donate, Ended, Event, Failed, Load, Result
+from grapevine.sharing.lead import LOCAL_BYTES
 from grapevine.sharing.messages import Done, Gradient, Origin, Plan
 from grapevine.sharing.parts import WHOLE, Part
 from grapevine.sharing.steps import Steps
@@ -38,6 +39,7 @@ class TaskSteps:
     """The training loop of a task, from the view of `Stepping`. All methods run on the event loop.
 
     can_rest: whether peers rest if the steps are faster without them. min_samples: as in `Parts`.
+    is_local: whether all peers are processes of this computer, without an emulated network.
     has_ended: whether the training is complete, because another peer has reached its limit."""
 
     def __init__(
@@ -49,6 +51,7 @@ class TaskSteps:
         *,
         can_rest: bool,
         min_samples: int = 1,
+        is_local: bool = False,
     ) -> None:
         self.has_ended = False
         self._control = control
@@ -56,6 +59,8 @@ class TaskSteps:
         self._snapshots = snapshots
         self._steps = Steps(control.peer, can_rest=can_rest)
         self._stepping = control.stepping = Stepping(self._steps, transport, self, {}, control.state_changed.set)
+        if is_local:
+            self._stepping.small_bytes = LOCAL_BYTES
         self._step = 0  # the number of the next step since the beginning of the training
         self._num_behind = 0
         self._part = WHOLE

@@ -39,6 +39,8 @@ from grapevine.sharing.planning import Speeds, Team, Wire, choose, is_balanced
 STEPS_OF_DURATION: Final = 9
 #: Gradients of at most so many bytes travel to the lead. Larger ones travel directly between all machines.
 SMALL_BYTES: Final = 1 << 17
+#: The same between processes of one computer. There, the number of messages costs more than the bytes that pass through the lead.
+LOCAL_BYTES: Final = 1 << 18
 #: A machine may be late by this part of a usual step, and at least by so many seconds. The usual delay of its messages does not count.
 GRACE: Final = 0.3
 MIN_GRACE_SECONDS: Final = 0.02
@@ -354,7 +356,7 @@ class Lead:
         vectors = {slot: vector for slot in weights if (vector := self._gradients[slot].vector) is not None}
         if not weights:
             self._finish(None, now)
-        elif vectors:
+        elif len(vectors) == len(weights):
             mean = torch.empty_like(next(iter(vectors.values())))
             weighted_mean(vectors, weights, mean)
             self._finish(mean, now)

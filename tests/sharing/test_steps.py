@@ -306,3 +306,12 @@ def test_a_step_without_samples_waits_for_a_late_machine() -> None:
     lead.add(1, gradient_of(0), 0.2)
     assert lead.last is not None
     assert (lead.origin.step, lead.last.sum.weight) == (1, 1.0)
+
+
+def test_the_machines_exchange_their_vectors_if_only_some_have_sent_them_to_the_lead() -> None:
+    lead = Lead(0, 1, Origin(), 0.0, 2)
+    for slot in (0, 1):
+        lead.join(slot, Join(Origin()), 0.0)
+    lead.add(0, gradient_of(0), 0.1)
+    lead.add(1, gradient_of(0)._replace(vector=None), 0.1)
+    assert isinstance(lead.outbox[-1][1], Close)
