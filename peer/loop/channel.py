@@ -201,15 +201,15 @@ def receive(connection: Connection) -> Message:
     """Wait for the next message of the other process. Raises EOFError or OSError if that process has ended."""
     kind, *fields = json.loads(connection.recv_bytes())
     match kind:
-        case "Step":
+        case Step.__name__:
             about = Contribution(*fields[1])
             fields[1] = about._replace(present=int(str(about.present), 16))
-        case "Result":
+        case Summed.__name__:
             total = Sum(*fields[0])
             fields[0], fields[1] = total._replace(present=int(str(total.present), 16)), _share(fields[1])
-        case "Start":
+        case Start.__name__:
             fields[0] = _share(fields[0])
-        case "Load":
+        case Restore.__name__:
             fields[1] = _share(fields[1])
     message: Message = _KINDS[kind](*fields)
     return message
