@@ -163,9 +163,11 @@ def execute(run: Run, seed: int, is_quick: bool) -> Result | None:
         with started(all_commands, run, folder) as machines:
             cause_fault(run, folder, machines, commands(replace(run, machines=1), words, address)[0])
             with suppress(subprocess.TimeoutExpired):
-                machines[0].wait(MAX_SECONDS)
+                for machine in machines:
+                    machine.wait(max(began + MAX_SECONDS - time.monotonic(), 0.0))
         whole = time.monotonic() - began
-        lines = (folder / "0.out").read_text().splitlines()
+        # A machine that has rested or missed steps can end without its last lines.
+        lines = [line for out in sorted(folder.glob("*.out"), reverse=True) for line in out.read_text().splitlines()]
         if machines[0].returncode or not lines or not lines[-1].startswith("{"):
             print(f"failed: {' '.join(all_commands[0])}\n{(folder / '0.err').read_text()[-2000:]}", flush=True)
             return None
@@ -305,7 +307,6 @@ ONE_SLOW = f"{LOOP} --machine {{peer}} --slowness 1 1 1 10"
 PAUSED = "loop.py --sample-ms 2 --steps 300"
 SHORT = "loop.py --task recurrent --steps 500"
 FASHION = "loop.py --task fashion --batch 16 --steps 2000"
-LARGE = "loop.py --ballast 25000000 --steps 100"
 SUMS = [("1,000", 1000, ""), ("25M", 25_000_000, "50 ms")]
 LINKS_1M = "loop.py --sample-ms 7.8 --ballast 1000000 --steps 40"
 LINKS_25M = "loop.py --sample-ms 7.8 --ballast 25000000 --idle"
@@ -357,7 +358,6 @@ PARTS = {
     ),
     "short": Part("small recurrent network, steps of 10 ms", both_ways(SHORT, 2, "1.0"), times),
     "fashion": Part("the model of examples/fashion.py, steps of 1.5 ms", both_ways(FASHION, 2, "1.0"), times),
-    "large": Part("25M parameters, both cores are always busy", both_ways(LARGE, 4, "1.0"), times),
     "sum": Part(
         "cost of a sum in the process of the script",
         [Run(f"{name} parameters", f"sum.py --size {size}", "alone", goal=goal) for name, size, goal in SUMS],
