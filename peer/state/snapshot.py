@@ -120,10 +120,11 @@ def read(path: Path, *, values: bool = True) -> Snapshot:
     """
     try:
         with safe_open(path, "pt") as file:
-            if not is_intact(path, file.metadata()):
-                raise BadSnapshot("is truncated or damaged")
             names = file.keys() if values else ()
-            return _snapshot(file.metadata(), {name: file.get_tensor(name) for name in names} if values else None)
+            snapshot = _snapshot(file.metadata(), {name: file.get_tensor(name) for name in names} if values else None)
+            if not is_intact(path, file.metadata()):  # only now, because a newer format can have another checksum
+                raise BadSnapshot("is truncated or damaged")
+            return snapshot
     except SafetensorError:
         raise BadSnapshot("is truncated or damaged") from None
     except OSError as error:
