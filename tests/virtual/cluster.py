@@ -18,6 +18,7 @@ from grapevine.daemon.peer import BoundPorts, Peer
 from grapevine.gossip.algorithms import ALGORITHMS
 from grapevine.gossip.ring import RingAlgorithm
 from grapevine.gossip.round import RoundReport
+from grapevine.sharing.planning import RETRY_COST
 from grapevine.statistics.figures import PeerSummary
 from grapevine.transport.emulated import SlowNetwork, SlowStream
 from grapevine.transport.message_stream import MessageStream
@@ -267,6 +268,10 @@ class VirtualCluster:
 
     async def _until_all_advance(self, rounds: int, seconds: float) -> None:
         goals = {i: daemon.peer.runner.totals.round + rounds for i, daemon in self.current.items()}
+        if ALGORITHMS[self.schedule.config.algorithm].shares_batches:
+            seconds += (
+                RETRY_COST * FAULT_SECONDS
+            )  # a peer rests so many times as long as it took to find the fastest team
         until = self.loop.time() + seconds
         while behind := [i for i, goal in goals.items() if self.current[i].peer.runner.totals.round < goal]:
             for i, daemon in self.current.items():
