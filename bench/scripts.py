@@ -272,7 +272,7 @@ def pauses(part: Part, results: Sequence[Sequence[Result]]) -> str:
         lost = paused - without
         own = PAUSE_SECONDS / run.machines
         lines.append(
-            f"| {run.name} | {without:.1f} s | {paused:.1f} s | {lost:.1f} s | {lost - own:.1f} s | {loss:.4f} |"
+            f"| {run.name} | {without:.1f} s | {paused:.1f} s | {lost:.1f} s | {lost - own:z.1f} s | {loss:.4f} |"
         )
     return "\n".join(lines)
 
@@ -288,14 +288,13 @@ def costs(part: Part, results: Sequence[Sequence[Result]]) -> str:
 
 def losses(part: Part, results: Sequence[Sequence[Result]]) -> str:
     """Return a table with the mean final loss over all seeds, and its difference from that of the first run."""
-    lines = [f"| {part.title} | mean final loss | difference | goal | training |", "|---|--:|--:|--:|--:|"]
+    lines = [f"| {part.title} | mean final loss | difference | goal |", "|---|--:|--:|--:|"]
     means = [statistics.fmean(one["loss"] for one in found) if found else None for found in results]
-    for run, found, mean in zip(part.runs, results, means, strict=True):
+    for run, mean in zip(part.runs, means, strict=True):
         if mean is None or means[0] is None:
-            lines.append(f"| {run.name} | – | – | {run.goal} | – |")
+            lines.append(f"| {run.name} | – | – | {run.goal} |")
             continue
-        seconds = median(found, "seconds")
-        lines.append(f"| {run.name} | {mean:.4f} | {mean / means[0] - 1:+.2%} | {run.goal} | {seconds:.1f} s |")
+        lines.append(f"| {run.name} | {mean:.4f} | {mean / means[0] - 1:+.2%} | {run.goal} |")
     return "\n".join(lines)
 
 
