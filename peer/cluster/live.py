@@ -141,7 +141,8 @@ class JsonView(ProgressView):
 
 def reason_of(statuses: Sequence[StatusReply | None]) -> str:
     """Return a sentence about why the peers are not much faster than one of them. Empty if they are."""
-    reason = next((status.gain_reason for status in statuses if status is not None and status.gain_reason), "")
+    shown = max(filter(None, statuses), key=lambda status: gain_of([status]), default=StatusReply())
+    reason = shown.gain_reason  # a slow peer measures another gain
     return reason and f"the peers are not much faster than one of them, because {reason}"
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from grapevine.cluster.live import gain_text, progress_text
+from grapevine.cluster.live import gain_text, progress_text, reason_of
 from grapevine.cluster.single_machine import SingleMachine
 from grapevine.config import validated
 from grapevine.statistics.observation import Observation, compare
@@ -86,3 +86,9 @@ def test_both_curves_are_drawn_with_the_same_axes(algorithm: str, names: tuple[s
     cluster, alone = progress_text(config, curve(2.0, 0.5, every=20.0), curve(2.0, 1.0, 1.0)).plain.split("\n")
     assert cluster == f"  20.0 s  loss of {names[0]} 0.5000 " + 25 * "█" + "▁"
     assert alone == f"  20.0 s  loss of {names[1]} 1.0000 " + 12 * "█" + 14 * "▅"
+
+
+def test_the_reason_for_a_small_gain_belongs_to_the_gain_that_is_shown() -> None:
+    slow = StatusReply(further={"gain": 2.0}, gain_reason="the steps are too short")
+    assert reason_of([slow, None]).endswith("because the steps are too short")
+    assert reason_of([slow, StatusReply(further={"gain": 6.5})]) == reason_of([None]) == ""
