@@ -1,8 +1,7 @@
 """The device of a simulated peer. It computes gradients, and determines the virtual time at which each part of a batch is finished.
 
-A peer computes a batch in parts, called chunks. The rules are the same as in peer/training/trainer.py: the device computes one chunk after
-the other, until the round closes or until it has all chunks of the round (its quota). If the round closes while the device computes a
-chunk, the option --in-flight decides what happens to this chunk.
+The rules are the same as in peer/training/trainer.py: the device computes one chunk after the other, until the round closes or until it has
+all chunks of the round (its quota).
 
 The simulator has no event for the end of each chunk. The speed of the device within a round is known in advance. So the number of finished
 chunks follows from the times at which the round opens and closes. Their gradients are computed when the round closes, with the parameters
@@ -17,7 +16,6 @@ from bisect import bisect_right
 from collections import deque
 from collections.abc import Iterable
 from itertools import islice
-from typing import Protocol
 
 import numpy as np
 import torch
@@ -25,50 +23,18 @@ from torch import Tensor
 
 from grapevine.gossip.effects import Accumulated
 from grapevine.sim.prefetching import GradientRequest, Prefetcher
-from grapevine.training.accumulator import Accumulator, Samples
+from grapevine.training.accumulator import Accumulator
 from grapevine.training.chunk import Chunk, LocalGradientWorker
 from grapevine.training.data import Indices, SampleStream
 from grapevine.training.stragglers import Slowness, TraceEnded
 
 
-class GradientSource(Protocol):
-    """Computes the gradients of one peer, in the order of its samples. It computes them in chunks, which are parts of a batch.
-
-    A returned chunk is valid only until the next call of a method. Only the result of `next_chunk` stays valid."""
-
-    def prepare(self, params: Tensor, num_chunks: int) -> None:
-        """Begin to compute the next chunks (parts of a batch) in the background, if this is possible. `chunks` will request at most
-        num_chunks of them.
-
-        params: the parameters [d] for these chunks. They must not change until `chunks` is called."""
-
-    def chunks(self, params: Tensor, num_chunks: int) -> Iterable[tuple[int, Chunk]]:
-        """Compute the next num_chunks chunks (parts of a batch) at these parameters [d]. Several chunks can be computed together.
-
-        Yield pairs: how many chunks were computed together, and one `Chunk` with the sum of their gradients."""
-
-    def cancel(self) -> None:
-        """Cancel the computation that `prepare` has begun."""
-
-    def take_part(self, position: int, num_samples: int) -> None:
-        """Let the next chunk have so many samples. position: see `SampleStream.take_part`."""
-
-    def next_chunk(self, params: Tensor) -> Chunk:
-        """Compute the next chunk (part of a batch). Return it in its own memory, so that it stays valid during further calls."""
-
-    def skip_chunk(self) -> int:
-        """Return how many samples the next chunk (part of a batch) has, without computing it. The samples are not used up: the next call of
-        a method gets them again.
-
-        This saves time if the gradient would be dropped, because the round closes before it is finished."""
-
-
 class TaskGradients:
-    """Computes the real gradients of a task for a simulated peer.
+    """Computes the real gradients of a task for a simulated peer, in the order of its samples.
 
-    fuse: compute all chunks (parts of a batch) with the same parameters in one pass. This is much faster, and the sum of the gradients
-    differs only by rounding errors. Without it, the sum has the same bits as in a real run.
-    prefetcher: computes gradients in advance in a second process. It is used only with `fuse`."""
+    fuse: compute all chunks with the same parameters in one pass. This is much faster, and the sum of the gradients differs only by
+    rounding errors. Without it, the sum has the same bits as in a real run.
+    prefetcher: computes gradients in advance in a second process. It needs `fuse`."""
 
     def __init__(
         self,
@@ -81,13 +47,14 @@ class TaskGradients:
         self._gradient_worker = gradient_worker
         self._stream = stream
         self._fuse = fuse
-        self._prefetcher = prefetcher if fuse else None
+        self._prefetcher = prefetcher
         self._drawn: deque[Indices] = deque()  # the samples of the next chunks, taken in advance
         # (the number of chunks, the request) that `prepare` has sent to the prefetcher.
         self._requested: tuple[int, GradientRequest | None] = (0, None)
         self._last_two = (0, 0)  # how many chunks were finished in each of the last two rounds
 
     def prepare(self, params: Tensor, num_chunks: int) -> None:
+        """Begin to compute at most so many chunks in the background. params [d] must not change until `chunks` is called."""
         self.cancel()
         before, last = self._last_two
         if self._prefetcher is not None and before == last and 0 < last <= num_chunks:
@@ -97,6 +64,7 @@ class TaskGradients:
             self._requested = last, self._prefetcher.request(params, indices)
 
     def chunks(self, params: Tensor, num_chunks: int) -> Iterable[tuple[int, Chunk]]:
+        """Compute the next chunks. Yield (how many were computed together, their sum). A sum is valid only until the next computation."""
         self._last_two = self._last_two[1], num_chunks
         gradients = self._take_prefetched(num_chunks)
         if not num_chunks:
@@ -129,11 +97,13 @@ class TaskGradients:
         self._stream.take_part(position, num_samples)
 
     def next_chunk(self, params: Tensor) -> Chunk:
+        """Compute the next chunk, and return it in its own memory."""
         self._gradient_worker.load(params)
         chunk = self._compute_next()
-        return Chunk(chunk.gradient.clone(), chunk.num_samples, chunk.loss_sum, chunk.finite)
+        return chunk._replace(gradient=chunk.gradient.clone())
 
     def skip_chunk(self) -> int:
+        """Return the size of the next chunk, whose gradient would be dropped. Its samples are neither computed nor used up."""
         indices = self._next()
         if self._drawn:
             self._drawn.appendleft(indices)
@@ -150,7 +120,7 @@ class TaskGradients:
 
 
 class NoGradients:
-    """Returns empty results instead of gradients. For simulations without a model, which only measure time."""
+    """Replaces `TaskGradients` in simulations without a model, which only measure time."""
 
     def __init__(self, chunk_samples: int) -> None:
         self._chunk_samples = chunk_samples
@@ -181,43 +151,21 @@ class NoGradients:
 
 
 class Device:
-    """The simulated device of one peer. It computes gradients, and determines at which virtual time they are finished.
+    """The simulated device of one peer. All times are in seconds since the start of the run.
 
-    All times are in seconds since the start of the run.
-    chunk_seconds: how long a chunk (a part of a batch) takes if the device has normal speed.
-    quota_at: the time at which the device has finished all chunks of the open round. It is infinite if no round is open."""
-
-    __slots__ = (
-        "_accumulator",
-        "_carried",
-        "_carried_end",
-        "_chunk_seconds",
-        "_closed_at",
-        "_computing",
-        "_ends",
-        "_first_begin",
-        "_gradients",
-        "_is_constant",
-        "_is_held",
-        "_num_needed",
-        "_num_started",
-        "_opened_at",
-        "_per_chunk",
-        "_seconds_each",
-        "_slowness",
-        "_trace_ended",
-        "quota_at",
-    )
+    chunk_seconds: how long a chunk takes at normal speed.
+    quota_at: when the device has finished all chunks of the open round. It is infinite if no round is open.
+    seconds_computing: how long the device has computed, until the last call of `close` or `stop`."""
 
     def __init__(
-        self, gradients: GradientSource, accumulator: Accumulator, slowness: Slowness, chunk_seconds: float
+        self, gradients: TaskGradients | NoGradients, accumulator: Accumulator, slowness: Slowness, chunk_seconds: float
     ) -> None:
         self.quota_at = math.inf
         self._gradients = gradients
-        self._accumulator = accumulator
+        self.accumulator = accumulator
         self._slowness = slowness
-        self._per_chunk = slowness.per_chunk or (accumulator.local_params is not None and slowness.per_batch)
-        self._is_constant = slowness.is_constant
+        self._per_chunk = slowness.per_chunk or (accumulator.local_params is not None and bool(slowness.draws))
+        self._is_constant = slowness.trace is None and not slowness.draws
         self._chunk_seconds = chunk_seconds
         # The chunk that the device was computing when the last round closed. It counts in the first round that closes after its end.
         self._carried: Chunk | None = None
@@ -232,42 +180,32 @@ class Device:
         self._is_held = False
         # Set if the trace is too short for the round. It is raised only if the round stays open until the first missing chunk.
         self._trace_ended: TraceEnded | None = None
-        self._computing = 0.0
+        self.seconds_computing = 0.0
 
     def open(self, round: int, now: float, params: Tensor, samples_clock: int) -> float:
-        """Open a round. Return the time at which the device has finished all chunks (parts of a batch) of the round, if the round does not
-        close before.
-
-        The durations of chunks can come from a file, the trace. If it has too few lines, return the time at which the first chunk without a
-        duration would begin.
-
-        params: the parameters [d] of the peer. They must not change until the round closes.
-        samples_clock: the number of samples on which the cluster has trained. The learning rate depends on it.
-        """
-        self._accumulator.open(round, params, samples_clock)
+        """Open a round as `Accumulator.open` does, and return `quota_at`. If the trace has too few lines, this is the time at which the
+        first chunk without a duration would begin."""
+        self.accumulator.open(round, params, samples_clock)
         self._is_held = False
-        self._num_needed, self._first_begin = self._accumulator.quota_chunks, now
+        self._num_needed, self._first_begin = self.accumulator.quota_chunks, now
         if self._carried is not None:
             self._num_needed, self._first_begin = self._num_needed - 1, max(now, self._carried_end)
-            self._computing += max(min(now, self._carried_end) - self._closed_at, 0.0)
+            self.seconds_computing += max(min(now, self._carried_end) - self._closed_at, 0.0)
         self._opened_at = now
         if not self._is_constant:
             self._plan()
         self.quota_at = self._end_of(self._num_needed)
-        if self._accumulator.local_params is None:  # with local steps, most chunks need other parameters
+        if self.accumulator.local_params is None:  # with local steps, most chunks need other parameters
             self._gradients.prepare(params, self._num_needed)
         return self.quota_at
 
     def _plan(self) -> None:
-        slowness, batch = self._slowness, self._accumulator.batch
+        slowness, batch = self._slowness, self.accumulator.batch
         if not self._per_chunk:
-            self._ends, self._seconds_each = (
-                None,
-                slowness.chunk_seconds(self._chunk_seconds, batch(0), self._num_started),
-            )
+            self._seconds_each = slowness.chunk_seconds(self._chunk_seconds, batch(0), self._num_started)
             return
         end, self._ends = self._first_begin, []
-        carried = self._accumulator.quota_chunks - self._num_needed
+        carried = self.accumulator.quota_chunks - self._num_needed
         for chunk in range(self._num_needed):
             try:
                 seconds = slowness.chunk_seconds(self._chunk_seconds, batch(carried + chunk), self._num_started + chunk)
@@ -279,16 +217,12 @@ class Device:
             self._ends.append(end)
 
     def quota_reached(self) -> None:
-        """Check that the device has really finished all chunks (parts of a batch) of the round. Call this if the round is still open at the
-        time `quota_at`.
-
-        Raises TraceEnded if the file with the durations of chunks has too few lines for this round."""
+        """Call this if the round is still open at the time `quota_at`. Raises TraceEnded if the trace has too few lines for the round."""
         if self._trace_ended is not None:
             raise self._trace_ended
 
     def _end_of(self, chunks: int) -> float:
-        """Return the time at which the device has finished this number of chunks (parts of a batch). Only the chunks that it starts in this
-        round are counted."""
+        """Return when the device has finished so many of the chunks that it starts in this round."""
         if chunks <= 0:
             return self._first_begin
         if self._ends is not None:
@@ -296,24 +230,13 @@ class Device:
         return self._slowness.finish(self._first_begin, chunks * self._seconds_each)
 
     def _num_finished(self, now: float) -> int:
-        """Return how many chunks (parts of a batch) the device has finished at the time `now`. Only the chunks that it starts in this round
-        are counted."""
-        if now >= self.quota_at:
+        """Return how many of the chunks that the device starts in this round are finished now."""
+        if now >= self.quota_at and not self._is_held:
             return self._num_needed
-        if self._ends is not None:
-            return bisect_right(self._ends, now)
-        count = (
-            min(int((now - self._first_begin) / self._seconds_each) + 1, self._num_needed)
-            if now > self._first_begin
-            else 0
-        )
-        while count and self._end_of(count) > now:
-            count -= 1
-        return count
+        return bisect_right(range(1, self._num_needed + 1), now, key=self._end_of)
 
     def hold(self, now: float) -> float:
-        """Start no more chunks (parts of a batch) in this round. Return the time at which the current chunk ends, or `now` if there is
-        none."""
+        """Start no more chunks in this round. Return when the current chunk ends, or `now` if there is none."""
         self._is_held = True
         if now >= self.quota_at:
             return now
@@ -324,17 +247,15 @@ class Device:
         return self.quota_at
 
     def close(self, round: int, now: float, reason: str, params: Tensor) -> Accumulated:
-        """Close the round, and compute the gradients of all chunks (parts of a batch) that were finished in time. Return their sum.
-
-        With local steps, return the change of the peer's own vector y instead. params: the same vector [d] as in `open`."""
-        accumulator = self._accumulator
-        self._computing += min(now, self.quota_at) - self._opened_at
+        """Compute the gradients of the chunks that were finished in time, and close the round. params: the same vector as in `open`."""
+        accumulator = self.accumulator
+        self.seconds_computing += min(now, self.quota_at) - self._opened_at
         self._closed_at = now
         if self._carried is None or self._carried_end <= now:
             if self._carried is not None:
                 accumulator.finish(self._carried)
                 self._carried = None
-            finished = self._num_finished(now) if not self._is_held else self._finished_when_held(now)
+            finished = self._num_finished(now)
             self._num_started += finished
             self._count(finished, params)
             if finished < self._num_needed and not self._is_held:
@@ -346,63 +267,33 @@ class Device:
         self.quota_at = math.inf
         return done
 
-    def _finished_when_held(self, now: float) -> int:
-        count = 0
-        while count < self._num_needed and self._end_of(count + 1) <= now:
-            count += 1
-        return count
-
     def _count(self, num_chunks: int, params: Tensor) -> None:
-        accumulator, y = self._accumulator, self._accumulator.local_params
+        accumulator, y = self.accumulator, self.accumulator.local_params
         while num_chunks > 0:
             next_chunks = min(num_chunks, accumulator.chunks_to_step)
             for count, chunk in self._gradients.chunks(params if y is None else y, next_chunks):
-                if count == 1:
-                    accumulator.start_chunk(chunk.num_samples)
-                    accumulator.finish(chunk)
-                else:
-                    accumulator.count(count, chunk)
+                accumulator.count(count, chunk)
             num_chunks -= next_chunks
 
     def _leave_in_flight(self, finished: int, params: Tensor) -> None:
         self._num_started += 1
-        if self._accumulator.drops_in_flight:
-            self._accumulator.start_chunk(self._gradients.skip_chunk())
+        if self.accumulator.drops_in_flight:
+            self.accumulator.start_chunk(self._gradients.skip_chunk())
             return
         self._carried = self._gradients.next_chunk(params)
         self._carried_end = self._end_of(finished + 1)
-        self._accumulator.start_chunk(self._carried.num_samples)
+        self.accumulator.start_chunk(self._carried.num_samples)
 
     def stop(self, now: float) -> None:
         """Stop the device. The samples that no closed round contains count as abandoned."""
         if self.quota_at < math.inf:
-            self._computing += max(min(now, self.quota_at) - self._opened_at, 0.0)
+            self.seconds_computing += max(min(now, self.quota_at) - self._opened_at, 0.0)
         elif self._carried is not None:
-            self._computing += max(min(now, self._carried_end) - self._closed_at, 0.0)
+            self.seconds_computing += max(min(now, self._carried_end) - self._closed_at, 0.0)
         self.quota_at = math.inf
         self._gradients.cancel()
-        self._accumulator.abandon()
-
-    def revoke(self, num_samples: int, fate: str = "abandoned") -> None:
-        """Correct the statistics: num_samples of the samples that the last `close` returned are not in any update of the model.
-
-        fate: how to count them now, `abandoned` or `dropped`."""
-        self._accumulator.revoke(num_samples, fate)
-
-    @property
-    def samples(self) -> Samples:
-        return self._accumulator.samples
+        self.accumulator.abandon()
 
     @property
     def nonfinite_in_a_row(self) -> int:
-        """The number of successive chunks (parts of a batch) with NaN or infinite gradients, up to the latest chunk."""
-        return self._accumulator.nonfinite_in_a_row
-
-    @property
-    def quota_chunks(self) -> int:
-        return self._accumulator.quota_chunks
-
-    @property
-    def seconds_computing(self) -> float:
-        """How many seconds the device has computed, until the last call of `close` or `stop`."""
-        return self._computing
+        return self.accumulator.nonfinite_in_a_row

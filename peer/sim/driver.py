@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from grapevine.exit_codes import Fatal
 from grapevine.gossip.algorithm import Algorithm, RoundBroken
+from grapevine.gossip.broadcast import Broadcast
 from grapevine.gossip.closing import ClosingPolicy
 from grapevine.gossip.coordination import MAY_END_ROUND, Closed, Coordination
 from grapevine.gossip.effects import AddUp, ComputePart, Inbox, Publish
@@ -33,6 +34,7 @@ from grapevine.sim.carrier import SimCarrier, SimExchange
 from grapevine.sim.device import Device
 from grapevine.sim.sharing import SharedSteps
 from grapevine.statistics.totals import Totals
+from grapevine.training.optimizer import MasterOptimizer
 
 if TYPE_CHECKING:
     from grapevine.sim.simulator import Simulation
@@ -60,7 +62,7 @@ class SimPeer:
         self.has_stopped = self.has_finished = False
         self.ended_at = 0.0
         self.sharing: SharedSteps | None = None
-        self.totals = Totals(device.quota_chunks)
+        self.totals = Totals(device.accumulator.quota_chunks)
         self.bytes_sent = self.bytes_received = 0
         self.coordination = Coordination(
             peer,
@@ -77,6 +79,7 @@ class SimPeer:
         if self.host.views is not None:
             self.host.views.assume_all()
         self._simulation = simulation
+        self._broadcast = cast(Broadcast, algorithm.broadcast)  # used only if the algorithm has one
         self._events = simulation.event_queue
         self._linked = simulation.linked_peers(peer)
         self._params = algorithm.state.params  # [d], at which the gradients of the round are computed
@@ -93,7 +96,6 @@ class SimPeer:
     # rounds
 
     def begin(self) -> None:
-        """Begin the next round of the algorithm."""
         if not self.has_stopped and (self.sharing is None or self.sharing.has_begun()):
             self.host.begin()
             self.resume_round(None)
@@ -147,8 +149,7 @@ class SimPeer:
             ends_at = self.device.hold(now)
             self._events.call_at(ends_at, self.resume_round, ends_at > now)
         elif isinstance(action, Publish):
-            assert self.algorithm.broadcast is not None
-            self.algorithm.broadcast.publish(action.message, now)
+            self._broadcast.publish(action.message, now)
             self._send_frames()
             return Inbox({})
         elif isinstance(action, CatchUp):
@@ -185,7 +186,7 @@ class SimPeer:
         return self._is_batch_done
 
     def revoke(self, num_samples: int, fate: str) -> None:
-        self.device.revoke(num_samples, fate)
+        self.device.accumulator.revoke(num_samples, fate)
 
     def typical_round_seconds(self) -> float:
         return self.totals.typical_round_seconds
@@ -292,9 +293,8 @@ class SimPeer:
             self.bytes_received += num_bytes
             for name in donor.saved_attributes:
                 setattr(self.algorithm, name, deepcopy(getattr(donor, name)))
-            optimizer: dict[str, Any] = getattr(donor.state.optimizer, "state_dict", dict)()
-            if optimizer:
-                cast(Any, self.algorithm.state.optimizer).load_state_dict(deepcopy(optimizer))
+            if isinstance(optimizer := self.algorithm.state.optimizer, MasterOptimizer):
+                optimizer.load_state_dict(cast(MasterOptimizer, donor.state.optimizer).state_dict())
             self.algorithm.state.continue_from(action.round, donor.state.samples_clock)
             self.algorithm.continue_with(donor.model_to_share())
             self.coordination.round = action.round
@@ -303,8 +303,7 @@ class SimPeer:
     # the broadcast of the algorithm
 
     def _send_frames(self) -> None:
-        broadcast, now = self.algorithm.broadcast, self._events.now
-        assert broadcast is not None
+        broadcast, now = self._broadcast, self._events.now
         for j, frame in broadcast.take_frames():
             num_bytes = len(encode(frame))
             self.bytes_sent += num_bytes
@@ -317,16 +316,14 @@ class SimPeer:
     def _tick(self, when: float) -> None:
         if when == self._next_tick_at and not self.has_stopped:
             self._next_tick_at = math.inf
-            assert self.algorithm.broadcast is not None
-            self.algorithm.broadcast.tick(when)
+            self._broadcast.tick(when)
             self._send_frames()
 
     def receive_frame(self, sender: int, frame: Frame, num_bytes: int) -> None:
         if self.has_stopped or sender not in self._linked:
             return
         self.bytes_received += num_bytes
-        assert self.algorithm.broadcast is not None
-        self.algorithm.broadcast.receive(sender, frame, self._events.now)
+        self._broadcast.receive(sender, frame, self._events.now)
         self._send_frames()
 
     # control messages and links
@@ -362,7 +359,6 @@ class SimPeer:
             self._events.call_at(now, self._wake)
 
     def receive_members(self, sender: int, members: Sequence[Member]) -> None:
-        """Handle the records that a neighbour sends about the members of the run. They say for instance that a peer has left."""
         if self.has_stopped or sender not in self._linked:
             return
         if self.coordination.receive_members(sender, members, self._events.now):
@@ -377,7 +373,7 @@ class SimPeer:
         if self.sharing is not None:
             self.sharing.link_up(other)
         if self.algorithm.broadcast is not None:
-            self.algorithm.broadcast.link_up(other)
+            self._broadcast.link_up(other)
             self._send_frames()
         if self.host.views is not None:
             self._members_changed()
@@ -389,7 +385,7 @@ class SimPeer:
         if self.sharing is not None:
             self.sharing.link_down(other)
         if self.algorithm.broadcast is not None:
-            self.algorithm.broadcast.link_down(other)
+            self._broadcast.link_down(other)
             self._send_frames()
         if self.host.views is not None:
             self.host.views.is_assumed = False

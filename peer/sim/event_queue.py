@@ -16,12 +16,7 @@ Event: TypeAlias = tuple[Callable[..., None], tuple[Any, ...]]
 
 
 class EventQueue:
-    """Calls functions at their virtual time.
-
-    now: the time of the current event, in seconds since the start of the run.
-    stopped: set this to True to end `run` after the current event."""
-
-    __slots__ = ("_events", "_handled", "_times", "now", "stopped")
+    """now: the time of the current event, in seconds since the start of the run. stopped: ends `run` after the current event."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -31,8 +26,7 @@ class EventQueue:
         self._handled = 0
 
     def call_at(self, when: float, callback: Callable[..., None], *arguments: Any) -> None:
-        """Schedule a function: `run` calls `callback(*arguments)` at the virtual time `when`. This time must not be before `now`. If it is
-        infinite, the function is never called."""
+        """Schedule `callback(*arguments)`. The time must not be before `now`. If it is infinite, the function is never called."""
         events = self._events.get(when)
         if events is not None:
             events.append((callback, arguments))

@@ -39,7 +39,7 @@ RECONNECT_SECONDS: Final = 0.1
 
 
 class NetworkModel:
-    """Computes at which time the messages between the peers arrive. The same calls in the same order give the same times."""
+    """Computes when messages arrive; a lost one arrives at infinity. The same calls in the same order give the same times."""
 
     def __init__(self, network: Network, num_peers: int, partitions: Sequence[Partition] = (), seed: int = 0) -> None:
         self._network = network
@@ -49,9 +49,8 @@ class NetworkModel:
         self._last: dict[tuple[int, int, bool], float] = {}
         self._cores = [0.0] * network.cores
         self._rng = np.random.Generator(np.random.PCG64(stable_seed(seed, "network")))
-        self._is_random = network.jitter > 0 or network.loss > 0
         self.may_be_instant = network.latency == 0 or self._matrix is not None  # whether a message may take no time
-        self._has_constant_latency = not (self._is_random or self._partitions or self._matrix is not None)
+        self._has_constant_latency = not (network.jitter or network.loss or partitions or network.matrix)
         self._only_latency = self._has_constant_latency and network.bandwidth == math.inf and not self._cores
 
     def latency(self, sender: int, receiver: int) -> float:
@@ -59,17 +58,17 @@ class NetworkModel:
         return self._network.latency if self._matrix is None else float(self._matrix[sender, receiver])
 
     def control_arrival(self, sender: int, receiver: int, now: float) -> float:
-        """Return the time at which a control message arrives if it is sent now. The time is infinite if the message is lost."""
         if self._has_constant_latency:
             return now + self._network.latency
         return self._arrive(sender, receiver, now, now, is_control=True)
 
     def vector_arrival(self, sender: int, receiver: int, num_bytes: int, now: float) -> float:
-        """Return the time at which a vector of num_bytes has arrived if it is sent now. The time is infinite if the vector is lost."""
         if self._only_latency:
             return now + self._network.latency
-        rate = self._rate(sender, receiver)
-        sent = now
+        rate, sent = self._network.bandwidth, now
+        if loss := self._network.loss:
+            rtt = max(self._round_trip(sender, receiver), 1e-6)
+            rate = min(rate, SEGMENT_BYTES / (rtt * math.sqrt(2 * loss / 3)))
         if rate < math.inf:
             sent = self._uplink_free[sender] = max(now, self._uplink_free[sender]) + num_bytes / rate
         arrived = (
@@ -83,10 +82,7 @@ class NetworkModel:
         return arrived
 
     def cuts(self) -> list[tuple[float, float, list[tuple[int, int]]]]:
-        """Return all interruptions of the network that are so long that connections break.
-
-        For each one, return the time at which the connections break, the time at which they work again, and the pairs i < j of peers that
-        are separated."""
+        """Return the interruptions in which connections break: (when they break, when they work again, the separated pairs i < j)."""
         noticed = []
         for inside, at, until in self._partitions:
             if until - at > KEEPALIVE_SECONDS:
@@ -95,24 +91,16 @@ class NetworkModel:
                 noticed.append((at + KEEPALIVE_SECONDS, until + RECONNECT_SECONDS, pairs))
         return noticed
 
-    def _rate(self, sender: int, receiver: int) -> float:
-        loss = self._network.loss
-        if not loss:
-            return self._network.bandwidth
-        rtt = max(self.latency(sender, receiver) + self.latency(receiver, sender), 1e-6)
-        return min(self._network.bandwidth, SEGMENT_BYTES / (rtt * math.sqrt(2 * loss / 3)))
+    def _round_trip(self, sender: int, receiver: int) -> float:
+        return self.latency(sender, receiver) + self.latency(receiver, sender)
 
     def _arrive(self, sender: int, receiver: int, now: float, transmitted: float, *, is_control: bool) -> float:
-        """Return the time at which a message arrives. The time is infinite if the message is lost.
-
-        now: when the message is sent. transmitted: when its last byte leaves the sender."""
+        """now: when the message is sent. transmitted: when its last byte leaves the sender."""
         arrived = transmitted + self.latency(sender, receiver)
-        if self._is_random:
-            if self._network.jitter:
-                arrived += self._rng.exponential(self._network.jitter)
-            if self._network.loss and self._rng.random() < self._network.loss:
-                rtt = self.latency(sender, receiver) + self.latency(receiver, sender)
-                arrived += max(RETRANSMIT_SECONDS, 2 * rtt)
+        if self._network.jitter:
+            arrived += self._rng.exponential(self._network.jitter)
+        if self._network.loss and self._rng.random() < self._network.loss:
+            arrived += max(RETRANSMIT_SECONDS, 2 * self._round_trip(sender, receiver))
         for inside, at, until in self._partitions:
             if (sender in inside) != (receiver in inside) and now < until and arrived > at:
                 if until - at > KEEPALIVE_SECONDS:

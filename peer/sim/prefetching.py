@@ -61,10 +61,7 @@ def is_useful(task: Task) -> bool:
 
 @dataclass(slots=True, eq=False)
 class GradientRequest:
-    """A request for a gradient that the simulation will need.
-
-    params [d]: the parameters. They must not change until the request is taken or dropped. indices: the samples.
-    chunk: the result. None: it is not finished. is_dropped: whether the simulation does not need the result any more."""
+    """params [d] must not change until the request is taken or dropped. chunk: the result, None until it is finished."""
 
     params: Tensor
     indices: Indices
@@ -84,7 +81,6 @@ class Prefetcher:
         self._began_at = 0.0
 
     def request(self, params: Tensor, indices: Indices) -> GradientRequest:
-        """Request the gradient of these samples at these parameters [d]."""
         request = GradientRequest(params, indices)
         if self._process is not None:
             self._waiting.append(request)
@@ -100,7 +96,6 @@ class Prefetcher:
         return request.chunk
 
     def drop(self, request: GradientRequest) -> None:
-        """Cancel a request, because its gradient is not needed any more."""
         request.is_dropped = True
         self._num_finished -= request.chunk is not None
 

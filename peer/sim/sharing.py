@@ -47,13 +47,13 @@ class PartDevice(Device):
     ) -> Accumulated:
         """Compute the gradient of a part that has begun at the time `began` and is finished now. params: the parameters [d]."""
         self._num_started += 1
-        self._computing += now - began
-        self._accumulator.open(round, params)
+        self.seconds_computing += now - began
+        self.accumulator.open(round, params)
         num_samples = part.stop - part.start
         self._gradients.take_part(effect.position + part.start, num_samples)
-        self._accumulator.start_chunk(num_samples)
-        self._accumulator.finish(self._gradients.next_chunk(params))
-        return self._accumulator.close(round, str(CloseReason.QUOTA))
+        self.accumulator.start_chunk(num_samples)
+        self.accumulator.finish(self._gradients.next_chunk(params))
+        return self.accumulator.close(round, str(CloseReason.QUOTA))
 
 
 class CopiedState(NamedTuple):

@@ -23,16 +23,11 @@ def simulate(
     on_start: Callable[[], object] = lambda: None,
     progress: Callable[[Simulation], None] = lambda simulation: None,
 ) -> dict[str, Any]:
-    """Simulate a training run in virtual time, and return its report. The report has the same fields as that of a real run (`grapevine
-    up`), but its times are virtual.
+    """Simulate a training run, and return its report. It has the fields of a real run, but its times are virtual. One more field,
+    `simulation`, contains the real seconds that the simulation took, the number of its events, and the exit code.
 
-    One more field, `simulation`, contains the real seconds that the simulation took, the number of its events, and the exit code.
-    on_start: called when the options have been checked, before the simulation begins.
-    progress: called after each evaluation of the model.
-    exact, num_parameters: see `Simulation`.
-
-    Raises Fatal if the options are invalid.
-    """
+    on_start: called when the options have been checked. For the other parameters, see `Simulation`. Raises Fatal if the options are
+    invalid."""
     torch.set_num_threads(1)
     started = time.monotonic()
     try:

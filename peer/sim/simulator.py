@@ -1,15 +1,12 @@
-"""Simulates a whole cluster in virtual time.
-
-`Simulation` creates all peers of a run and connects them. It also carries out the events of the scenario, in which peers crash and
-connections break, and it evaluates the mean model. `simulate` (simulate.py) makes the report of the run.
-"""
+"""Simulates a whole cluster in virtual time: creates and connects its peers, carries out the crashes and interruptions of the scenario, and
+evaluates the mean model."""
 
 from __future__ import annotations
 
 import gc
 import math
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import cache, partial
@@ -38,12 +35,12 @@ from grapevine.assembly import (
 )
 from grapevine.config import TIMING, Config
 from grapevine.exit_codes import ExitCode, Fatal
-from grapevine.gossip.algorithm import Algorithm, Optimizer, RoundBroken
+from grapevine.gossip.algorithm import Optimizer, RoundBroken
 from grapevine.gossip.algorithms import ALGORITHMS
 from grapevine.gossip.gossip_round import payload_bytes
 from grapevine.gossip.round import RoundReport
 from grapevine.scenario import Network
-from grapevine.sim.device import Device, GradientSource, NoGradients, TaskGradients
+from grapevine.sim.device import Device, NoGradients, TaskGradients
 from grapevine.sim.driver import SimPeer
 from grapevine.sim.event_queue import EventQueue
 from grapevine.sim.network import NetworkModel
@@ -57,7 +54,10 @@ from grapevine.training.evaluate import Evaluator
 from grapevine.training.task import load_task
 
 CHUNK_SECONDS: Final = 0.01
-"""How long a chunk (a part of a batch) takes on a device of normal speed, if neither the options nor the scenario say it."""
+"""How long a chunk takes on a device of normal speed, if neither the options nor the scenario say it."""
+
+#: For one peer: its model [d], a function that creates an optimizer for such a vector, and the source of its gradients.
+_Training = tuple[Tensor, Callable[[Tensor], Optimizer], TaskGradients | NoGradients]
 
 
 @contextmanager
@@ -84,20 +84,13 @@ class _NoOptimizer:
 
 
 class Simulation:
-    """One simulated training run.
+    """One simulated training run. Raises the errors in `grapevine.assembly.BAD_INPUT`.
 
-    exact: compute the gradients in the same parts as a real peer, so that the result has the same bits as in a real run. Otherwise, all
-    samples of a round are computed in one pass if the model has no buffers. This is faster.
+    exact: compute the gradients in the same chunks as a real peer, so that the result has the same bits. Otherwise, all samples of a round
+    are computed in one pass if the model has no buffers. This is faster.
     num_parameters: the assumed size of the model with `--task timing`, which has no model. The size of messages depends on it.
     progress: called after each evaluation.
-
-    curve: the results of all evaluations.
-    failure: the error that ended the run, or None.
-    rounds: how many rounds the fastest peer has finished.
-    crashed: the numbers of the crashed peers.
-
-    Raises the errors in `grapevine.assembly.BAD_INPUT`.
-    """
+    rounds: how many rounds the fastest peer has finished."""
 
     @_without_garbage_collection()
     def __init__(
@@ -128,56 +121,44 @@ class Simulation:
         self._num_running = config.peers
         self._params = torch.zeros(config.peers, 0)
         self._num_parameters = num_parameters
-        self._full_bytes = _payload_bytes(config, num_parameters)
-        num_shards = ALGORITHMS[config.algorithm].num_shards
-        self._num_shards = cache(partial(num_shards, num_elements=num_parameters, wire=make_wire(config)))
-        self._sized = False
+        kind, wire = ALGORITHMS[config.algorithm], make_wire(config)
+        self._full_bytes = kind.vectors_in_payload * payload_bytes(wire, num_parameters)
+        self._num_shards = cache(partial(kind.num_shards, num_elements=num_parameters, wire=wire))
+        self._sized = config.task != TIMING
         self._prefetcher: Prefetcher | None = None
         self.crashed: set[int] = set()
         # For each pair of peers: how many interruptions of the network separate them now. Several can overlap.
         self._num_cuts: Counter[tuple[int, int]] = Counter()
         self.peers: list[SimPeer] = []  # each peer keeps this list, so it exists before them
-        settings = make_round_settings(config)
-        self.peers += [
-            SimPeer(i, self, algorithm, device, make_policy(config, i), settings)
-            for i, (algorithm, device) in enumerate(self._make_parts(exact))
-        ]
-
+        self._add_peers(self._with_model(exact) if self._sized else self._without_model())
         if config.method.shares_batches:
             self._share_batches()
 
     # building
 
     def _share_batches(self) -> None:
-        """Let the peers make their steps together."""
         made: list[SharedSteps] = []
         sums: dict[tuple[int, int, int], PendingSum] = {}
         made += [SharedSteps(peer, self, made, sums, self.config.chunk_samples) for peer in self.peers]
         for peer, steps in zip(self.peers, made, strict=True):
             peer.sharing = steps
 
-    def _make_parts(self, exact: bool) -> list[tuple[Algorithm, Device]]:
-        config = self.config
+    def _add_peers(self, trainings: Iterable[_Training]) -> None:
+        config, settings = self.config, make_round_settings(self.config)
         stragglers = make_stragglers(config, self.scenario)
         chunk_seconds = nominal_chunk_seconds(config, self.scenario) or CHUNK_SECONDS
         kind = PartDevice if config.method.shares_batches else Device
-        made = []
-        for i, (params, optimizer, gradients) in enumerate(
-            self._without_model() if config.task == TIMING else self._with_model(exact)
-        ):
-            accumulator = make_accumulator(config, params, optimizer)
-            device = kind(gradients, accumulator, stragglers[i], chunk_seconds)
-            stands_for = None if params.numel() else self._num_parameters
-            made.append((make_algorithm(config, i, params, optimizer(params), stands_for), device))
-        return made
+        stands_for = None if self._sized else self._num_parameters
+        for i, (params, optimizer, gradients) in enumerate(trainings):
+            device = kind(gradients, make_accumulator(config, params, optimizer), stragglers[i], chunk_seconds)
+            algorithm = make_algorithm(config, i, params, optimizer(params), stands_for)
+            self.peers.append(SimPeer(i, self, algorithm, device, make_policy(config, i), settings))
 
-    def _without_model(self) -> Iterator[tuple[Tensor, Callable[[Tensor], Optimizer], GradientSource]]:
+    def _without_model(self) -> Iterator[_Training]:
         for _ in range(self.config.peers):
             yield torch.zeros(0), lambda params: _NoOptimizer(), NoGradients(self.config.chunk_samples)
 
-    def _with_model(self, exact: bool) -> Iterator[tuple[Tensor, Callable[[Tensor], Optimizer], GradientSource]]:
-        """Create the model and the data. Yield for each peer: its vector of the model [d], a function that creates an optimizer for such a
-        vector, and the source of its gradients."""
+    def _with_model(self, exact: bool) -> Iterator[_Training]:
         config = self.config
         task = load_task(config.task)
         model = make_model(config, task)
@@ -188,15 +169,11 @@ class Simulation:
         if fuse and not (steps_locally(config) or config.method.shares_batches):
             self._prefetcher = start_prefetcher(task, make_model(config, task).module, data)
         self._params = model.vector.repeat(config.peers, 1)
-        self._sized = True
         self.evaluator = Evaluator(task, config.seed, config.eval_samples)
         for i in range(config.peers):
             stream = make_stream(config, shares, i)
-            yield (
-                self._params[i],
-                partial(make_optimizer, config, task, model),
-                TaskGradients(gradient_worker, stream, fuse=fuse, prefetcher=self._prefetcher),
-            )
+            gradients = TaskGradients(gradient_worker, stream, fuse=fuse, prefetcher=self._prefetcher)
+            yield self._params[i], partial(make_optimizer, config, task, model), gradients
 
     # for the peers
 
@@ -212,7 +189,6 @@ class Simulation:
         return self._full_bytes // self._num_shards(num_members or len(self.peers))
 
     def model_bytes(self) -> int:
-        """Return how many bytes a copy of the model takes in a message."""
         return self._params[0].nbytes if self._sized else 4 * self._num_parameters
 
     def round_ended(self, peer: SimPeer, report: RoundReport) -> bool:
@@ -222,9 +198,8 @@ class Simulation:
         most, samples = self._max_rounds[peer.peer], peer.algorithm.state.samples_clock
         is_last_sample = samples >= (self.config.max_samples or math.inf)
         if is_last_sample or (most is not None and peer.round >= most):
-            self._set_stop_reason(
-                f"{samples:,} samples are done" if is_last_sample else f"{peer.round} rounds are done"
-            )
+            reason = f"{samples:,} samples are done" if is_last_sample else f"{peer.round} rounds are done"
+            self.stop_reason = self.stop_reason or reason
             if peer.sharing is not None:
                 self.training_ended(peer)
             else:
@@ -246,14 +221,12 @@ class Simulation:
     def broken(self, peer: SimPeer, error: RoundBroken | Fatal) -> None:
         """End the run, because a peer can't finish a round. If it needs another peer that has left in order, the run has only ended.
         Otherwise the run counts as failed. Real runs have the same rule."""
-        if isinstance(error, RoundBroken) and peer.coordination.members.has_left(error.peer):
-            self._set_stop_reason(f"peer {error.peer} left, and {self.config.algorithm} needs {error.needs}")
+        if isinstance(error, Fatal):
+            self._fail(error)
+        elif peer.coordination.members.has_left(error.peer):
+            self._end(f"peer {error.peer} left, and {self.config.algorithm} needs {error.needs}")
         else:
-            self.failure = (
-                error if isinstance(error, Fatal) else Fatal(ExitCode.LOST, error.sentence(self.config.algorithm))
-            )
-            self._set_stop_reason(self.failure.sentence)
-        self.event_queue.stopped = True
+            self._fail(Fatal(ExitCode.LOST, error.sentence(self.config.algorithm)))
 
     def diverged(self, peer: SimPeer) -> bool:
         """End the run if this peer has computed too many NaN or infinite gradients in a row. Return whether it ends."""
@@ -261,18 +234,14 @@ class Simulation:
         if in_a_row < NONFINITE_LIMIT:
             return False
         reason = f"peer {peer.peer}: {in_a_row} chunks in a row had NaN or infinite gradients; lower --lr or look at the data"
-        self.failure = Fatal(ExitCode.NONFINITE, reason)
-        self._set_stop_reason(reason)
-        self.event_queue.stopped = True
+        self._fail(Fatal(ExitCode.NONFINITE, reason))
         return True
 
     # the run
 
     @_without_garbage_collection()
     def run(self) -> None:
-        """Run the simulation until the target loss is reached, until a limit of the options is reached, or until all peers have stopped.
-
-        Raises TraceEnded if the speed of a device comes from a file, and the file has too few lines."""
+        """Run until the target loss or a limit is reached, or until all peers have stopped. Raises TraceEnded."""
         config, event_queue = self.config, self.event_queue
         for i in range(config.peers):
             self._link_up(i, 0)
@@ -286,7 +255,7 @@ class Simulation:
         if self.evaluator is not None:
             event_queue.call_at(0.0, self._observe)
         if config.max_seconds is not None:
-            event_queue.call_at(config.max_seconds, self._time_is_up)
+            event_queue.call_at(config.max_seconds, self._end, f"{config.max_seconds:g} s are over")
         try:
             event_queue.run()
         finally:
@@ -296,10 +265,9 @@ class Simulation:
             if not peer.has_stopped:
                 peer.stop()
             # Some gradients were returned for a round that did not end, so no update of the model contains their samples.
-            peer.device.revoke(peer.device.samples.applied - peer.totals.samples)
+            peer.device.accumulator.revoke(peer.device.accumulator.samples.applied - peer.totals.samples)
         if len(self.crashed) == config.peers:
-            self.failure = Fatal(ExitCode.LOST, "all peers have crashed")
-            self._set_stop_reason(self.failure.sentence)
+            self._fail(Fatal(ExitCode.LOST, "all peers have crashed"))
         elif self.evaluator is not None and (not self.curve or self.curve[-1].seconds < event_queue.now):
             self._evaluate()
 
@@ -313,10 +281,8 @@ class Simulation:
             observation = replace(before, seconds=self.event_queue.now)
         if self.config.target_loss is not None and observation.loss <= self.config.target_loss:
             self.seconds_to_target = time_at_loss(before, observation, self.config.target_loss)
-            self._set_stop_reason(f"target loss {self.config.target_loss:g} reached")
-            self.event_queue.stopped = True
-            return
-        if self._num_running:
+            self._end(f"target loss {self.config.target_loss:g} reached")
+        elif self._num_running:
             self.event_queue.call_at(self.event_queue.now + self.config.eval_every, self._observe)
 
     def _evaluate(self) -> Observation:
@@ -357,30 +323,28 @@ class Simulation:
         """Return how many samples the updates of the model contain so far, summed over all peers."""
         return sum(peer.totals.samples for peer in self.peers)
 
-    def _time_is_up(self) -> None:
-        self._set_stop_reason(f"{self.config.max_seconds:g} s are over")
+    def _end(self, reason: str) -> None:
+        self.stop_reason = self.stop_reason or reason
         self.event_queue.stopped = True
 
-    def _set_stop_reason(self, reason: str) -> None:
-        self.stop_reason = self.stop_reason or reason
+    def _fail(self, failure: Fatal) -> None:
+        self.failure = failure
+        self._end(failure.sentence)
 
     def _count_stopped_peer(self) -> None:
         self._num_running -= 1
-        self.event_queue.stopped = self._num_running == 0
+        self.event_queue.stopped |= self._num_running == 0
 
     # links, crashes, cuts
 
     def _link_up(self, i: int, round: int) -> None:
         for j in self.schedule.links(round, i):
-            self._link(i, j)
-
-    def _link(self, i: int, j: int) -> None:
-        if j in self._linked[i] or {i, j} & self.crashed or self._num_cuts[min(i, j), max(i, j)]:
-            return
-        self._linked[i].add(j)
-        self._linked[j].add(i)
-        self.peers[i].link_up(j)
-        self.peers[j].link_up(i)
+            if j in self._linked[i] or {i, j} & self.crashed or self._num_cuts[min(i, j), max(i, j)]:
+                continue
+            self._linked[i].add(j)
+            self._linked[j].add(i)
+            self.peers[i].link_up(j)
+            self.peers[j].link_up(i)
 
     def _unlink(self, i: int, j: int) -> None:
         if j not in self._linked[i]:
@@ -418,7 +382,7 @@ class Simulation:
         return [{**summary.as_dict(), "pid": None, "cpu_seconds": None} for summary in made]
 
     def _measured(self, peer: SimPeer) -> Measured:
-        samples, computing = peer.device.samples, peer.device.seconds_computing
+        samples, computing = peer.device.accumulator.samples, peer.device.seconds_computing
         return Measured(
             peer.peer,
             "crashed" if peer.peer in self.crashed else self.stop_reason,
@@ -431,7 +395,3 @@ class Simulation:
             peer.bytes_received,
             peer.algorithm.samples_of_workers,
         )
-
-
-def _payload_bytes(config: Config, num_parameters: int) -> int:
-    return ALGORITHMS[config.algorithm].vectors_in_payload * payload_bytes(make_wire(config), num_parameters)

@@ -133,16 +133,6 @@ class Slowness:
         """Whether chunks of the same batch may take different times."""
         return self.trace is not None or any(draw.kind == "chunk-exp" for draw in self.draws)
 
-    @property
-    def is_constant(self) -> bool:
-        """Whether all chunks of the run take the same time, apart from pauses."""
-        return self.trace is None and not self.draws
-
-    @property
-    def per_batch(self) -> bool:
-        """Whether chunks of different batches may take different times."""
-        return bool(self.draws)
-
     def factor(self, batch: int, chunk: int = 0) -> float:
         """Return how many times as long as usual a chunk takes. batch, chunk: the numbers of the batch and of the chunk since the start of
         the run."""
