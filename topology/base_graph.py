@@ -28,14 +28,12 @@ from grapevine.topology.graph import Edge, TopologyError, check_num_peers
 
 #: The edges (i, j) of one round, with i < j, and their weights in the average.
 Weights = dict[Edge, float]
+#: For each part of algorithm 2, the peers of each of its blocks.
+Parts = list[list[Sequence[int]]]
 
 
 def base_graph(num_peers: int, k: int) -> list[Weights]:
-    """Return a sequence of rounds after which all peers have the exact mean of their vectors (the Base-(k+1) graph). Each round is a set of
-    edges with the weights of the average.
-
-    k: the largest number of neighbours of a peer in a round. Raise TopologyError if k is invalid or there are too few peers.
-    """
+    """Return the rounds of the Base-(k+1) graph. Raise TopologyError if k is invalid or there are too few peers."""
     check_num_peers("base", num_peers)
     if not 1 <= k < num_peers:
         raise TopologyError(
@@ -53,11 +51,7 @@ def base_graph(num_peers: int, k: int) -> list[Weights]:
 
 
 def _hyper_hypercube(peers: Sequence[int], k: int) -> list[Weights]:
-    """Return rounds after which these peers have the exact mean of their vectors. In each round, groups of at most k + 1 peers compute
-    their mean.
-
-    Raise ValueError if the number of peers has a prime factor above k + 1. Then this construction is impossible.
-    """
+    """Return the rounds of algorithm 1. The number of peers must have no prime factor above k + 1."""
     rounds, stride = [], 1
     for factor in _fewest_factors(len(peers), k + 1):
         starts = [s for s in range(len(peers)) if s // stride % factor == 0]
@@ -67,8 +61,7 @@ def _hyper_hypercube(peers: Sequence[int], k: int) -> list[Weights]:
 
 
 def _simple(peers: Sequence[int], k: int) -> list[Weights]:
-    """Return rounds after which these peers have the exact mean of their vectors, for any number of peers. This is the "simple base graph"
-    of the paper, with at most k neighbours in a round."""
+    """Return the rounds of algorithm 2."""
     if _smooth_part(len(peers), k) == len(peers):
         return _hyper_hypercube(peers, k)
     parts = _parts(peers, k + 1)
@@ -84,13 +77,8 @@ def _simple(peers: Sequence[int], k: int) -> list[Weights]:
     ]
 
 
-def _parts(peers: Sequence[int], base: int) -> list[list[Sequence[int]]]:
-    """Divide the peers into parts, and each part into blocks of equal size. The sizes of the blocks are powers of `base`. Return the blocks
-    of each part.
-
-    The parts follow from the digits of the number of peers in this base: a digit a_l at the power p_l gives a part with a_l blocks of
-    base^p_l peers.
-    """
+def _parts(peers: Sequence[int], base: int) -> Parts:
+    """Divide the peers into the parts of algorithm 2, and return the blocks of each part."""
     digits, rest = [], len(peers)
     while rest:
         rest, digit = divmod(rest, base)
@@ -104,14 +92,9 @@ def _parts(peers: Sequence[int], base: int) -> list[list[Sequence[int]]]:
     return parts
 
 
-def _distribute_mean(
-    parts: Sequence[Sequence[Sequence[int]]], rounds_of_parts: Sequence[list[Weights]], step: int, k: int
-) -> Weights:
-    """Return the weights of the round in which one part of the peers distributes its mean to all later parts. step: the number of this
-    part.
-
-    Meanwhile, the other peers of this part average in groups, and the earlier parts average their blocks.
-    """
+def _distribute_mean(parts: Parts, rounds_of_parts: Sequence[list[Weights]], step: int, k: int) -> Weights:
+    """Return the round in which the part with the number `step` distributes its mean to all later parts. Meanwhile, the other peers of this
+    part average in groups, and the earlier parts average their blocks."""
     blocks = parts[step]
     size = sum(map(len, blocks))
     later_peers = [i for part in parts[step + 1 :] for block in part for i in block]
@@ -127,17 +110,10 @@ def _distribute_mean(
 
 
 def _average_blocks(
-    parts: Sequence[Sequence[Sequence[int]]],
-    rounds_of_parts: Sequence[list[Weights]],
-    step: int,
-    k: int,
-    num_parts: int | None = None,
+    parts: Parts, rounds_of_parts: Sequence[list[Weights]], step: int, k: int, num_parts: int | None = None
 ) -> Weights:
-    """Return the weights for a round in which each block of peers averages its own vectors. This is done for the first `num_parts` parts of
-    the peers, or for all if it is None.
-
-    If the blocks of a part have only one peer, the whole part averages its vectors instead.
-    """
+    """Return a round in which each block of the first `num_parts` parts (None: all) averages its own vectors. If the blocks of a part have
+    only one peer, the whole part averages its vectors instead."""
     weights: list[Weights] = []
     for index, blocks in enumerate(parts[:num_parts]):
         step_of_part = step - min(index + 1, len(parts) - 1)
@@ -157,8 +133,7 @@ def _merged(several: Iterable[Weights]) -> Weights:
 
 
 def _in_parallel(several: Sequence[list[Weights]]) -> list[Weights]:
-    """Combine several sequences of rounds into one, so that they run at the same time. They must be equally long and have no peer in
-    common."""
+    """Combine equally long sequences of rounds that have no peer in common, so that they run at the same time."""
     return [_merged(each) for each in zip(*several, strict=True)]
 
 
@@ -173,18 +148,8 @@ def _smooth_part(n: int, k: int) -> int:
 
 @lru_cache(maxsize=4096)
 def _fewest_factors(n: int, max_factor: int) -> tuple[int, ...]:
-    """Write n as a product of as few factors as possible, each at most max_factor. Return them in ascending order. Raise ValueError if n
-    has a prime factor above max_factor."""
-    if n == 1:
-        return ()
-    best: tuple[int, ...] | None = None
-    for factor in range(min(n, max_factor), 1, -1):
-        if n % factor == 0:
-            try:
-                found = (*_fewest_factors(n // factor, max_factor), factor)
-            except ValueError:
-                continue
-            best = found if best is None or len(found) < len(best) else best
-    if best is None:
-        raise ValueError(f"{n} has a prime factor above {max_factor}")
-    return tuple(sorted(best))
+    """Return as few factors of n as possible, in ascending order. Each is at most max_factor, which no prime factor of n may exceed."""
+    divisors = (factor for factor in range(min(n, max_factor), 1, -1) if n % factor == 0)
+    products = ((*_fewest_factors(n // factor, max_factor), factor) for factor in divisors)
+    fewest: tuple[int, ...] = min(products, key=len, default=())
+    return tuple(sorted(fewest))

@@ -34,20 +34,13 @@ RELATIVE_GAP = 1e-7  # the largest relative distance of lambda_2 from its maximu
 NUM_TAUS = 8  # the number of values of tau, each greater than the previous one by the same factor
 MAX_NEWTON_STEPS = 60  # the maximum for one value of tau
 SPARSE = 150  # the number of products in a matrix multiplication that take as long as one difference of two columns
-QUADRATIC_DECREMENT = (
-    0.25  # below this Newton decrement, full steps converge quadratically, so no line search is necessary
-)
+QUADRATIC_DECREMENT = 0.25  # below this Newton decrement, full steps converge quadratically without a line search
 
 
 def activation_probabilities(
     num_peers: int, matchings: tuple[Matching, ...], budget: float, progress: Callable[[], None] = lambda: None
 ) -> Vector:
-    """Return the probabilities p [M] with which the M matchings of MATCHA are active in a round. A matching is a set of edges that have no
-    peer in common.
-
-    budget: the mean of the probabilities. The result maximises lambda_2 of the expected Laplacian, except for a relative error of 1e-7. The
-    union of all matchings must connect all peers. progress: called before each step of Newton's method, usually 30 to 50 times.
-    """
+    """Return p [M]. The union of all matchings must connect all peers. progress: called before each of 30 to 50 steps."""
     num_matchings = len(matchings)
     if budget >= 1 or num_matchings == 1:
         return np.full(num_matchings, min(budget, 1.0))
@@ -63,12 +56,8 @@ def activation_probabilities(
 def _minimize(
     barrier: _Barrier, point: Vector, tau: float, last_decrement: float, progress: Callable[[], None]
 ) -> Vector:
-    """Find the minimum of the barrier function for this tau with Newton's method, and return the point where it is. tau: the weight of the
-    objective in this function. The rest is a penalty for points near the limits of the constraints.
-
-    point: where the method starts. It must satisfy the constraints. last_decrement: the method ends when the Newton decrement, which is 0
-    at the minimum, is below this value.
-    """
+    """Return the point with the minimum for this tau. Newton's method starts at `point`, which must satisfy the constraints. It ends when
+    the Newton decrement, which is 0 at the minimum, is below last_decrement."""
     previous_decrement = np.inf
     for _ in range(MAX_NEWTON_STEPS):
         progress()
@@ -89,8 +78,7 @@ def _minimize(
 
 
 def _newton_step(gradient: Vector, hessian: Matrix) -> Vector:
-    """Return the step [M + 1] of Newton's method: it leads to the minimum of the quadratic approximation of the function. The sum of the
-    probabilities stays constant. For accuracy, the Hessian is scaled to a unit diagonal first."""
+    """Return the step [M + 1] that keeps the sum of the probabilities. For accuracy, the Hessian is scaled to a unit diagonal first."""
     size = len(gradient)
     scale = 1 / np.sqrt(np.diag(hessian))
     system = np.zeros((size + 1, size + 1))
@@ -101,8 +89,7 @@ def _newton_step(gradient: Vector, hessian: Matrix) -> Vector:
 
 
 class _Barrier:
-    """The function whose minimum the central path follows. It combines the objective with a penalty that becomes infinite where a
-    constraint is violated. ceiling: the upper bound 1 / C_b of the scaled probabilities u."""
+    """The function whose minimum the central path follows. ceiling: the upper bound 1 / C_b of the scaled probabilities u."""
 
     def __init__(self, num_peers: int, matchings: tuple[Matching, ...], ceiling: float) -> None:
         ends = np.array([edge for matching in matchings for edge in matching])
@@ -162,8 +149,7 @@ class _Barrier:
         return gradient, (hessian + hessian.T) / 2
 
     def _matrix(self, point: Vector) -> Matrix:
-        """Return the matrix S + J [n, n] at this point. The module docstring defines S and J. The constraint is that this matrix is
-        positive definite."""
+        """Return the matrix S + J [n, n] at this point. It must be positive definite."""
         matrix: Matrix = self._mean - point[-1] * self._rest
         weights = self._unit * np.repeat(point[:-1], self._sizes)
         np.add.at(matrix, (self._tails, self._heads), -weights)

@@ -12,11 +12,8 @@ from grapevine.topology.varying import VaryingSchedule
 
 
 def describe(topology: Topology, budget: float) -> dict[str, Any]:
-    """Return the properties of a topology as JSON values, for `grapevine plan`.
-
-    spectral_gap shows how fast models become equal with Metropolis weights. lambda2, alpha and rho are those of the algorithm MATCHA with
-    this communication budget (`MatchaPlan`).
-    """
+    """Return the properties of a topology as JSON values. spectral_gap is that of the Metropolis weights. For the rest, see
+    `MatchaPlan`."""
     plan = solve(topology, budget)
     return {
         "num_peers": topology.num_peers,
@@ -32,12 +29,8 @@ def describe(topology: Topology, budget: float) -> dict[str, Any]:
 
 
 def describe_varying(schedule: VaryingSchedule, rounds: int) -> dict[str, Any]:
-    """Return the properties of a topology whose edges change from round to round, as JSON values for `grapevine plan`.
-
-    num_edges and max_degree refer to the edges of all rounds together. `rounds` in the result has the first rounds, each as a list of edges
-    [i, j, weight].
-    rounds: how many rounds the result contains.
-    """
+    """Return the properties of a topology whose edges change, as JSON values. num_edges and max_degree refer to the edges of all rounds
+    together. `rounds` has so many rounds, each as a list of edges [i, j, weight]."""
     union = schedule.control_graph(0)
     plans = [[schedule.plan(k, i) for i in range(schedule.num_peers)] for k in range(rounds)]
     return {
@@ -55,11 +48,7 @@ def describe_varying(schedule: VaryingSchedule, rounds: int) -> dict[str, Any]:
 
 
 def draw_rounds(facts: dict[str, Any], width: int = 110) -> str:
-    """Return a text with one line for each round of a topology whose edges change. The line lists the edges of the round, grouped by
-    weight.
-
-    facts: a result of `describe_varying`. width: the maximum length of the list.
-    """
+    """Return a line with the edges of each round, grouped by weight. facts: from `describe_varying`. width: the longest list."""
     lines = []
     for number, edges in enumerate(facts["rounds"]):
         by_weight: dict[str, list[str]] = {}
@@ -71,8 +60,7 @@ def draw_rounds(facts: dict[str, Any], width: int = 110) -> str:
 
 
 def draw_facts(facts: dict[str, Any]) -> str:
-    """Return the properties of a topology as a table in plain text. The table has the number of matchings, but does not list them. facts: a
-    result of `describe`."""
+    """Return the numbers in a result of `describe` as a table in plain text."""
     shown = {"matchings": len(facts["matchings"])} | {key: v for key, v in facts.items() if isinstance(v, int | float)}
     names = {key: key.replace("_", " ") for key in facts if key in shown}
     column_width = max(map(len, names.values()))
@@ -81,11 +69,10 @@ def draw_facts(facts: dict[str, Any]) -> str:
 
 
 def draw_schedule(schedule: MatchaSchedule, rounds: int, width: int = 36) -> str:
-    """Return a chart in plain text that shows when each matching of MATCHA exchanges vectors. It has a row for each matching (a set of
-    edges) and a column for each round. A block means that the matching is active.
+    """Return a chart in plain text with a row for each matching and a column for each round. A block means that the matching is active.
 
-    The last row has the number of active matchings in each round, where 9 means 9 or more. width: the maximum length of a matching's name.
-    """
+    The last row has the number of active matchings in each round, where 9 means 9 or more. width: the maximum length of a matching's
+    name."""
     plan = schedule.solution
     active = [schedule.active(k) for k in range(rounds)]
     labels = [_shorten(" ".join(f"{i}-{j}" for i, j in matching), width) for matching in plan.matchings]

@@ -1,9 +1,7 @@
-"""Topologies: graphs that determine which peers are neighbours. The peers have the numbers 0 .. n-1. The graphs are connected and
-undirected.
+"""Topologies: connected, undirected graphs that determine which of the peers 0 .. n-1 are neighbours.
 
-`build` returns a topology by its name, or reads it from a file. For each name there is a function that returns the edges for n peers. The
-functions for random graphs also have a seed.
-"""
+Random graphs are the same on every platform and with every library version. They use only `random()` of Python's generator, because Python
+guarantees the sequence of this method alone, and only arithmetic that IEEE 754 defines exactly."""
 
 from __future__ import annotations
 
@@ -22,8 +20,7 @@ from typing import TYPE_CHECKING, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from grapevine.topology import random_graphs
-from grapevine.topology.randomness import stable_uniform
+from grapevine.topology.randomness import stable_seed, stable_uniform
 from grapevine.topology.suggestion import suggest
 
 if TYPE_CHECKING:
@@ -40,21 +37,16 @@ class TopologyError(ValueError):
 
 
 def check_num_peers(name: str, num_peers: int) -> None:
-    """Raise TopologyError if there are fewer than two peers. name: the topology, for the error message."""
     if num_peers < 2:
         raise TopologyError(f"{name}: {num_peers} peer{'s' * (num_peers != 1)} is too few; a topology needs at least 2")
 
 
 @dataclass(frozen=True)
 class Topology:
-    """A graph that determines which peers are neighbours. It is connected and undirected.
+    """A connected, undirected graph of peers. The constructor raises TopologyError if it is invalid.
 
     edges: pairs (i, j) with i < j, sorted.
-    matchings: the edges divided into groups in which no two edges have a peer in common, if the user's file contains such groups.
-
-    The constructor raises TopologyError if an edge is out of range, repeated, out of order, or connects a peer with itself, and if the
-    graph is not connected. It also does so if an edge is missing in the matchings or a matching is invalid.
-    """
+    matchings: the edges divided into groups in which no two edges have a peer in common, if the user's file contains such groups."""
 
     name: str
     num_peers: int
@@ -78,9 +70,7 @@ class Topology:
             self._check_matchings(self.matchings)
 
     def _check_connected(self) -> None:
-        if (
-            len(self.edges) < self.num_peers - 1
-        ):  # checked before any allocation of size n, because a file may have huge ids
+        if len(self.edges) < self.num_peers - 1:  # before any allocation of size n, because ids may be huge
             raise TopologyError(
                 f"{self.name}: the graph is disconnected, {len(self.edges)} edges can't connect {self.num_peers} peers; number the"
                 " peers from 0 without gaps and add edges between the parts"
@@ -125,8 +115,7 @@ class Topology:
         return max(map(len, self._neighbors))
 
     def laplacian(self) -> Matrix:
-        """Return the Laplacian matrix L = D - A [n, n] of the graph. D contains the numbers of neighbours on its diagonal, and A is the
-        adjacency matrix."""
+        """Return the Laplacian matrix [n, n]: the numbers of neighbours on the diagonal, minus the adjacency matrix."""
         return laplacian(self.num_peers, self.edges)
 
     @cached_property
@@ -145,19 +134,17 @@ class Topology:
         return graph
 
     def relabelled(self, seed: int) -> Topology:
-        """Return the same graph, but with the peers at other, random places in it. seed: determines these places. The matchings change in
-        the same way."""
+        """Return the same graph and matchings, but with the peers at other, random places in it."""
         ids = sorted(range(self.num_peers), key=lambda peer: stable_uniform(seed, "relabelled", peer))
 
         def moved(edges: Iterable[Edge]) -> tuple[Edge, ...]:
-            return tuple(sorted((min(ids[i], ids[j]), max(ids[i], ids[j])) for i, j in edges))
+            return tuple(sorted(_sorted(ids[i], ids[j]) for i, j in edges))
 
         matchings = None if self.matchings is None else tuple(map(moved, self.matchings))
         return Topology(self.name, self.num_peers, moved(self.edges), matchings)
 
     def digest(self) -> str:
-        """Return a hash of the graph. It is equal on two peers if and only if they have the same graph and the same matchings from a
-        file."""
+        """Return a hash of the graph, and of its matchings from a file."""
         return hashlib.sha256(json.dumps([self.num_peers, self.edges, self.matchings]).encode()).hexdigest()[:16]
 
 
@@ -180,8 +167,6 @@ def _reachable(neighbors: Sequence[Sequence[int]]) -> set[int]:
 
 
 def laplacian(num_peers: int, edges: Iterable[Edge]) -> Matrix:
-    """Return the Laplacian matrix L = D - A [n, n] of a graph with these edges. D contains the numbers of neighbours on its diagonal, and A
-    is the adjacency matrix."""
     matrix = np.zeros((num_peers, num_peers))
     for i, j in edges:
         matrix[i, j] -= 1
@@ -193,10 +178,7 @@ def laplacian(num_peers: int, edges: Iterable[Edge]) -> Matrix:
 
 @dataclass(frozen=True)
 class RandomOptions:
-    """The options of random graphs. If an option is None, the function that draws the graph uses a default value.
-
-    With default values, random regular graphs are always connected, and the others very likely.
-    """
+    """The options of random graphs. None: a default with which the graph is very likely connected."""
 
     seed: int = 0
     degree: int | None = None
@@ -208,7 +190,7 @@ Constructor = Callable[[int, RandomOptions], Iterable[Edge]]
 
 
 def _ring(n: int, _: RandomOptions) -> Iterable[Edge]:
-    return {_sorted(i, (i + 1) % n) for i in range(n)} if n > 1 else set()
+    return {_sorted(i, (i + 1) % n) for i in range(n)}
 
 
 def _torus(n: int, _: RandomOptions) -> Iterable[Edge]:
@@ -230,7 +212,7 @@ def _torus(n: int, _: RandomOptions) -> Iterable[Edge]:
 
 
 def _complete(n: int, _: RandomOptions) -> Iterable[Edge]:
-    return ((i, j) for i in range(n) for j in range(i + 1, n))
+    return itertools.combinations(range(n), 2)
 
 
 def _star(n: int, _: RandomOptions) -> Iterable[Edge]:
@@ -238,13 +220,8 @@ def _star(n: int, _: RandomOptions) -> Iterable[Edge]:
 
 
 def star(topology: Topology, center: int, algorithm: str) -> Topology:
-    """Return the graph in which all peers are connected only with the peer `center`. Raise TopologyError if the user has chosen another
-    topology, unless it has the same edges.
-
-    topology: what the user has chosen.
-    center: the parameter server, the value of --head.
-    algorithm: the name of the algorithm that needs this graph, for the error message.
-    """
+    """Return the graph in which all peers are connected only with `center`, the parameter server of this algorithm. Raise TopologyError if
+    `topology`, the choice of the user, has another name and other edges."""
     n = topology.num_peers
     if not 0 <= center < n:
         raise TopologyError(f"--head: there is no peer {center} among {n}; ids go from 0 to {n - 1}")
@@ -260,7 +237,7 @@ def star(topology: Topology, center: int, algorithm: str) -> Topology:
 def _exponential(n: int, _: RandomOptions) -> Iterable[Edge]:
     """Return the edges of a graph in which each peer i is connected with the peers i + 1, i + 2, i + 4, i + 8, ... mod n (Ying et al. 2021,
     arXiv 2110.13363)."""
-    hops = [2**t for t in range(max(1, math.ceil(math.log2(n))))] if n > 1 else []
+    hops = [2**t for t in range(max(1, math.ceil(math.log2(n))))]
     return {_sorted(i, (i + hop) % n) for i in range(n) for hop in hops if hop % n}
 
 
@@ -279,42 +256,66 @@ def _random_regular(n: int, options: RandomOptions) -> Iterable[Edge]:
         raise TopologyError(
             f"random-regular: with --degree 1 the graph of {n} peers is never connected; use at least 2"
         )
-    return _draw_connected(
-        n, options.seed, lambda draw: random_graphs.random_regular(n, degree, draw), "raise --degree"
-    )
+    return _draw_connected(n, options.seed, lambda draw: _pair_open_ends(n, degree, draw), "raise --degree")
+
+
+def _pair_open_ends(num_peers: int, degree: int, draw: Random) -> set[Edge] | None:
+    """Return the edges of a random graph in which every peer has `degree` neighbours, or None if this attempt failed.
+
+    All such graphs are almost equally likely. Each peer has as many open ends as its degree, and the function pairs open ends at random. If
+    a pair would connect a peer with itself or repeat an edge, its two ends are paired again (Steger & Wormald 1999).
+    """
+    edges: set[Edge] = set()
+    open_ends = [peer for peer in range(num_peers) for _ in range(degree)]
+    while open_ends:
+        for last in range(len(open_ends) - 1, 0, -1):  # the shuffle of Fisher & Yates
+            other = int(draw.random() * (last + 1))
+            open_ends[last], open_ends[other] = open_ends[other], open_ends[last]
+        conflicting: list[int] = []
+        for i, j in zip(open_ends[::2], open_ends[1::2], strict=True):
+            edge = _sorted(i, j)
+            if i == j or edge in edges:
+                conflicting += edge
+            else:
+                edges.add(edge)
+        if len(conflicting) == len(open_ends) and edges.issuperset(itertools.combinations(sorted(set(conflicting)), 2)):
+            return None  # no further edge is possible
+        open_ends = conflicting
+    return edges
 
 
 def _erdos_renyi(n: int, options: RandomOptions) -> Iterable[Edge]:
-    """Return the edges of a random graph in which each pair of peers is connected with the same probability.
-
-    The default probability is 2 ln(n) / n, twice the threshold above which such graphs are usually connected.
-    """
+    """Connect each pair of peers with the same probability (Gilbert 1959). The default is 2 ln(n) / n, twice the threshold above which such
+    graphs are usually connected."""
     p = options.probability if options.probability is not None else min(1.0, 2 * math.log(n) / n)
     if not 0 < p <= 1:
         raise TopologyError(f"erdos-renyi: --probability {p:g} is outside (0, 1]; 1 is the complete graph")
-    return _draw_connected(n, options.seed, lambda draw: random_graphs.erdos_renyi(n, p, draw), "raise --probability")
+
+    def edges(draw: Random) -> set[Edge]:
+        return {edge for edge in _complete(n, options) if draw.random() < p}
+
+    return _draw_connected(n, options.seed, edges, "raise --probability")
 
 
 def _geometric(n: int, options: RandomOptions) -> Iterable[Edge]:
-    """Return the edges of a random graph: each peer has a random point in the unit square, and two peers are connected if their distance is
-    at most the radius.
-
-    The default radius is sqrt(2 ln(n) / (pi n)) + 0.05. It is above the threshold from which on such graphs are usually connected.
-    """
+    """Give each peer a random point in the unit square, and connect two peers if their distance is at most the radius (Gilbert 1961). The
+    default is above the threshold from which on such graphs are usually connected."""
     radius = options.radius if options.radius is not None else math.sqrt(2 * math.log(n) / (math.pi * n)) + 0.05
     if not radius > 0:
         raise TopologyError(f"geometric: --radius {radius:g} must be above 0; from 1.42 on it is the complete graph")
-    return _draw_connected(n, options.seed, lambda draw: random_graphs.geometric(n, radius, draw), "raise --radius")
+
+    def edges(draw: Random) -> set[Edge]:
+        points = [(draw.random(), draw.random()) for _ in range(n)]
+        offsets = (((i, j), points[j][0] - points[i][0], points[j][1] - points[i][1]) for i, j in _complete(n, options))
+        return {edge for edge, x, y in offsets if x * x + y * y <= radius * radius}
+
+    return _draw_connected(n, options.seed, edges, "raise --radius")
 
 
 def _draw_connected(n: int, seed: int, draw: Callable[[Random], set[Edge] | None], hint: str) -> Iterable[Edge]:
-    """Draw random graphs until one of them is connected, and return its edges. Raise TopologyError after MAX_ATTEMPTS attempts.
-
-    draw: a function that draws the edges with a random generator. Each attempt has its own generator. hint: what the user can do after a
-    failure.
-    """
+    """Draw random graphs until one of them is connected, and return its edges. hint: what the user can do if none is."""
     for attempt in range(MAX_ATTEMPTS):
-        edges = draw(random_graphs.generator(seed, attempt))
+        edges = draw(Random(stable_seed(seed, "graph", attempt)))
         if edges is not None and len(_reachable(_adjacency(n, edges))) == n:
             return edges
     raise TopologyError(f"none of {MAX_ATTEMPTS} random graphs of {n} peers was connected; {hint}")
@@ -348,10 +349,8 @@ def build(
     probability: float | None = None,
     radius: float | None = None,
 ) -> Topology:
-    """Return the topology with this name, such as `ring`. If `name` is the path of a JSON file, read the topology from the file.
-
-    num_peers: None is possible for a file. Raise TopologyError if the name or an option is invalid.
-    """
+    """Return the topology with this name, or read it from the JSON file with this path. Only a file needs no num_peers. Raise
+    TopologyError."""
     if name in TOPOLOGIES:
         if num_peers is None:
             raise TopologyError(f"{name}: the number of peers is missing; set it with --peers")

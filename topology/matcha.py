@@ -26,15 +26,12 @@ from grapevine.topology.matching import decompose
 
 @dataclass(frozen=True)
 class MatchaPlan:
-    """The solution of MATCHA for one graph and one budget: how often each matching (a set of edges without a common peer) is active, and
-    the mixing weight.
+    """The solution of MATCHA for one graph and one budget.
 
     communication_budget: the part of the matchings that may be active in a round, on average.
-    lambda2: the second smallest eigenvalue of the expected Laplacian, sum_j p_j L_j. If it is greater, the peers' vectors become equal
-    faster.
+    lambda2: the second smallest eigenvalue of the expected Laplacian, sum_j p_j L_j.
     alpha: the weight of a neighbour's vector in the average.
-    rho: the factor by which a round shrinks the expected squared distance of the peers' vectors from their mean.
-    """
+    rho: the factor by which a round shrinks the expected squared distance of the peers' vectors from their mean."""
 
     matchings: tuple[Matching, ...]
     activation_probabilities: tuple[float, ...]
@@ -60,14 +57,10 @@ def reuse_solutions(solutions: Solutions) -> None:
 
 @lru_cache(maxsize=64)  # a simulator calls this for each of its peers
 def solve(topology: Topology, budget: float) -> MatchaPlan:
-    """Compute the plan of MATCHA for a graph: with which probability p each matching is active in a round, and the mixing weight alpha.
+    """Return the plan of MATCHA for a graph. Raise TopologyError if the budget is not in (0, 1].
 
-    A matching is a set of edges that have no peer in common. budget: the part of the matchings that may be active in a round, on average. p
-    maximises lambda_2 of the expected Laplacian, and alpha then minimises rho (see `MatchaPlan`).
-    p has six decimals, or more for a budget below 0.1, and never exceeds the budget. alpha has six significant digits. So all peers get the
-    same numbers. lambda2 and rho are computed from the rounded numbers. Raise TopologyError if the budget is not in (0, 1].
-    """
-    _check_budget(budget)
+    p has six decimals, or more for a budget below 0.1, and never exceeds the budget. alpha has six significant digits. lambda2 and rho are
+    computed from the rounded numbers."""
     learned = _learned.get(topology.digest()) if _learned else None
     if learned is not None and learned.communication_budget == budget:
         return learned
@@ -75,10 +68,7 @@ def solve(topology: Topology, budget: float) -> MatchaPlan:
 
 
 def compute(topology: Topology, budget: float, progress: Callable[[], None] = lambda: None) -> MatchaPlan:
-    """Compute the plan as `solve` does, but always anew.
-
-    progress: called before each step of the computation. There are about STEPS steps, and each takes a time proportional to the cube of the
-    number of peers."""
+    """Compute the plan as `solve` does, but always anew. progress: called before each of about STEPS steps of O(n^3)."""
     _check_budget(budget)
     n = topology.num_peers
     if n > MAX_PEERS:
@@ -120,8 +110,7 @@ def _rounded(p: Vector, budget: float) -> Vector:
 
 
 def mixing_parameter(mean: Matrix, spread: Matrix, progress: Callable[[], None] = lambda: None) -> tuple[float, float]:
-    """Return (alpha, rho): the best weight of a neighbour's vector in the average, and the factor by which a round then shrinks the
-    expected squared distance of the peers' vectors from their mean.
+    """Return (alpha, rho).
 
     alpha minimises rho(alpha) = lambda_max(I - 2 alpha Lbar + alpha^2 (Lbar^2 + 2 Ltilde) - J), with J = 11'/n.
     mean: Lbar = sum p_j L_j [n, n], the expected Laplacian of a round.
@@ -157,12 +146,8 @@ def _slope(alpha: float, rest: Matrix, mean: Matrix, second: Matrix) -> float:
 
 
 def periodic_rho(topology: Topology, budget: float) -> float:
-    """Return rho for a simpler method, to compare MATCHA with it: in a part of the rounds, all edges are active, and in the others none.
-    rho is the factor by which a round shrinks the expected squared distance of the peers' vectors from their mean.
-
-    budget: C_b, the part of the rounds with active edges. The result is 1 - C_b * 4 l_2 l_n / (l_2 + l_n)^2, where l_2 and l_n are the
-    second smallest and the largest eigenvalue of the graph's Laplacian.
-    """
+    """Return rho for a simpler method, to compare MATCHA with it: all edges are active in the part `budget` of the rounds, and none in the
+    others."""
     _check_budget(budget)
     eigenvalues = np.linalg.eigvalsh(topology.laplacian())
     lambda_2, lambda_n = float(eigenvalues[1]), float(eigenvalues[-1])

@@ -14,20 +14,15 @@ from grapevine.topology.graph import Edge, Matching, Topology
 
 
 def decompose(topology: Topology) -> tuple[Matching, ...]:
-    """Divide the edges of a graph into matchings: sets of edges that have no peer in common. If the user's file already divides them,
-    return these matchings."""
+    """Return the matchings of the user's file. If there are none, divide the edges of the graph into matchings."""
     return topology.matchings if topology.matchings is not None else misra_gries(topology)
 
 
 def misra_gries(topology: Topology) -> tuple[Matching, ...]:
-    """Divide the edges of a graph into as few matchings as possible, and return them, the largest first. A matching is a set of edges that
-    have no peer in common.
+    """Divide the edges of a graph into few matchings, and return them, the largest first. The result depends only on the graph.
 
-    The result depends only on the graph. It has at most max degree + 1 matchings, where max degree is the largest number of neighbours of a
-    peer. The function gives each edge a colour, and each colour is one matching. It first tries to use only max degree colours, with two
-    orders of the edges. This works for every bipartite graph (König 1916), for every complete graph with an even number of peers, and for
-    most others. Otherwise it uses the algorithm of Misra and Gries, with one more colour.
-    """
+    The function first tries to use only max degree colours, with two orders of the edges. This works for every bipartite graph (König
+    1916), for every complete graph with an even number of peers, and for most others."""
     coloring = _color_with_max_degree(topology)
     if coloring is None:
         coloring = _Coloring(topology.num_peers, topology.max_degree + 1)
@@ -37,22 +32,15 @@ def misra_gries(topology: Topology) -> tuple[Matching, ...]:
     for i, j in topology.edges:
         by_color.setdefault(coloring.colors[i][j], []).append((i, j))
     ordered = sorted(by_color.values(), key=lambda edges: (-len(edges), edges))
-    return tuple(tuple(sorted(edges)) for edges in ordered)
+    return tuple(map(tuple, ordered))
 
 
 def _color_with_max_degree(topology: Topology) -> _Coloring | None:
-    """Try to colour all edges with the least possible number of colours, so that the edges of a peer have different colours. This number is
-    the max degree, the largest number of neighbours of a peer.
-
-    Return None if this fails. The method is not complete: it only swaps colours along paths.
-    """
+    """Try to colour all edges with max degree colours. Return None if this fails. The method only swaps colours along paths."""
     last = topology.num_peers - 1
 
     def tournament_round(edge: Edge) -> tuple[int, Edge]:
-        """Return a key to sort the edges: the round of a round-robin tournament in which these two peers would meet.
-
-        In this order, the colouring needs no additional colour for a complete graph with an even number of peers.
-        """
+        """Sort by the rounds of a round-robin tournament. In this order, max degree colours suffice for complete graphs of even size."""
         i, j = edge
         return ((i + j) % last if j < last else 2 * i % last), edge
 
@@ -76,12 +64,11 @@ class _Coloring:
         self._num_colors = num_colors
 
     def add(self, u: int, v: int) -> None:
-        """Give the edge (u, v) a colour, by the algorithm of Misra and Gries. Other edges may get another colour for this. If a colour is
-        free at both ends, the edge gets this one."""
+        """Give the edge (u, v) a colour, by the algorithm of Misra and Gries. Other edges may get another colour for this."""
         if self._add_by_common_color(u, v):
             return
         fan = self._maximal_fan(u, v)
-        c, d = self._free_color(u), self._free_color(fan[-1])
+        c, d = self._free_colors(u)[0], self._free_colors(fan[-1])[0]
         self._invert_path(u, c, d)
         end = next(
             k for k in range(len(fan)) if d not in self._neighbor_by_color[fan[k]] and self._is_fan(u, fan[: k + 1])
@@ -114,9 +101,6 @@ class _Coloring:
 
     def _free_colors(self, u: int) -> list[int]:
         return [c for c in range(self._num_colors) if c not in self._neighbor_by_color[u]]
-
-    def _free_color(self, u: int) -> int:
-        return next(c for c in range(self._num_colors) if c not in self._neighbor_by_color[u])
 
     def _maximal_fan(self, u: int, v: int) -> list[int]:
         """Return a fan of u that begins with v and can't be longer. Its colours can then be shifted from edge to edge (`_rotate`).
@@ -154,8 +138,7 @@ class _Coloring:
         return path
 
     def _rotate(self, u: int, fan: list[int]) -> None:
-        """Shift the colours of the edges between u and the peers of a fan by one place: the edge (u, f_k) gets the colour of the edge (u,
-        f_{k+1}). The last edge then has no colour."""
+        """Give the edge (u, f_k) the colour of the edge (u, f_{k+1}), for all peers of a fan. The last edge then has no colour."""
         colors = [self.colors[u][w] for w in fan[1:]]
         for w in fan[1:]:
             self._remove_color(u, w)

@@ -13,11 +13,8 @@ from grapevine.topology.graph import Matrix, Topology, TopologyError
 
 @dataclass(frozen=True, eq=False)
 class MixingMatrix:
-    """The weights with which n peers average their vectors: a symmetric matrix [n, n] in which the sum of each row is 1, with a tolerance
-    of 1e-9.
-
-    The constructor makes a read-only copy. It raises TopologyError if the matrix is not square, not symmetric, or a row has another sum.
-    """
+    """The weights with which n peers average their vectors, as a read-only copy. The constructor raises TopologyError unless the matrix [n,
+    n] is symmetric and the sum of each row is 1."""
 
     weights: Matrix
 
@@ -45,11 +42,7 @@ class MixingMatrix:
 
     @cached_property
     def second_eigenvalue(self) -> float:
-        """How slowly the peers' vectors become equal, from 0 (at once) to 1 (never): one round of averaging multiplies their distance from
-        the mean by at most this factor.
-
-        It is max(|lambda_2|, |lambda_n|), the second largest absolute eigenvalue.
-        """
+        """max(|lambda_2|, |lambda_n|). One round of averaging multiplies the distance of the vectors from their mean by at most this."""
         eigenvalues = np.linalg.eigvalsh(self.weights)  # ascending; the last is 1, for the constant vector
         return float(max(abs(eigenvalues[0]), abs(eigenvalues[-2])))
 
@@ -67,8 +60,7 @@ def metropolis_row(topology: Topology, peer: int) -> Mapping[int, float]:
 
 
 def metropolis(topology: Topology) -> MixingMatrix:
-    """Return the Metropolis-Hastings weights of all peers in a graph. They are not negative, and the sum of each row and column is 1. To
-    compute its own weights, a peer needs only the degrees (numbers of neighbours) of its neighbours."""
+    """Return the Metropolis-Hastings weights of all peers. They are not negative, and the sum of each row and column is 1."""
     weights = np.zeros((topology.num_peers, topology.num_peers))
     for i in range(topology.num_peers):
         for j, w in metropolis_row(topology, i).items():

@@ -1,5 +1,5 @@
-"""Random numbers that are equal on every peer, platform and library version. Each number is computed from the SHA-256 hash of a seed, a
-purpose and an index."""
+"""Random numbers that are equal on every peer, platform and library version. Each one is computed from the SHA-256 hash of a seed, an index
+and a purpose. So different uses of the same seed get different numbers."""
 
 from __future__ import annotations
 
@@ -11,14 +11,10 @@ def _digest(seed: int, purpose: str, index: tuple[int, ...]) -> bytes:
 
 
 def stable_uniform(seed: int, purpose: str, *index: int) -> float:
-    """Return a random number in [0, 1) that depends only on the arguments, so that all peers get the same one.
-
-    purpose: a name for the use of the number. So different uses with the same seed get different numbers. The number has 53 random bits."""
+    """Return a number in [0, 1) with 53 random bits."""
     return (int.from_bytes(_digest(seed, purpose, index)[:8], "little") >> 11) * 2.0**-53
 
 
 def stable_seed(seed: int, purpose: str, *index: int) -> int:
-    """Return a seed of 63 bits for another random generator. It depends only on the arguments, so that all peers get the same one.
-
-    purpose: a name for the use of the seed. So different uses get different seeds."""
+    """Return a seed of 63 bits for another random generator."""
     return int.from_bytes(_digest(seed, purpose, index)[8:16], "little") >> 1

@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import hashlib
 import json
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
-from typing import NamedTuple, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
-from grapevine.topology.graph import RANDOM_TOPOLOGIES, Topology, TopologyError, build
+from grapevine.topology.graph import RANDOM_TOPOLOGIES, Edge, Topology, TopologyError, build
 from grapevine.topology.matcha import MatchaPlan, Solutions, solve
 from grapevine.topology.mixing import metropolis_row
 from grapevine.topology.randomness import stable_seed, stable_uniform
@@ -52,15 +53,13 @@ class Schedule(Protocol):
     def plan(self, round: int, peer: int) -> RoundPlan: ...
 
     def control_graph(self, round: int) -> Topology:
-        """Return the graph over which peers forward control messages in this round. It contains all edges over which vectors are exchanged
-        in the round."""
+        """Return the graph over which peers forward control messages in this round. It contains the edges of all its exchanges."""
 
     def links(self, round: int, peer: int) -> tuple[int, ...]:
         """Return the peers to which this peer needs an open connection in this round."""
 
     def digest(self) -> str:
-        """Return a hash of the whole schedule. Two peers compare it when they connect, because it is equal if and only if they follow the
-        same schedule."""
+        """Return a hash of the whole schedule, which two peers compare when they connect."""
 
 
 def digest_of(*facts: object) -> str:
@@ -68,41 +67,56 @@ def digest_of(*facts: object) -> str:
     return hashlib.sha256(json.dumps(facts).encode()).hexdigest()[:16]
 
 
-def make_plan(round: int, peer: int, weights: dict[int, float], active: tuple[int, ...] = ()) -> RoundPlan:
-    """Return the plan of a peer for a round: its neighbours and their weights in the average. weights: the weight of each neighbour. The
-    peer's own vector gets the rest of 1. active: the active matchings, for MATCHA."""
+def make_plan(round: int, peer: int, weights: Mapping[int, float], active: tuple[int, ...] = ()) -> RoundPlan:
+    """Return the plan of a peer whose neighbours have these weights. Its own vector gets the rest of 1."""
     neighbors = tuple(sorted(weights))
     values = tuple(weights[j] for j in neighbors)
     return RoundPlan(round, peer, neighbors, values, 1.0 - sum(values), active)
 
 
-@dataclass(frozen=True)
-class FixedSchedule:
-    """A schedule in which the peers have the same neighbours in every round, with Metropolis weights (mixing.py)."""
+def partners_in(pairs: Iterable[Edge]) -> dict[int, int]:
+    """Return the partner of each peer in a matching."""
+    return {i: j for pair in pairs for i, j in (pair, pair[::-1])}
 
-    topology: Topology
 
-    @property
-    def num_peers(self) -> int:
-        return self.topology.num_peers
+class FixedLinks:
+    """The part of a `Schedule` whose connections stay the same in all rounds."""
 
-    @cached_property
-    def _first_plans(self) -> dict[int, RoundPlan]:
-        """The plans of round 0 that were requested so far, by peer. They are stored because all rounds are alike. A peer needs only its own
-        plan, so the matrix with the weights of all peers is never computed."""
-        return {}
+    if TYPE_CHECKING:
 
-    def plan(self, round: int, peer: int) -> RoundPlan:
-        first = self._first_plans.get(peer)
-        if first is None:
-            first = self._first_plans[peer] = make_plan(0, peer, dict(metropolis_row(self.topology, peer)))
-        return RoundPlan(round, peer, first.neighbors, first.weights, first.self_weight)
+        @property
+        def topology(self) -> Topology: ...
 
     def control_graph(self, round: int) -> Topology:
         return self.topology
 
     def links(self, round: int, peer: int) -> tuple[int, ...]:
         return self.topology.neighbors(peer)
+
+
+@dataclass(frozen=True)
+class _OnTopology(FixedLinks):
+    topology: Topology
+
+    @property
+    def num_peers(self) -> int:
+        return self.topology.num_peers
+
+
+@dataclass(frozen=True)
+class FixedSchedule(_OnTopology):
+    """A schedule in which the peers have the same neighbours in every round, with Metropolis weights (mixing.py)."""
+
+    @cached_property
+    def _first_plans(self) -> dict[int, RoundPlan]:
+        """The plans that were requested so far, by peer. A peer needs only its own, so the whole mixing matrix is never computed."""
+        return {}
+
+    def plan(self, round: int, peer: int) -> RoundPlan:
+        first = self._first_plans.get(peer)
+        if first is None:
+            first = self._first_plans[peer] = make_plan(0, peer, metropolis_row(self.topology, peer))
+        return RoundPlan(round, peer, first.neighbors, first.weights, first.self_weight)
 
     def digest(self) -> str:
         return digest_of("fixed", self.topology.digest())
@@ -118,11 +132,8 @@ class RingSchedule(FixedSchedule):
 
 @dataclass(frozen=True)
 class RandomGraphSchedule:
-    """A schedule that connects the peers by a new random graph every `every` rounds, with Metropolis weights (mixing.py).
-
-    Peers open the connections of the next graph while they still use the present one. So the connections are ready when the next graph
-    begins.
-    """
+    """A schedule that connects the peers by a new random graph every `every` rounds, with Metropolis weights. Peers open the connections of
+    the next graph while they still use the present one."""
 
     name: str
     num_peers: int
@@ -141,11 +152,11 @@ class RandomGraphSchedule:
             )
 
     def graph(self, number: int) -> Topology:
-        """Return the random graph with this number, counted from 0. A new graph begins every `every` rounds."""
+        """Return the random graph with this number, counted from 0."""
         return _random_graph(self, number)
 
     def plan(self, round: int, peer: int) -> RoundPlan:
-        return make_plan(round, peer, dict(metropolis_row(self.control_graph(round), peer)))
+        return make_plan(round, peer, metropolis_row(self.control_graph(round), peer))
 
     def control_graph(self, round: int) -> Topology:
         return self.graph(round // self.every)
@@ -172,25 +183,16 @@ def _random_graph(schedule: RandomGraphSchedule, number: int) -> Topology:
 
 
 @dataclass(frozen=True)
-class MatchaSchedule:
-    """The schedule of MATCHA, in which only some edges exchange vectors in a round. The edges are divided into matchings: sets of edges
-    that have no peer in common.
+class MatchaSchedule(_OnTopology):
+    """The schedule of MATCHA (matcha.py). The constructor raises TopologyError for an invalid budget.
 
-    Matching j is active in round k with probability p_j. All peers use the same seed, so they choose the same matchings. With B_j(k) = 1
-    for active matchings and 0 for others, the mixing matrix is W(k) = I - alpha sum_j B_j(k) L_j. The constructor raises TopologyError for
-    an invalid budget.
-    """
+    With B_j(k) = 1 if matching j is active in round k, and 0 otherwise, the mixing matrix is W(k) = I - alpha sum_j B_j(k) L_j."""
 
-    topology: Topology
     budget: float
     seed: int = 0
 
     def __post_init__(self) -> None:
         _ = self.solution
-
-    @property
-    def num_peers(self) -> int:
-        return self.topology.num_peers
 
     @cached_property
     def solution(self) -> MatchaPlan:
@@ -198,23 +200,16 @@ class MatchaSchedule:
 
     @cached_property
     def _partner(self) -> list[dict[int, int]]:
-        """For each matching, the peer with which each peer exchanges vectors. A matching is a set of edges that have no peer in common."""
-        return [{**dict(matching), **{j: i for i, j in matching}} for matching in self.solution.matchings]
+        return list(map(partners_in, self.solution.matchings))
 
     def active(self, round: int) -> tuple[int, ...]:
-        """Return the indices of the matchings (sets of edges) that exchange vectors in this round."""
+        """Return the indices of the matchings that are active in this round."""
         return _active(self.seed, round, self.solution.activation_probabilities)
 
     def plan(self, round: int, peer: int) -> RoundPlan:
         active = self.active(round)
         partners = [self._partner[j][peer] for j in active if peer in self._partner[j]]
         return make_plan(round, peer, dict.fromkeys(partners, self.solution.alpha), active)
-
-    def control_graph(self, round: int) -> Topology:
-        return self.topology
-
-    def links(self, round: int, peer: int) -> tuple[int, ...]:
-        return self.topology.neighbors(peer)
 
     def digest(self) -> str:
         solution = self.solution
@@ -233,14 +228,11 @@ class AlternatingSchedule:
     def num_peers(self) -> int:
         return self.schedules[0].num_peers
 
-    def _schedule_of(self, round: int) -> Schedule:
-        return self.schedules[round % len(self.schedules)]
-
     def plan(self, round: int, peer: int) -> RoundPlan:
-        return self._schedule_of(round).plan(round, peer)
+        return self.schedules[round % len(self.schedules)].plan(round, peer)
 
     def control_graph(self, round: int) -> Topology:
-        return self._schedule_of(round).control_graph(round)
+        return self.schedules[round % len(self.schedules)].control_graph(round)
 
     @cached_property
     def _links(self) -> dict[int, tuple[int, ...]]:
@@ -258,32 +250,24 @@ class AlternatingSchedule:
 
 
 def solutions(schedule: Schedule) -> Solutions:
-    """Return what a MATCHA schedule has computed, so that another process can use it (`reuse_solutions`). The key is the digest of its
-    graph. For other schedules, the result is empty."""
+    """Return what a schedule has computed for MATCHA, so that another process can use it (`reuse_solutions`)."""
     return {schedule.topology.digest(): schedule.solution} if isinstance(schedule, MatchaSchedule) else {}
 
 
-@lru_cache(maxsize=64)
+@lru_cache(maxsize=64)  # a simulator calls this for each of its peers
 def _active(seed: int, round: int, probabilities: tuple[float, ...]) -> tuple[int, ...]:
-    """Return the indices of the matchings (sets of edges) that exchange vectors in this round. The results are cached, because a simulator
-    needs them for each of its peers."""
     return tuple(j for j, p in enumerate(probabilities) if stable_uniform(seed, "matcha", round, j) < p)
 
 
 @dataclass(frozen=True)
-class PairSchedule:
+class PairSchedule(_OnTopology):
     """A schedule for algorithms without common rounds: after each batch, a peer averages its vector with one random neighbour.
 
     In its own round k, peer i chooses a random neighbour of higher id. Peers without such a neighbour choose nobody, and are only chosen by
     others. So a peer waits only for peers of higher id, and peers can never wait for each other in a circle (a deadlock).
     """
 
-    topology: Topology
     seed: int
-
-    @property
-    def num_peers(self) -> int:
-        return self.topology.num_peers
 
     def plan(self, round: int, peer: int) -> RoundPlan:
         neighbors = self.topology.neighbors(peer)
@@ -293,12 +277,6 @@ class PairSchedule:
         chosen = higher.pop(int(stable_uniform(self.seed, "pair", peer, round) * len(higher)))
         higher.sort(key=lambda j: stable_uniform(self.seed, "instead", peer, round, j))
         return RoundPlan(round, peer, (chosen,), (0.5,), 0.5, alternatives=tuple(higher), requesters=lower)
-
-    def control_graph(self, round: int) -> Topology:
-        return self.topology
-
-    def links(self, round: int, peer: int) -> tuple[int, ...]:
-        return self.topology.neighbors(peer)
 
     def digest(self) -> str:
         return digest_of("pairs", self.topology.digest(), self.seed)

@@ -17,23 +17,21 @@ from dataclasses import dataclass
 from functools import cached_property, lru_cache
 from typing import Protocol
 
-from grapevine.topology.base_graph import Weights, base_graph
+from grapevine.topology.base_graph import base_graph
 from grapevine.topology.graph import Matching, Topology, TopologyError, build, check_num_peers
 from grapevine.topology.randomness import stable_seed, stable_uniform
-from grapevine.topology.schedule import RoundPlan, Schedule, digest_of, make_plan
+from grapevine.topology.schedule import FixedLinks, RoundPlan, Schedule, digest_of, make_plan, partners_in
 
 
 class VaryingSchedule(Schedule, Protocol):
-    """A schedule for a topology whose edges change from round to round. It also determines the weights with which neighbours average their
-    vectors."""
+    """A schedule for a topology whose edges change from round to round."""
 
     @property
     def name(self) -> str: ...
 
     @property
     def period(self) -> int | None:
-        """The number of rounds after which all peers have the exact mean of their vectors. Then the sequence of graphs starts again. None
-        if they only come closer to the mean."""
+        """The number of rounds after which all peers have the exact mean, and the sequence repeats. None if they only approach it."""
 
     @property
     def contraction(self) -> float | None:
@@ -42,43 +40,32 @@ class VaryingSchedule(Schedule, Protocol):
 
 
 def build_varying(name: str, num_peers: int, *, seed: int = 0, k: int | None = None) -> VaryingSchedule:
-    """Return the schedule for a topology whose edges change from round to round. name: one of VARYING.
-
-    k: the option --base-k of the topology `base`. None: 1. Raise TopologyError for invalid options.
-    """
+    """Return the schedule for one of the topologies VARYING. k: the option --base-k; None: 1. Raise TopologyError."""
     if k is not None and name != "base":
         raise TopologyError(f"--base-k: {name} does not have this option; it is for --topology base")
     check_num_peers(name, num_peers)
     if name == "base":
-        return PeriodicSchedule(name, num_peers, _sorted_edges(base_graph(num_peers, 1 if k is None else k)))
+        graphs = base_graph(num_peers, 1 if k is None else k)
+        rounds = tuple(tuple((i, j, w) for (i, j), w in sorted(weights.items())) for weights in graphs)
+        return PeriodicSchedule(name, num_peers, rounds)
     return EquiDynSchedule(num_peers, seed)
 
 
-Rounds = tuple[tuple[tuple[int, int, float], ...], ...]
-
-
-def _sorted_edges(rounds: list[Weights]) -> Rounds:
-    return tuple(tuple((i, j, w) for (i, j), w in sorted(weights.items())) for weights in rounds)
-
-
 @dataclass(frozen=True)
-class PeriodicSchedule:
+class PeriodicSchedule(FixedLinks):
     """A schedule that repeats a sequence of graphs. In round k, the edges are rounds[k mod len(rounds)], as (i, j, weight)."""
 
     name: str
     num_peers: int
-    rounds: Rounds
+    rounds: tuple[tuple[tuple[int, int, float], ...], ...]
+    contraction = None
 
     @property
     def period(self) -> int:
         return len(self.rounds)
 
-    @property
-    def contraction(self) -> None:
-        return None
-
     @cached_property
-    def _union(self) -> Topology:
+    def topology(self) -> Topology:
         edges = {(i, j) for weights in self.rounds for i, j, _ in weights}
         return Topology(self.name, self.num_peers, tuple(sorted(edges)))
 
@@ -96,18 +83,12 @@ class PeriodicSchedule:
     def plan(self, round: int, peer: int) -> RoundPlan:
         return self._plans[round % len(self.rounds)][peer]._replace(round=round)
 
-    def control_graph(self, round: int) -> Topology:
-        return self._union
-
-    def links(self, round: int, peer: int) -> tuple[int, ...]:
-        return self._union.neighbors(peer)
-
     def digest(self) -> str:
         return digest_of("periodic", self.num_peers, self.rounds)
 
 
 @dataclass(frozen=True)
-class EquiDynSchedule:
+class EquiDynSchedule(FixedLinks):
     """A schedule in which each peer exchanges with at most one other peer in a round: OU-EquiDyn with eta = 1/2 (Song, Li, Jin, Shi, Yan,
     Yin, Yuan 2022, arXiv 2210.07881).
 
@@ -123,19 +104,12 @@ class EquiDynSchedule:
 
     num_peers: int
     seed: int = 0
-
-    @property
-    def name(self) -> str:
-        return "equidyn"
-
-    @property
-    def period(self) -> None:
-        return None
+    name = "equidyn"
+    period = None
 
     @cached_property
     def basis(self) -> tuple[int, ...]:
-        """The shifts from which one is drawn for each round, in ascending order. With shift u, peer i exchanges with peer i + u mod n.
-        Together, the shifts connect all peers."""
+        """The shifts from which one is drawn for each round, in ascending order. Together, they connect all peers."""
         n = self.num_peers
         size = 2 * math.ceil(math.log2(n))
         if size >= n - 1:
@@ -149,11 +123,8 @@ class EquiDynSchedule:
 
     @cached_property
     def contraction(self) -> float:
-        """The factor by which a round shrinks the expected squared distance of the peers' vectors from their mean, in the worst case.
-
-        It is the largest eigenvalue of E W'W without the mean: 1 - 4 w (1 - w) min_f mean_u (m_u / n) (1 - cos(2 pi f u / n)). m_u is the
-        number of pairs in a round with shift u. All starting peers are equally likely, so E W'W is a circulant matrix.
-        """
+        """The largest eigenvalue of E W'W without the mean: 1 - 4 w (1 - w) min_f mean_u (m_u / n) (1 - cos(2 pi f u / n)). m_u is the
+        number of pairs in a round with shift u. All starting peers are equally likely, so E W'W is a circulant matrix."""
         n, w = self.num_peers, self.weight
         share = {u: len(pairs_of_shift(n, u, 0)) / n for u in self.basis}
         slowest = min(
@@ -162,7 +133,7 @@ class EquiDynSchedule:
         return 1 - 4 * w * (1 - w) * slowest / len(self.basis)
 
     @cached_property
-    def _union(self) -> Topology:
+    def topology(self) -> Topology:
         n = self.num_peers
         edges = {(min(i, j), max(i, j)) for i in range(n) for u in self.basis if (j := (i + u) % n) != i}
         return Topology(self.name, n, tuple(sorted(edges)))
@@ -175,48 +146,31 @@ class EquiDynSchedule:
         partner = _equidyn_round(self.num_peers, self.basis, self.seed, round)[1].get(peer)
         return make_plan(round, peer, {} if partner is None else {partner: self.weight})
 
-    def control_graph(self, round: int) -> Topology:
-        return self._union
-
-    def links(self, round: int, peer: int) -> tuple[int, ...]:
-        return self._union.neighbors(peer)
-
     def digest(self) -> str:
         return digest_of("equidyn", self.num_peers, self.basis, self.seed)
 
 
 def basis_rho(n: int, basis: tuple[int, ...]) -> float:
-    """Return how slowly the vectors of n peers become equal if the pairs of each round have a random shift u from `basis`: from 0 (fast) to
-    1 (never). With shift u, peer i exchanges with peer i + u mod n.
+    """Return the second eigenvalue of the mean of the shifts' matrices: 1 / n + (n - 1) / n max_f mean_u cos(2 pi f u / n).
 
-    This is the second eigenvalue of the mean of the shifts' matrices: 1 / n + (n - 1) / n max_f mean_u cos(2 pi f u / n). The matrix of a
-    shift has (n - 1) / n on the shift, in both directions, and 1 / n on the diagonal. The result is 0 for all n - 1 shifts, and 1 for
-    shifts that do not connect all peers.
-    """
+    The matrix of a shift has (n - 1) / n on the shift, in both directions, and 1 / n on the diagonal. The result is 0 for all n - 1 shifts,
+    and 1 for shifts that do not connect all peers."""
     cosines = (sum(math.cos(2 * math.pi * f * u / n) for u in basis) for f in range(1, n // 2 + 1))
     return (1 + (n - 1) * max(cosines) / len(basis)) / n
 
 
 def _draw_basis(seed: int, n: int, size: int, attempt: int) -> tuple[int, ...]:
-    """Draw a random set of `size` different numbers from 1 .. n - 1, and return it in ascending order. They are the shifts from which each
-    round chooses one (`EquiDynSchedule`).
-
-    attempt: another number gives another set.
-    """
+    """Return `size` different random numbers from 1 .. n - 1, in ascending order."""
     shifts = sorted(range(1, n), key=lambda u: stable_seed(seed, "equidyn basis", attempt, u))
     return tuple(sorted(shifts[:size]))
 
 
-@lru_cache(maxsize=64)
+@lru_cache(maxsize=64)  # a simulator calls this for each of its peers
 def _equidyn_round(n: int, basis: tuple[int, ...], seed: int, round: int) -> tuple[Matching, Mapping[int, int]]:
-    """Return (the pairs of peers that exchange in a round, the partner of each peer). The results are cached, because a simulator needs
-    them for each of its peers.
-
-    basis: the possible distances between the two peers of a pair. A random one is used in each round.
-    """
+    """Return (the pairs of peers that exchange in a round, the partner of each peer)."""
     u = basis[int(stable_uniform(seed, "equidyn shift", round) * len(basis))]
     pairs = pairs_of_shift(n, u, int(stable_uniform(seed, "equidyn start", round) * n))
-    return pairs, {**dict(pairs), **{j: i for i, j in pairs}}
+    return pairs, partners_in(pairs)
 
 
 def pairs_of_shift(n: int, u: int, start: int) -> Matching:
@@ -231,7 +185,7 @@ def pairs_of_shift(n: int, u: int, start: int) -> Matching:
 
 
 @dataclass(frozen=True)
-class RandomPairsSchedule:
+class RandomPairsSchedule(FixedLinks):
     """A schedule in which the peers exchange vectors in random pairs, with new pairs in each round. All pairs are equally likely. With an
     odd number of peers, one has no partner."""
 
@@ -239,27 +193,19 @@ class RandomPairsSchedule:
     seed: int = 0
 
     @cached_property
-    def _union(self) -> Topology:
+    def topology(self) -> Topology:
         return build("complete", self.num_peers)
 
     def plan(self, round: int, peer: int) -> RoundPlan:
         partner = _random_pairs(self.num_peers, self.seed, round).get(peer)
         return make_plan(round, peer, {} if partner is None else {partner: 0.5})
 
-    def control_graph(self, round: int) -> Topology:
-        return self._union
-
-    def links(self, round: int, peer: int) -> tuple[int, ...]:
-        return self._union.neighbors(peer)
-
     def digest(self) -> str:
         return digest_of("random pairs", self.num_peers, self.seed)
 
 
-@lru_cache(maxsize=64)
+@lru_cache(maxsize=64)  # a simulator calls this for each of its peers
 def _random_pairs(n: int, seed: int, round: int) -> Mapping[int, int]:
-    """Divide n peers into random pairs for a round, and return the partner of each peer. The results are cached, because a simulator needs
-    them for each of its peers."""
+    """Divide n peers into random pairs for a round, and return the partner of each peer."""
     order = sorted(range(n), key=lambda i: stable_seed(seed, "pairs", round, i))
-    pairs = list(zip(order[::2], order[1::2], strict=False))
-    return {**dict(pairs), **{j: i for i, j in pairs}}
+    return partners_in(zip(order[::2], order[1::2], strict=False))
