@@ -37,12 +37,7 @@ from grapevine.training.chunk import Chunk
 
 
 class InFlight(StrEnum):
-    """What happens to the chunk that a peer is computing when its round closes. These are the values of --in-flight.
-
-    carry: the chunk counts in the next round. Its gradient is then one or more rounds old.
-    redo: the chunk is dropped, and its samples are computed again. A peer that is too slow for this carries the chunk.
-    drain: the round closes only when the chunk is finished.
-    """
+    """The values of --in-flight: what happens to the chunk that a peer is computing when its round closes."""
 
     CARRY = "carry"
     REDO = "redo"
@@ -50,10 +45,7 @@ class InFlight(StrEnum):
 
 
 class Verdict(StrEnum):
-    """What happened to a chunk after its computation.
-
-    COUNTED: its gradient counts in a round. REDO: its gradient was dropped, and the same samples must be computed again. NONFINITE: its
-    gradient was dropped, because the gradient or the loss is NaN or infinite."""
+    """What happened to a chunk after its computation. After REDO, the same samples must be computed again."""
 
     COUNTED = "counted"
     REDO = "redo"
@@ -85,8 +77,7 @@ class Samples(NamedTuple):
 
 @dataclass(slots=True)
 class _Running:
-    """The chunk that is being computed now. read_round: the round to which its parameters belong. is_outdated: whether its gradient will be
-    dropped, because its round has closed."""
+    """The chunk that is being computed. read_round: the round of its parameters. is_outdated: whether its gradient will be dropped."""
 
     num_samples: int
     read_round: int
@@ -131,20 +122,16 @@ class LocalSteps:
     _clock: int = field(init=False, default=0)
 
     def open(self, start: Tensor, samples_clock: int) -> None:
-        """Begin a round: copy `start`, the peer's model x_i(k) [d], to y. `start` must not change until the round is closed.
-
-        samples_clock: the number of samples on which the cluster has trained. The learning rate depends on it. Within a round, the peer can
-        only estimate this number: it adds its own samples of the round, times the number of peers."""
+        """Begin a round: copy `start`, the peer's model x_i(k) [d], to y. `start` must not change until the round is closed."""
         self.params.copy_(start)
         self._start, self._clock = start, samples_clock
 
     def step(self, grad_sum: Tensor, num_samples: int, round_samples: int) -> None:
         """Make one optimizer step. With the weighting `samples`, its gradient is `grad_sum` / B; with `peers`, it is the mean.
 
-        grad_sum [d]: the sum of the gradients of a batch, or of its finished part if the round has closed early. It may be changed.
-        num_samples: the number of samples in this sum.
-        round_samples: how many samples this peer has computed in this round, including these."""
+        grad_sum [d]: the sum over num_samples. It may be changed. round_samples: the samples of this round so far, including these."""
         divisor = self.batch_size if self.weighting == "samples" else num_samples
+        # Within a round, the peer can only estimate the samples of the cluster, from its own ones.
         self.optimizer.step(grad_sum, self._clock + self.num_peers * round_samples, 1.0 / divisor)
 
     def displacement(self, out: Tensor) -> Tensor:
@@ -243,7 +230,6 @@ class Accumulator:
 
     @property
     def local_optimizer(self) -> Optimizer | None:
-        """The optimizer that makes the local steps of this peer, if there are any."""
         return self._local.optimizer if self._local else None
 
     @property
@@ -268,9 +254,7 @@ class Accumulator:
     def open(self, round: int, params: Tensor | None = None, samples_clock: int = 0) -> None:
         """Open a round. A closed round may open again with other parameters, but only if no later one has been open.
 
-        params: x_i(k), the parameters [d] of this peer. They must not change until the round closes. Only local steps need them.
-        samples_clock: the number of samples on which the cluster has trained. The learning rate of local steps depends on it.
-        """
+        params: x_i(k) [d]. samples_clock: the number of samples on which the cluster has trained. Only local steps need these two."""
         if self.is_open or round < self._round:
             raise RuntimeError(f"round {round} cannot open: round {self._round} is open or closed already.")
         self._round, self.is_open = round, True
@@ -287,11 +271,8 @@ class Accumulator:
         self._samples["started"] += num_samples
 
     def finish(self, chunk: Chunk) -> Verdict:
-        """Add the gradient of a computed chunk to the sum, or drop it. Return what happened to the chunk. This takes d additions.
-
-        If the chunk completes a batch, make the local step of this batch."""
-        expected = None if self._running is None else self._running.num_samples
-        if self._running is None or expected != chunk.num_samples:
+        """Add the gradient of the chunk in flight to the sum, or drop it. If the chunk completes a batch, make its local step."""
+        if self._running is None or self._running.num_samples != chunk.num_samples:
             raise RuntimeError(f"a chunk of {chunk.num_samples} samples was finished, but not started.")
         if self.is_outdated:
             return self.drop()
@@ -299,11 +280,8 @@ class Accumulator:
         return self._add(chunk, [running.read_round])
 
     def count(self, num_chunks: int, fused: Chunk) -> Verdict:
-        """Add the gradients of several chunks to the sum. They were computed together, at the parameters of the open round. fused: the sum
-        of their gradients and losses.
-
-        num_chunks is at most `chunks_to_step`. Only the simulator calls this, because it knows in advance how many chunks will be
-        finished."""
+        """Add at most `chunks_to_step` chunks of the open round that were never in flight. fused: their sum. Only the simulator calls this,
+        because it knows in advance how many chunks will be finished."""
         if not self.is_open or self._running is not None:
             raise RuntimeError("several chunks can be counted only in an open round, and only if no chunk runs.")
         self._samples["started"] += fused.num_samples
@@ -345,9 +323,7 @@ class Accumulator:
         return Verdict.REDO
 
     def close(self, round: int, reason: str) -> Accumulated:
-        """Close the round. Return the sum of the gradients that count in it, or with local steps the sum of the steps.
-
-        The returned vector [d] stays unchanged until the next close."""
+        """Return the sum of the gradients of the round, or of its local steps. The vector [d] stays unchanged until the next close."""
         if not self.is_open or round != self._round:
             raise RuntimeError(f"round {round} cannot close: it is not open.")
         if self._running is not None:
@@ -371,9 +347,7 @@ class Accumulator:
         return Accumulated(grad_sum, done.num_samples, num_chunks, done.loss_sum, staleness, reason, displacement)
 
     def revoke(self, num_samples: int, fate: str = "abandoned") -> None:
-        """Correct the statistics: num_samples of the samples that `close` has returned are not in any update of the model.
-
-        fate: how to count them now, `abandoned` or `dropped`."""
+        """Count so many of the samples that `close` has returned as `abandoned` or `dropped`, because they are in no update."""
         self._samples["applied"] -= num_samples
         self._samples[fate] += num_samples
 

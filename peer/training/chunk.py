@@ -15,8 +15,7 @@ from torch.utils.data import Dataset
 from grapevine.training.data import Indices, SampleStream
 from grapevine.training.flat import FlatModel
 from grapevine.training.reading import batch_reader
-from grapevine.training.seeding import seeded
-from grapevine.training.task import Task
+from grapevine.training.task import Task, seeded
 
 
 class Chunk(NamedTuple):
@@ -73,11 +72,7 @@ class LocalGradientWorker:
         """Do nothing. `GradientProcess` has a method with the same name that ends its process."""
 
     def compute(self, indices: Indices, seed: int = 0, position: int = 0) -> Chunk:
-        """Compute the gradient of the samples with these indices [b] in the data set.
-
-        seed: for the random numbers that the code of the task draws, for instance for dropout.
-        position: how many samples this peer has used before these.
-        Raises every error that the code of the task raises."""
+        """Compute the gradient of the samples with these indices [b]. seed, position: see `SampleStream`. Raises the errors of the task."""
         chunk = self.compute_on_device(indices, seed, position)
         return chunk._replace(gradient=chunk.gradient.cpu())
 

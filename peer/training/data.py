@@ -39,8 +39,7 @@ class PartitionError(ValueError):
 
 
 def generator(seed: int, purpose: str, *index: int) -> np.random.Generator:
-    """Return a random generator that depends only on these arguments. So it gives the same numbers on every machine. Different arguments
-    give independent numbers."""
+    """Return a random generator that depends only on these arguments. Different arguments give independent numbers."""
     return np.random.Generator(np.random.PCG64(np.random.SeedSequence(stable_seed(seed, purpose, *index))))
 
 
@@ -177,7 +176,7 @@ class SampleStream:
 
     @property
     def seed(self) -> int:
-        """The seed for the random numbers that the code of the task draws while it computes the next gradient (seeding.py)."""
+        """The seed for the random numbers that the code of the task draws while it computes the next gradient (`seeded`)."""
         return stable_seed(self._seed, "draws", self._peer, self.position)
 
     def seek(self, position: int) -> None:
@@ -187,8 +186,7 @@ class SampleStream:
         self._returned.clear()
 
     def take_part(self, position: int, num_samples: int) -> None:
-        """Let `next` return so many samples. position: the position of the first one in the common order, if the peers share their
-        batches."""
+        """Let `next` return so many samples. position: that of the first one in the common order, if the peers share their batches."""
         self.chunk_samples = num_samples
         if self.stride is not None:
             self.seek(position)

@@ -9,6 +9,7 @@ vector does not contain integer buffers (BatchNorm's number of batches) and non-
 from __future__ import annotations
 
 import hashlib
+import itertools
 import json
 import math
 from collections.abc import Callable
@@ -54,25 +55,16 @@ class Layout:
 
     def parameters(self, vector: Tensor) -> dict[str, nn.Parameter]:
         """Return the trainable parameters that a vector [d] contains, by name, for an optimizer of torch. They are views of the vector."""
-        views, params = self.views(vector), {}
-        offset = 0
-        for name, size in zip(self.names, self.sizes, strict=True):
-            if offset == self.num_params:
-                break
-            params[name] = nn.Parameter(views[name])
-            offset += size
-        return params
+        starts = itertools.accumulate(self.sizes, initial=0)
+        views = zip(self.views(vector).items(), starts, strict=False)
+        return {name: nn.Parameter(view) for (name, view), start in views if start < self.num_params}
 
 
 class FlatModel:
-    """A model whose parameters and float buffers are views of one vector [d]. So a change of the vector changes the model. At first, the
-    vector has the values of the given module.
+    """A model whose parameters and float buffers are views of one vector [d]. At first, the vector has the values of the given module.
 
-    memory: a function that returns this number of zeros as a vector on the CPU. It is called for the vector and for its gradient. By
-    default, both are allocated on the device of the module.
-
-    Raises TaskError if a tensor is not float32, not initialised or not finite, or if the module has no trainable parameter.
-    """
+    memory: returns so many zeros on the CPU, for the vector and for its gradient. By default, both are on the device of the module.
+    Raises TaskError if a tensor is not float32, not initialised or not finite, or if the module has no trainable parameter."""
 
     def __init__(self, module: nn.Module, memory: Callable[[int], Tensor] | None = None) -> None:
         self.module = module

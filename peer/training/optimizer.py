@@ -28,10 +28,9 @@ class MasterOptimizer:
     def __init__(
         self, task: Task, layout: Layout, x: Tensor, name: str = "sgd", lr: float = 0.1, planned: int | None = None
     ) -> None:
-        """planned: on how many samples the cluster will train in the whole run, if this is known. Schedules for the learning rate need
-        it."""
+        """planned: see `Task.learning_rate_factor`."""
         self._task = task
-        self._layout = layout
+        self.num_params = layout.num_params
         self._x = x
         self._planned: tuple[int | None, ...] = (planned,)
         try:
@@ -43,28 +42,18 @@ class MasterOptimizer:
         self._params = list(self._named.values())
         self._sizes = [p.numel() for p in self._params]
         self._name, self._lr = name, lr
-        self._plain = alike and name == "sgd"
+        self.is_plain_sgd = alike and name == "sgd"  # a step is x - lr g, with one learning rate for all parameters
         self.is_builtin = alike  # whether the task uses one of `OPTIMIZERS`
-        self._base_lrs = [lr] if self._plain else [float(group["lr"]) for group in self._optimizer.param_groups]
+        self._base_lrs = [lr] if self.is_plain_sgd else [float(group["lr"]) for group in self._optimizer.param_groups]
 
     @cached_property
     def _optimizer(self) -> Optimizer:
         return self._task.optimizer(self._named, self._name, self._lr)
 
     @property
-    def is_plain_sgd(self) -> bool:
-        """Whether a step is x - lr g, with one learning rate for all parameters."""
-        return self._plain
-
-    @property
     def scales_with_gradient(self) -> bool:
         """Whether half the gradient gives half the step. This is so with SGD, also with momentum."""
-        return self._plain or isinstance(self._optimizer, torch.optim.SGD)
-
-    @property
-    def num_params(self) -> int:
-        """The number of elements of x that are parameters. The float buffers follow them."""
-        return self._layout.num_params
+        return self.is_plain_sgd or isinstance(self._optimizer, torch.optim.SGD)
 
     def learning_rate_factor(self, samples_clock: int) -> float:
         """Return the factor for the learning rate after the cluster has trained on this number of samples."""
@@ -72,45 +61,39 @@ class MasterOptimizer:
 
     def learning_rate(self, samples_clock: int) -> float:
         """Return the learning rate of plain SGD after the cluster has trained on this number of samples."""
-        if not self._plain:
+        if not self.is_plain_sgd:
             raise RuntimeError("only plain SGD has one learning rate for all parameters.")
         return self._base_lrs[0] * self.learning_rate_factor(samples_clock)
 
     @torch.no_grad()
     def step(self, gradient: Tensor, samples_clock: int, scale: float = 1.0) -> None:
-        """Make one step with the mean gradient, which is scale * `gradient` [d]. Optimizers other than plain SGD change `gradient` in
-        place.
-
-        samples_clock: the number of samples on which the cluster has trained. The learning rate depends on it."""
+        """Make one step with the mean gradient, scale * `gradient` [d]. Optimizers other than plain SGD change `gradient` in place."""
         factor = self.learning_rate_factor(samples_clock)
-        num_params = self._layout.num_params
-        if self._plain:
+        num_params = self.num_params
+        if self.is_plain_sgd:
             self._x[:num_params].add_(gradient[:num_params], alpha=-self._base_lrs[0] * factor * scale)
         else:
             for group, base in zip(self._optimizer.param_groups, self._base_lrs, strict=True):
                 group["lr"] = base * factor
-            parameters = gradient[:num_params]
-            self._step(parameters if scale == 1.0 else parameters.mul_(scale))
-        if self._layout.num_buffers:
+            mean = gradient[:num_params] if scale == 1.0 else gradient[:num_params].mul_(scale)
+            for param, part in zip(self._params, torch.split(mean, self._sizes), strict=True):
+                param.grad = part.view(param.shape)
+            self._optimizer.step()
+            for param in self._params:
+                param.grad = None  # the memory of the gradient is used again elsewhere
+        if num_params < len(self._x):
             self._x[num_params:].add_(gradient[num_params:], alpha=-scale)
-
-    def _step(self, gradient: Tensor) -> None:
-        for param, part in zip(self._params, torch.split(gradient, self._sizes), strict=True):
-            param.grad = part.view(param.shape)
-        self._optimizer.step()
-        for param in self._params:
-            param.grad = None  # the memory of the gradient is used again elsewhere
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state of torch's optimizer, for instance its momenta. The result contains the tensors themselves, so copy them before
         the next step."""
-        return {"state": {}, "param_groups": []} if self._plain else self._optimizer.state_dict()
+        return {"state": {}, "param_groups": []} if self.is_plain_sgd else self._optimizer.state_dict()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load a state that `state_dict` has returned, for instance in an earlier process. The configured learning rate stays the same.
 
         Raises ValueError if the state comes from another kind of optimizer. The present state is then unchanged."""
-        if self._plain:
+        if self.is_plain_sgd:
             return
         before = copy.deepcopy(self._optimizer.state_dict())
         try:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+import itertools
 import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
-from itertools import islice
 from typing import Any, Final, TypeAlias, cast
 
 import torch
@@ -95,10 +95,8 @@ class WorkerReader:
 
     def read(self, indices: Indices, position: int = 0) -> Batch:
         order = self._order
-        if (position, len(indices)) != (
-            self._position,
-            order.chunk_samples,
-        ):  # the first batch, or not the expected one
+        is_expected = position == self._position and len(indices) == order.chunk_samples
+        if not is_expected:
             order.seek(position)
             order.chunk_samples = len(indices)
             self._batches = iter(())  # ends the workers of the previous DataLoader, and its threads
@@ -110,25 +108,16 @@ class WorkerReader:
             if sys.platform != "linux":  # other systems can't fork, or not safely
                 context = "spawn"
             options = {"multiprocessing_context": context, **self._options}
-            loader = DataLoader(self._dataset, batch_sampler=_BatchSampler(self._order), **options)
-            self._batches = iter(loader)
+            sampler = (order.next().tolist() for _ in itertools.count())
+            self._batches = iter(DataLoader(self._dataset, batch_sampler=sampler, **options))
         self._position = position + (order.stride or len(indices))
         return Batch.of(next(self._batches))
-
-
-class _BatchSampler:
-    """Yields the indices of the samples in each batch of a peer, without an end, for a DataLoader."""
-
-    def __init__(self, stream: SampleStream) -> None:
-        self._stream = stream
-
-    def __iter__(self) -> Iterator[list[int]]:
-        while True:
-            yield self._stream.next().tolist()
 
 
 def first_samples(dataset: Dataset[Any], most: int) -> Dataset[Any]:
     """Return the data set, or the first samples of a stream. most: how many samples of a stream to use; 0: EVALUATED_SAMPLES."""
     if not isinstance(dataset, IterableDataset):
         return dataset
-    return cast("Dataset[Any]", list(islice(dataset, most or EVALUATED_SAMPLES)))  # a list has the same methods
+    return cast(
+        "Dataset[Any]", list(itertools.islice(dataset, most or EVALUATED_SAMPLES))
+    )  # a list has the same methods

@@ -39,8 +39,7 @@ _EXAMPLE = "write for instance '0=4x', 'all=exp:1.0', '1,3-5=pareto:2' or '2=pau
 
 
 class StragglerError(ValueError):
-    """A value of --straggler, or a file with measured times, is invalid. The message is one sentence. For --straggler, it contains an
-    example."""
+    """A value of --straggler, or a file with measured times, is invalid. The message is one sentence."""
 
 
 class TraceEnded(StragglerError):
@@ -56,7 +55,6 @@ class Trace:
     num_lines: int
 
     def of(self, chunk: int) -> float:
-        """Return how many seconds the chunk with this number takes. The first chunk has the number 0. Raises TraceEnded."""
         if chunk >= len(self.seconds):
             raise TraceEnded(
                 f"{self.file}, line {self.num_lines}: the trace ends after {len(self.seconds)} chunks, but the run needs more; "
@@ -67,9 +65,7 @@ class Trace:
 
 @dataclass(frozen=True, slots=True)
 class Draw:
-    """A random factor by which chunks of a peer take longer. It is drawn for each batch, or for each chunk if the kind is `chunk-exp`.
-
-    kind, first, second: the name and the numbers in the value of --straggler. For example, `bimodal:0.1,10` gives "bimodal", 0.1 and 10."""
+    """A random factor by which chunks take longer. For example, `bimodal:0.1,10` is Draw("bimodal", 0.1, 10)."""
 
     kind: str
     first: float
@@ -94,18 +90,14 @@ class Draw:
 
 @dataclass(frozen=True, slots=True)
 class Pause:
-    """A time in which a peer computes nothing.
-
-    begin: when it begins, in seconds since the start of the run. length: its duration in seconds. period: the pause repeats after this many
-    seconds; 0: it does not repeat."""
+    """A time in which a peer computes nothing, in seconds since the start of the run. period: 0 if the pause does not repeat."""
 
     begin: float
     length: float
     period: float = 0.0
 
     def next(self, now: float) -> tuple[float, float]:
-        """Return (begin, end) of the pause at the time `now`. If there is none, return those of the next pause; (inf, inf) if no pause
-        follows."""
+        """Return (begin, end) of the pause at this time, or else of the next one; (inf, inf) if none follows."""
         begin = self.begin
         if self.period and now >= begin + self.length:
             begin += self.period * math.floor((now - begin) / self.period)
@@ -134,8 +126,7 @@ class Slowness:
         return self.trace is not None or any(draw.kind == "chunk-exp" for draw in self.draws)
 
     def factor(self, batch: int, chunk: int = 0) -> float:
-        """Return how many times as long as usual a chunk takes. batch, chunk: the numbers of the batch and of the chunk since the start of
-        the run."""
+        """Return how many times as long as usual a chunk takes. Batches and chunks are counted from the start of the run."""
         factor = self.constant
         for which, draw in enumerate(self.draws):
             at = (batch, which, chunk) if draw.kind == "chunk-exp" else (batch, which)
@@ -148,8 +139,7 @@ class Slowness:
         return (nominal if self.trace is None else size * self.trace.of(chunk)) * self.factor(batch, chunk)
 
     def finish(self, begin: float, seconds: float) -> float:
-        """Return the time at which a computation ends. begin: when it starts. seconds: how long it takes without pauses. During a pause of
-        the peer, it makes no progress."""
+        """Return when a computation of so many seconds ends. During a pause of the peer, it makes no progress."""
         if not self.pauses:
             return begin + seconds
         now = self._after_pause(begin)
@@ -194,10 +184,7 @@ def _targets(spec: str, target: str, num_peers: int) -> list[int]:
 
 
 def _slowed(peer: Slowness, spec: str, effect: str, place: float) -> Slowness:
-    """Add an effect to the delays of a peer, and return the new delays.
-
-    spec: the whole value of --straggler, for error messages. effect: its part after `=`. place: where the peer is among the peers of this
-    value, from 0 (first) to 1 (last)."""
+    """Add the effect of a spec to the delays of a peer. place: where the peer is among those of the spec, from 0 (first) to 1 (last)."""
     if effect.startswith("trace:"):
         return replace(peer, trace=_trace(spec, effect.removeprefix("trace:")))
     effect = effect.replace(" ", "")

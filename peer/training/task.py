@@ -10,6 +10,8 @@ import importlib
 import inspect
 import math
 import os
+import random
+import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -24,7 +26,6 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset, IterableDataset, TensorDataset, default_collate
 
 from grapevine.topology.suggestion import closest_name
-from grapevine.training.seeding import preserved_generator
 from grapevine.user_modules import searched_first
 
 Optimizer: TypeAlias = torch.optim.Optimizer
@@ -44,6 +45,8 @@ BUILT_IN: Mapping[str, str] = MappingProxyType(
         "digits-cnn": "grapevine.training.tasks.digits:DigitsCNN",
     }
 )
+#: The random generators are global in a process, and several peers may share a process, as in tests.
+_GENERATORS = threading.Lock()
 
 
 class TaskError(ValueError):
@@ -197,8 +200,7 @@ class Task(ABC):
 
 
 def suggest(word: str, choices: Iterable[str]) -> str:
-    """Return a hint for a name that the user has misspelt: "did you mean 'x'? (valid: ...)". word: the misspelt name. choices: the valid
-    names."""
+    """Return a hint for a misspelt name: "did you mean 'x'? (valid: ...)"."""
     names = sorted(choices)
     valid = "valid: " + ", ".join(names) if names else "there is nothing to choose from"
     close = closest_name(word, names)
@@ -214,6 +216,29 @@ def num_samples(dataset: Dataset[Any]) -> int:
     return len(dataset)
 
 
+@contextmanager
+def seeded(seed: int, device: torch.device) -> Iterator[None]:
+    """Seed the global generators of `random`, numpy, torch and this device for the code of a task, for instance for dropout.
+
+    The seed of a chunk depends on the run, the peer and the position in its data. So the simulator draws the same numbers as the daemon,
+    and so does a chunk that is computed again. Generators that the task creates itself are not seeded."""
+    with _GENERATORS:
+        random.seed(seed)
+        np.random.seed(seed & 0xFFFFFFFF)
+        # torch.manual_seed would also store a call for each unused accelerator, every time.
+        torch.default_generator.manual_seed(seed)
+        if device.type == "cuda":
+            torch.cuda.manual_seed(seed)
+        yield
+
+
+@contextmanager
+def preserved_generator() -> Iterator[None]:
+    """Restore the state of torch's global random generator at the end of a `with` block."""
+    with _GENERATORS, torch.random.fork_rng(devices=[]):
+        yield
+
+
 def _has_accelerators() -> bool:
     """Return whether this build of torch supports an accelerator. This does not check whether the machine has one."""
     built = torch.backends.cuda.is_built() or torch.backends.mps.is_built()  # type: ignore[no-untyped-call]
@@ -221,10 +246,7 @@ def _has_accelerators() -> bool:
 
 
 def build_model(task: Task, seed: int) -> nn.Module:
-    """Return a new model of the task. Its initial parameters depend only on the seed, and torch's global generator is not changed.
-
-    Raises TaskError if the code of the task fails.
-    """
+    """Return a new model whose parameters depend only on the seed. torch's global generator is not changed. Raises TaskError."""
     with preserved_generator():
         # torch.manual_seed would store this call, with its stack, for each kind of accelerator that this build of torch does not support.
         seed_all = torch.manual_seed if _has_accelerators() else torch.default_generator.manual_seed
@@ -260,11 +282,8 @@ def load_task(spec: str, *, check: bool = True) -> Task:
 
 
 def check_task(task: Task) -> Dataset[Any]:
-    """Compute the loss of two training samples with a temporary model, to find mistakes in a task. Return the training set, because loading
-    it again may take long.
-
-    Raises TaskError if data, model or loss fail, or do not follow the rules in `Task`.
-    """
+    """Compute the loss of two training samples with a temporary model, and raise TaskError if the task has a mistake. Return the training
+    set, because loading it again may take long."""
     module = build_model(task, seed=0)
     dataset, samples = _two_samples(task, "train_data")
     _two_samples(task, "test_data")

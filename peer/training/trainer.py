@@ -41,14 +41,8 @@ from grapevine.training.stragglers import Slowness
 class ChunkEvent:
     """The report of the trainer on one chunk.
 
-    round: the round to which the parameters of the chunk belong.
-    verdict: what happened to the chunk. None: its computation has failed.
-    staleness: how many rounds after this one the chunk counts.
-    quota_done: whether the round in which it counts now has all the chunks that it needs.
-    nonfinite_in_a_row: the number of successive chunks with NaN or infinite gradients, up to this one.
-    started, finished: times of the trainer's clock (perf_counter).
-    error: the exception that the code of the task has raised. The trainer has then stopped.
-    """
+    round: the round of its parameters. verdict: None if the code of the task has raised `error`. The trainer has then stopped.
+    staleness, quota_done, nonfinite_in_a_row: as in `Accumulator`. started, finished: times of the trainer's clock (perf_counter)."""
 
     round: int
     verdict: Verdict | None
@@ -70,12 +64,10 @@ class Clock:
     """The clock of the trainer. Tests replace it by one with virtual time."""
 
     def now(self) -> float:
-        """Return the time in seconds. It never decreases."""
         return time.perf_counter()
 
     def wait(self, condition: threading.Condition, seconds: float | None) -> None:
-        """Wait until another thread notifies the condition, or until this many seconds have passed (None: no limit). The caller must hold
-        the condition."""
+        """Wait for the condition, which the caller must hold, at most so many seconds."""
         condition.wait(seconds)
 
 
@@ -98,7 +90,6 @@ class _Seconds(NamedTuple):
     since: float = 0.0
 
     def until(self, now: float) -> tuple[float, float]:
-        """Return how many seconds the trainer has computed, and how many it was idle, until the time `now`."""
         latest = now - self.since
         return (
             self.computing + (latest if self.state == "computing" else 0.0),
@@ -109,12 +100,8 @@ class _Seconds(NamedTuple):
 class _Work(NamedTuple):
     """A chunk whose computation has started.
 
-    number, batch: the numbers of the chunk and of its batch since the start of the run.
-    indices: its samples, as indices of the data set.
-    seed: for the random numbers that the code of the task draws.
-    position: how many samples this peer has used before the chunk.
-    begin: when it should start according to the emulated delays. started: when it has really started.
-    """
+    number, batch: the numbers of the chunk and of its batch since the start of the run. indices, seed, position: from the `SampleStream`.
+    begin: when it should start according to the emulated delays. started: when it has really started."""
 
     number: int
     round: int
@@ -127,11 +114,7 @@ class _Work(NamedTuple):
 
 
 class Trainer:
-    """Computes the gradients of one peer in its own thread. It computes them while a round is open, and sums them for each round.
-
-    chunk_seconds: the emulated time of a chunk. 0: a chunk takes its real time.
-    notify: the thread calls this after each chunk.
-    """
+    """Computes the gradients of one peer while a round is open. chunk_seconds: the emulated time of a chunk; 0: its real time."""
 
     def __init__(
         self,
@@ -207,7 +190,6 @@ class Trainer:
         round before is still being computed, its computation continues.
 
         lock: the thread holds it while it copies the parameters, before the next computation. With local steps, they are copied at once.
-        samples_clock: the number of samples on which the cluster has trained. The learning rate of local steps depends on it.
         """
         with self._condition:
             self._accumulator.open(round, params, samples_clock)
@@ -227,14 +209,8 @@ class Trainer:
             self._condition.notify_all()
 
     def close(self, round: int, reason: str) -> Accumulated:
-        """Close the round and return the gradients that count in it. This does not wait for the gradient that is being computed.
-
-        What happens to that gradient depends on the mode (--in-flight):
-        carry: its computation continues, and it counts in a later round.
-        redo: its samples are computed again. If only an emulated delay is left, the delay ends at once.
-        drain: nothing may be computed at this time. So call `hold` before, and wait until `in_flight` is False. Otherwise this raises
-        RuntimeError.
-        """
+        """Close the round and return the gradients that count in it. With --in-flight drain, call `hold` before, and wait until `in_flight`
+        is False."""
         with self._condition:
             accumulated = self._accumulator.close(round, reason)
             self._condition.notify_all()
@@ -249,56 +225,42 @@ class Trainer:
 
     @property
     def position(self) -> int:
-        """How many of its samples this peer has finished. If the process of the peer ends, a new process continues there.
-
-        Samples do not count while their gradient is being computed, or before `close` has returned it. A new process computes them again.
-        """
+        """How many samples `close` has returned, or were dropped. If the process of the peer ends, a new process continues there."""
         with self._condition:
             return self._stream.position - self._accumulator.in_flight_samples - self._accumulator.pending_samples
 
     def seek(self, position: int) -> None:
-        """Skip the samples that an earlier process of this peer has finished. position: the `position` of the trainer in that process. Call
-        this before the first call of `open`."""
+        """Continue at the `position` of an earlier process of this peer. Call this before the first call of `open`."""
         self._position = position
 
     @property
     def local_optimizer(self) -> Optimizer | None:
-        """The optimizer that makes the local steps of this peer. None if the algorithm makes the steps."""
         return self._accumulator.local_optimizer
 
     @property
     def in_flight(self) -> bool:
-        """Whether a gradient is being computed."""
         return self._accumulator.in_flight
 
     @property
     def quota_chunks(self) -> int:
-        """The number of chunks in a full round."""
         return self._accumulator.quota_chunks
 
     @property
     def quota_done(self) -> bool:
-        """Whether the open round has all the chunks that it needs."""
         return self._accumulator.quota_done
 
     def revoke(self, num_samples: int, fate: str = "abandoned") -> None:
-        """Correct the statistics: num_samples of the samples that the last `close` returned are not in any update of the model, for
-        instance because the exchange has failed.
-
-        fate: how to count them now, `abandoned` or `dropped`."""
         with self._condition:
             self._accumulator.revoke(num_samples, fate)
 
     @property
     def samples(self) -> Samples:
-        """How many samples this peer has computed, and what happened to them."""
         return self._accumulator.samples
 
     @property
     def seconds(self) -> tuple[float, float]:
-        """How many seconds the trainer has computed, and how many it was idle.
-
-        Both are 0 before the first call of `open`. After that, their sum is the time from `begin` until now, or until `stop`."""
+        """How many seconds the trainer has computed, and how many it was idle, from `begin` until now or `stop`. 0 before the first
+        `open`."""
         return self._seconds.until(self._clock.now())
 
     def _run(self) -> None:
@@ -327,8 +289,8 @@ class Trainer:
         return None
 
     def _wait_for_work(self) -> float | None:
-        """Wait until the computation of the next gradient can begin. Return the time at which it should begin according to the emulated
-        delays, or None if the trainer stops."""
+        """Wait until the next chunk can begin. Return when it should begin according to the emulated delays, or None if the trainer
+        stops."""
         with self._condition:
             while not self._stopping and not self._has_work():
                 self._nominal_end = None
@@ -377,17 +339,13 @@ class Trainer:
             return self._event(work, verdict, staleness, chunk.loss_sum)
 
     def _seconds_of(self, work: _Work, computed: float) -> float:
-        """Return how many seconds the computation must take on the emulated device. computed: the time at which the gradient was really
-        finished. Raises TraceEnded."""
+        """Return how long a chunk takes on the emulated device. computed: when it was really finished. Raises TraceEnded."""
         size = len(work.indices) / self._chunk_samples
         nominal = size * self._chunk_seconds or computed - work.started
         return self._slowness.chunk_seconds(nominal, work.batch, work.number, size)
 
     def _emulate(self, work: _Work, seconds: float, computed: float) -> None:
-        """Wait until the time that the emulated device needs for a gradient is over. The wait ends early if the trainer stops, or if the
-        gradient will be dropped.
-
-        seconds: the time that the device needs. computed: when the gradient was really finished."""
+        """Wait until the emulated device has finished a chunk, until the trainer stops, or until the gradient is outdated."""
         deadline = self._planned_end(work, seconds)
         self._nominal_end = max(deadline, computed)
         while not self._stopping and not self._accumulator.is_outdated:
@@ -397,7 +355,6 @@ class Trainer:
             self._clock.wait(self._condition, left)
 
     def _planned_end(self, work: _Work, seconds: float) -> float:
-        """Return when the emulated device finishes a chunk for which it needs so many seconds."""
         origin = self._began_at or 0.0
         return origin + self._slowness.finish(work.begin - origin, seconds)
 
