@@ -1,5 +1,4 @@
-"""The runs of a comparison, and the files with their results. In the code, a run is called a cell: a combination of scenario, algorithm,
-closing policy and seed."""
+"""The runs of a comparison, and the files with their results."""
 
 from __future__ import annotations
 
@@ -27,23 +26,19 @@ class Cell:
     def key(self) -> str:
         """The name of the run in file names and messages. It is unique, even if scenario files in two folders have the same name."""
         path = Path(self.scenario)
-        name = path.stem if path.name == self.scenario and not path.suffix else f"{path.stem}-{_short(self.scenario)}"
+        digest = hashlib.sha256(self.scenario.encode()).hexdigest()[:8]
+        name = path.stem if path.name == self.scenario and not path.suffix else f"{path.stem}-{digest}"
         return f"{name}-{self.algorithm}-{self.closing}-{self.seed}"
 
     @property
     def label(self) -> str:
-        """The name of the method in tables and plots. A method is a combination of algorithm and closing policy."""
+        """The name of the method in tables and plots."""
         return f"{self.algorithm} {self.closing}"
-
-
-def _short(text: str) -> str:
-    return hashlib.sha256(text.encode()).hexdigest()[:8]
 
 
 @dataclass(frozen=True, slots=True)
 class CellResult:
-    """The result of one run of a comparison. report: the report of the run, see docs/reference/report.md. theory: the speed that the run
-    should have in theory, see peer/compare/theory.py."""
+    """report: see docs/reference/report.md. theory: the speed that the run should have, see theory.py."""
 
     cell: Cell
     report: Mapping[str, Any]
@@ -51,11 +46,8 @@ class CellResult:
 
 
 def matrix(scenarios: Iterable[str], algorithms: Sequence[str], closings: Sequence[str], seeds: int) -> list[Cell]:
-    """Return all combinations of scenario, algorithm, closing policy and seed, in the order in which they run.
-
-    seeds: the number of seeds. For each scenario and seed, all methods (an algorithm with a closing policy) run one after the other. So if
-    the machine becomes slower later, this affects all methods equally. Algorithms without common rounds have no closing policy, so they run
-    only once for each scenario and seed."""
+    """Return all runs in their order. All methods of a scenario and seed run one after the other, so a machine that becomes slower affects
+    them equally. Algorithms without common rounds have no closing policy."""
     return [
         Cell(scenario, algorithm, closing, seed)
         for scenario in scenarios

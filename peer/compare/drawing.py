@@ -11,7 +11,7 @@ from __future__ import annotations
 import io
 import re
 import warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -28,7 +28,7 @@ from grapevine.compare.cells import CellResult
 INK, MUTED, GRID, PAPER = "#1b1f24", "#5c6470", "#dfe2e6", "#fefefe"
 #: The palette of Okabe & Ito, without yellow, which is too pale for a line, and without black, which is the colour of the text.
 OKABE_ITO = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#56b4e9", "#e69f00")
-COMPUTING, WAITING, HATCH, EXCHANGING = OKABE_ITO[0], "#f7c65b", "#4a3500", INK
+WAITING, HATCH = "#f7c65b", "#4a3500"
 MARKERS = "osD^vP"
 DASHES: dict[str, str | tuple[int, tuple[float, ...]]] = {
     "first": "-",
@@ -81,12 +81,14 @@ class Method:
     marker: str
     dashes: Any
 
+    @property
+    def peers(self) -> Sequence[Mapping[str, Any]]:
+        return self.typical.report.get("peers") or ()
+
 
 @contextmanager
 def style(name: str) -> Iterator[None]:
-    """A context with the common style of all plots. Create and save each figure in this context.
-
-    name: matplotlib derives the ids in the SVG file from this text. So the file is the same each time it is written."""
+    """Create and save each figure in this context. matplotlib derives the ids in the SVG file from `name`, so they are repeatable."""
     with matplotlib.rc_context({**_RC, "svg.hashsalt": name}), warnings.catch_warnings():
         warnings.filterwarnings("ignore", message="Glyph .* missing")
         yield
@@ -154,11 +156,8 @@ def save(figure: Figure, name: str, folder: Path) -> tuple[list[Path], str]:
 
 
 def inline(svg: str, name: str, description: str) -> str:
-    """Return an SVG file in a form that can be a part of an HTML page: with ids that no other plot has, with CSS variables for colours, and
-    without size and background.
-
-    name: the name of the plot, which makes the ids unique. description: the text for screen readers, with HTML characters already
-    escaped."""
+    """Return an SVG file as a part of an HTML page: with ids that begin with `name`, with CSS variables for colours, and without size and
+    background. description: the text for screen readers, already escaped."""
     svg = svg[svg.index("<svg") :]
     svg = re.sub(r"<style.*?</style>", "", svg, flags=re.DOTALL)
     svg = re.sub(r'\bid="', f'id="{name}-', svg)

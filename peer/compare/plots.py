@@ -1,7 +1,4 @@
-"""Draw the plots of a comparison: one figure for each kind of plot and each scenario.
-
-All figures have the same width, so that the page can show them side by side.
-"""
+"""Draw the plots of a comparison. All have the same width, so that the page can show them side by side."""
 
 from __future__ import annotations
 
@@ -13,17 +10,30 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
+from matplotlib.patches import Rectangle
 from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
 
 from grapevine.cluster.table import format_bytes
 from grapevine.compare import drawing
 from grapevine.compare.cells import CellResult
-from grapevine.compare.drawing import DASHES, FONT_SIZE, GRID, INK, MARKERS, OKABE_ITO, PAPER, WIDTH_POINTS, Method
-from grapevine.compare.gantt import gantt
+from grapevine.compare.drawing import (
+    DASHES,
+    FONT_SIZE,
+    GRID,
+    HATCH,
+    INK,
+    MARKERS,
+    MUTED,
+    OKABE_ITO,
+    PAPER,
+    WAITING,
+    WIDTH_POINTS,
+    Method,
+)
 from grapevine.compare.tables import format_number, grouped, median_run, seconds_text, seconds_to_target
 
 # Sizes are in points. ROW: the height of a label. LEFT, RIGHT: the margins of a figure. GUTTER: the width of the column with the names of
@@ -39,8 +49,7 @@ MAX_BARS = 8
 
 @dataclass(frozen=True, slots=True)
 class Plot:
-    """A plot that has been written to files. kind: a key of `DRAW`, or "time". scenario: the scenario that the plot shows, None if it shows
-    all. paths: its files. svg: the content of its SVG file."""
+    """A plot that has been written to files. kind: a key of `DRAW`, or "time". scenario: None if it shows all."""
 
     kind: str
     name: str
@@ -118,7 +127,7 @@ def _points(result: CellResult, x: str, y: str) -> list[tuple[float, float]]:
         for seen in result.report.get("curve") or ()
         if seen.get(x) is not None and seen.get(y) is not None and math.isfinite(seen[x]) and math.isfinite(seen[y])
     ]
-    step = -(-len(points) // MAX_POINTS) if points else 1
+    step = math.ceil(len(points) / MAX_POINTS) or 1
     return points[:-1:step] + points[-1:]
 
 
@@ -187,13 +196,10 @@ def _loss_axis(axes: Axes, target: float | None) -> None:
 def _draw_labels(
     axes: Axes, labels: Axes, ends: Mapping[Method, tuple[float, float]], texts: Mapping[Method, str]
 ) -> None:
-    """Draw the labels below the curves, each in its own row. A vertical line connects each label with the end of its curve.
+    """Draw the labels below the curves, each in its own row, and a vertical line from each label to the end of its curve.
 
-    A label is to the right of its vertical line if there is enough space, otherwise to the left. The rows contain, from top to
-    bottom:
-
-    1. the labels to the right of their lines, from the longest curve to the shortest one,
-    2. the other labels, from the shortest curve to the longest one."""
+    The upper rows have the labels that fit to the right of their lines, from the longest curve on. The others follow, from the shortest
+    on."""
     furthest = labels.get_xlim()[1]
     width = WIDTH_POINTS - LEFT - RIGHT
 
@@ -274,7 +280,7 @@ def _time_row(axes: Axes, y: float, method: Method) -> None:
 
 def bytes_per_peer(scenario: str, methods: Sequence[Method]) -> Figure | None:
     """Draw how many bytes each peer sent (a filled mark) and received (an empty mark), in the typical run of each method."""
-    peers = [method.typical.report.get("peers") or [] for method in methods]
+    peers = [method.peers for method in methods]
     most = max((row[n] for rows in peers for row in rows for n in ("bytes_sent", "bytes_received")), default=0)
     if not most:
         return None
@@ -298,9 +304,8 @@ def bytes_per_peer(scenario: str, methods: Sequence[Method]) -> Figure | None:
 
 
 def staleness(scenario: str, methods: Sequence[Method]) -> Figure | None:
-    """Draw how old gradients are when they are applied. The age (staleness) is the number of updates of the model since the computation of
-    the gradient began. There is a bar for each age, with the share of the gradients that had this age."""
-    drawn = [(method, counts) for method in methods if (counts := _staleness(method.typical))]
+    """Draw a bar for each staleness, with the share of the gradients that had it when they were applied."""
+    drawn = [(method, counts) for method in methods if (counts := _staleness(method))]
     if not drawn:
         return None
     last = max(max(counts) for _, counts in drawn)
@@ -318,10 +323,9 @@ def staleness(scenario: str, methods: Sequence[Method]) -> Figure | None:
     return figure
 
 
-def _staleness(result: CellResult) -> Counter[int]:
-    """Return how many gradients of a run had which staleness when they were applied, over all peers."""
+def _staleness(method: Method) -> Counter[int]:
     counts: Counter[int] = Counter()
-    for row in result.report.get("peers") or ():
+    for row in method.peers:
         for stale, chunks in (row.get("staleness") or {}).items():
             counts[int(stale)] += int(chunks)
     return +counts
@@ -345,9 +349,94 @@ def _bars(axes: Axes, method: Method, counts: Counter[int], bars: int) -> None:
     drawing.beside(axes, 2 - GUTTER, 0.3, method.label)
 
 
+# Plots with the activities of each peer over time: computing, waiting and exchanging.
+
+
+#: The number of rounds that a figure shows.
+ROUNDS = 4
+#: A panel shows at most this number of peers.
+MAX_PEERS = 8
+#: The height of the row of a peer, in points.
+STRIP = 13.0
+#: The margins of the panels.
+GANTT_LEFT, GANTT_RIGHT = 48.0, 46.0
+_ACTIVITIES = (("computing", OKABE_ITO[0], ""), ("waiting", WAITING, "/////"), ("exchanging", INK, ""))
+
+
+def gantt(scenario: str, methods: Sequence[Method]) -> Figure | None:
+    """Draw the activities of the peers in the typical run of each method of one algorithm, in panels with the same time axis."""
+    timed = [(method.label, [row for row in method.peers if row.get("timeline")]) for method in methods]
+    strips = [(label, peers[:MAX_PEERS]) for label, peers in timed if peers]
+    if not strips:
+        return None
+    begin, end = _window([peers for _, peers in strips])
+    heights = [STRIP * len(peers) for _, peers in strips]
+    figure = drawing.make_figure(44 + sum(heights) + 24 * len(strips) + 34)
+    title = f"{drawing.short(scenario)}, {drawing.clean(methods[0].algorithm)}"
+    most = max(len(method.peers) for method in methods)
+    drawing.heading(figure, title if most <= MAX_PEERS else f"{title}, {MAX_PEERS} of {most} peers")
+    _draw_legend(figure)
+    top = 44.0
+    for (label, peers), height in zip(strips, heights, strict=True):
+        drawing.heading(figure, label, top + 4, GANTT_LEFT, bold=False)
+        axes = drawing.place(figure, GANTT_LEFT, top + 20, WIDTH_POINTS - GANTT_LEFT - GANTT_RIGHT, height)
+        _panel(axes, peers, begin, end)
+        top += height + 24
+    axes.tick_params(labelbottom=True, bottom=True)
+    axes.set_xlabel("seconds since the start")
+    drawing.heading(figure, "idle", 48, WIDTH_POINTS - 29, bold=False)
+    return figure
+
+
+def _window(runs: Sequence[Sequence[Mapping[str, Any]]]) -> tuple[float, float]:
+    """Return when the time axis begins and ends: it has ROUNDS rounds of the run with the longest ones, from its third round on."""
+
+    def length(peers: Sequence[Mapping[str, Any]]) -> float:
+        return statistics.median(float(end - begin) for row in peers for begin, _, _, end in row["timeline"])
+
+    slowest = max(runs, key=length)
+    rounds = slowest[0]["timeline"]
+    begin = rounds[2][0] if len(rounds) > ROUNDS + 2 else rounds[0][0]
+    return begin, begin + max(ROUNDS * length(slowest), 1e-9)
+
+
+def _panel(axes: Axes, peers: Sequence[Mapping[str, Any]], begin: float, end: float) -> None:
+    for i, row in enumerate(peers):
+        y, half = STRIP * (i + 0.5), STRIP * 0.38
+        for times in row["timeline"]:  # when each activity begins, and when the round ends
+            if times[-1] < begin or times[0] > end:
+                continue
+            for (_, color, hatch), start, stop in zip(_ACTIVITIES, times, times[1:], strict=False):
+                if stop > start:
+                    axes.add_patch(_box(start, y - half, stop - start, 2 * half, color, hatch))
+            axes.plot([times[0]] * 2, [y - half, y + half], color=PAPER, linewidth=0.9, solid_capstyle="butt")
+        idle = row.get("idle_fraction")
+        text = "–" if idle is None else f"{idle:.0%}"
+        drawing.beside(axes, WIDTH_POINTS - GANTT_LEFT - 8, y, text, ha="right", fontsize=FONT_SIZE - 1, color=MUTED)
+    axes.set_xlim(begin, end)
+    axes.set_ylim(STRIP * len(peers), 0)
+    axes.set_yticks([STRIP * (i + 0.5) for i in range(len(peers))], [f"peer {row['peer']}" for row in peers])
+    drawing.number_axis(axes)
+    axes.tick_params(left=False, bottom=False, labelbottom=False)
+    axes.spines[:].set_visible(False)
+
+
+def _box(x: float, y: float, width: float, height: float, color: str, hatch: str, **more: Any) -> Rectangle:
+    edge = HATCH if hatch else "none"
+    return Rectangle((x, y), width, height, facecolor=color, edgecolor=edge, hatch=hatch, linewidth=0, **more)
+
+
+def _draw_legend(figure: Figure) -> None:
+    full = figure.get_figheight() * 72
+    for i, (name, color, hatch) in enumerate(_ACTIVITIES):
+        left = GANTT_LEFT + 96 * i
+        size = (14 / WIDTH_POINTS, 9 / full)
+        figure.add_artist(_box(left / WIDTH_POINTS, 1 - 34 / full, *size, color, hatch, transform=figure.transFigure))
+        drawing.heading(figure, name, 24, left + 18, bold=False)
+
+
 #: Functions that draw a plot for one scenario with these methods, by the kind of the plot. They return None if the runs have no data.
-Draw: TypeAlias = Callable[[str, Sequence[Method]], Figure | None]
-DRAW: Mapping[str, Draw] = {
+DRAW: Mapping[str, Callable[[str, Sequence[Method]], Figure | None]] = {
     "loss-seconds": partial(curves, "seconds", "loss", "seconds", "training loss"),
     "loss-samples": partial(curves, "samples", "loss", "samples in updates", "training loss"),
     "gantt": gantt,

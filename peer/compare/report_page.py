@@ -3,35 +3,16 @@
 from __future__ import annotations
 
 import html
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from importlib import resources
 from pathlib import Path
-from typing import Any
 
-from grapevine.compare import drawing
+from grapevine.compare import drawing, tables
 from grapevine.compare.cells import CellResult
 from grapevine.compare.drawing import short
 from grapevine.compare.plots import Plot, write_plots
-from grapevine.compare.tables import (
-    REFERENCE,
-    TIE,
-    Entry,
-    Summary,
-    factor_text,
-    failures,
-    finding,
-    format_number,
-    grouped,
-    metric_names,
-    remarks,
-    results_line,
-    row,
-    seconds_text,
-    summarise,
-    time_line,
-    write_csv,
-    write_json,
-)
+from grapevine.compare.tables import REFERENCE, TIE, Entry, Summary, factor_text, format_number, seconds_text
 from grapevine.config import ConfigError
 from grapevine.output import write_whole
 from grapevine.scenario import load_scenario
@@ -109,10 +90,10 @@ def element(name: str, *children: str, **attributes: str) -> Markup:
 def write_comparison(folder: Path, results: Sequence[CellResult]) -> list[Path]:
     """Write report.html, plots/, results.csv and results.json to the folder. Return the paths of all files. Raise OSError."""
     folder.mkdir(parents=True, exist_ok=True)
-    rows, summaries = [row(result) for result in results], summarise(results)
+    rows, summaries = [tables.row(result) for result in results], tables.summarise(results)
     plots = write_plots(results, folder / "plots") if results else []
-    write_csv(rows, folder / "results.csv")
-    write_json(rows, summaries, folder / "results.json")
+    tables.write_csv(rows, folder / "results.csv")
+    tables.write_json(rows, summaries, folder / "results.json")
     page = folder / "report.html"
     write_whole(page, page.with_suffix(".partial"), memoryview(render(results, summaries, plots).encode()))
     written = [path for plot in plots for path in plot.paths]
@@ -120,7 +101,6 @@ def write_comparison(folder: Path, results: Sequence[CellResult]) -> list[Path]:
 
 
 def render(results: Sequence[CellResult], summaries: Sequence[Summary], plots: Sequence[Plot]) -> str:
-    """Return the HTML page with the report of a comparison."""
     title = headline(results)
     head = element(
         "head",
@@ -134,13 +114,13 @@ def render(results: Sequence[CellResult], summaries: Sequence[Summary], plots: S
         element("h1", title),
         element("p", overall(results, summaries), class_="lead"),
         *_results_section(results, summaries),
-        *(element("p", sentence, class_="failure") for sentence in failures(results)),
-        *(element("p", sentence) for sentence in remarks(results, summaries)),
+        *(element("p", sentence, class_="failure") for sentence in tables.failures(results)),
+        *(element("p", sentence) for sentence in tables.remarks(results, summaries)),
         *_time_section(summaries),
         *_plot_sections(plots),
         *_settings_section(results),
         element("h2", "Terms"),
-        element("dl", *[element("div", element("dt", t), element("dd", d)) for t, d in _TERMS.items()], class_="terms"),
+        _definitions(_TERMS, "terms"),
         element("footer", "The numbers behind this page are in results.csv and results.json, the plots in plots/."),
     )
     return f'<!DOCTYPE html>\n<html lang="en">\n{head}\n{body}\n</html>\n'
@@ -152,12 +132,18 @@ def headline(results: Sequence[CellResult]) -> str:
     target = _target(results)
     if target == "?":
         return "These runs had no target loss."
-    findings = [found for name, methods in grouped(results).items() if (found := finding(name, methods)) is not None]
+    findings = [
+        found
+        for name, methods in tables.grouped(results).items()
+        if (found := tables.finding(name, methods)) is not None
+    ]
     if not findings:
         return f"No method reached loss {target}."
     best = max(findings, key=lambda found: found.factor)
     verb = "reaches" if len(best.winners) == 1 else "reach"
-    where = f"In scenario {_described(best.scenario, results)}, {_listed(best.winners)} {verb} loss {target}"
+    description = _description(best.scenario, results)
+    scenario = f"{short(best.scenario)} ({description})" if description else short(best.scenario)
+    where = f"In scenario {scenario}, {_listed(best.winners)} {verb} loss {target}"
     if best.factor < TIE:
         return f"{where} {'soonest, ' if best.others else ''}in {seconds_text(best.seconds)}."
     by = f"{'more than ' if best.at_least else ''}{best.factor:.1f}× sooner"
@@ -194,12 +180,6 @@ def _target(results: Sequence[CellResult]) -> str:
     return f"{targets.pop():g}" if len(targets) == 1 else "?"
 
 
-def _described(scenario: str, results: Sequence[CellResult]) -> str:
-    """Return the name of a scenario, with its description in brackets."""
-    description = _description(scenario, results)
-    return f"{short(scenario)} ({description})" if description else short(scenario)
-
-
 def _description(scenario: str, results: Sequence[CellResult]) -> str:
     peers = next((r.report["config"].get("peers") for r in results if r.cell.scenario == scenario), None)
     try:
@@ -218,8 +198,8 @@ def _results_section(results: Sequence[CellResult], summaries: Sequence[Summary]
         f"Seconds until the mean model's training loss is at most {_target(results)}. Speed-ups over barrier with the same "
         f"algorithm are bold above {TIE:g}."
     )
-    metrics = metric_names(summaries)
-    lines = [results_line(entry, metrics) for entry in summaries]
+    metrics = tables.metric_names(summaries)
+    lines = [tables.results_line(entry, metrics) for entry in summaries]
     table = _table(summaries, lines, lambda entry: _description(entry.scenario, results))
     return [element("h2", "Results"), element("p", text), table]
 
@@ -236,7 +216,7 @@ def _time_section(summaries: Sequence[Summary]) -> list[Markup]:
         " samples to the target with that of barrier: the price of stale gradients. Compute, wait and exchange are shares of "
         "the trainers' time."
     )
-    table = _table(summaries, list(map(time_line, summaries)), ceiling)
+    table = _table(summaries, list(map(tables.time_line, summaries)), ceiling)
     return [element("h2", "Where the time goes"), element("p", text), table]
 
 
@@ -265,17 +245,13 @@ def _table(
 def _plot_sections(plots: Sequence[Plot]) -> list[Markup]:
     sections: list[Markup] = []
     for kind, (title, caption) in _SECTIONS.items():
-        mine = [plot for plot in plots if plot.kind == kind]
-        if not mine:
-            continue
-        figures = [element("figure", _drawn(plot, title)) for plot in mine]
-        sections += [element("h2", title), element("p", caption), element("div", *figures, class_="plots")]
+        figures = []
+        for plot in (plot for plot in plots if plot.kind == kind):
+            label = title if plot.scenario is None else f"{title}, scenario {short(plot.scenario)}"
+            figures.append(element("figure", Markup(drawing.inline(plot.svg, plot.name, html.escape(label)))))
+        if figures:
+            sections += [element("h2", title), element("p", caption), element("div", *figures, class_="plots")]
     return sections
-
-
-def _drawn(plot: Plot, title: str) -> Markup:
-    where = f", scenario {short(plot.scenario)}" if plot.scenario is not None else ""
-    return Markup(drawing.inline(plot.svg, plot.name, html.escape(title + where)))
 
 
 def _settings_section(results: Sequence[CellResult]) -> list[Markup]:
@@ -291,28 +267,24 @@ def _settings_section(results: Sequence[CellResult]) -> list[Markup]:
         "machine": "; ".join(machines),
     }
     names = [name for name in configs[0] if name not in _DECIDED_BY_CELL]
-    settings = [element("div", element("dt", name), element("dd", _values(name, configs))) for name in names]
+    settings = {name: " / ".join(dict.fromkeys(_spelled(config.get(name)) for config in configs)) for name in names}
     return [
         element("h2", "Settings"),
         element("p", "The options of all runs. If an option has several values, it was different between runs."),
         element(
             "dl", *[part for k, v in facts.items() for part in (element("dt", k), element("dd", v))], class_="facts"
         ),
-        element("dl", *settings, class_="settings"),
+        _definitions(settings, "settings"),
     ]
 
 
+def _definitions(texts: dict[str, str], kind: str) -> Markup:
+    return element("dl", *[element("div", element("dt", t), element("dd", d)) for t, d in texts.items()], class_=kind)
+
+
 def _machine(result: CellResult) -> str:
-    machine = result.report.get("machine") or {}
-    named = (
-        f"{machine.get('cpus', '?')} processors, Python {machine.get('python', '?')}, torch {machine.get('torch', '?')}"
-    )
-    return f"{named}, {machine.get('platform', '?')}"
-
-
-def _values(name: str, configs: Sequence[dict[str, Any]]) -> str:
-    """Return the values that an option has in these runs, as text. If they differ, the text has all of them."""
-    return " / ".join(dict.fromkeys(_spelled(config.get(name)) for config in configs))
+    machine = defaultdict(lambda: "?", result.report.get("machine") or {})
+    return "{cpus} processors, Python {python}, torch {torch}, {platform}".format_map(machine)
 
 
 def _spelled(value: object) -> str:

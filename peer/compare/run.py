@@ -1,5 +1,4 @@
-"""Carry out the runs of a comparison: one after the other as real processes, or several at the same time in virtual time. A run is called a
-cell."""
+"""Carry out the runs of a comparison: one after the other as real processes, or several at the same time in virtual time."""
 
 from __future__ import annotations
 
@@ -13,6 +12,7 @@ from collections.abc import Callable, Collection, Generator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from concurrent.futures.process import BrokenProcessPool
 from contextlib import closing
+from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -34,11 +34,6 @@ from grapevine.sources import ENV_ALIASES, ENV_PREFIX
 _SET_HERE = {"report", "save", "peer", "listen", "addresses", "log_format"}
 #: Options that do not change the results. They may differ if a comparison is continued.
 _IRRELEVANT = {*_SET_HERE, "tracing"}
-#: The type of a function that is called with each log entry of a run with real processes.
-OnLog = Callable[[Cell, Mapping[str, Any]], None]
-#: The type of a generator that yields the report of each run when the run has finished. Closing the generator ends the processes of the
-#: runs.
-Reports = Generator[tuple[Cell, dict[str, Any]], None, None]
 
 
 def config_of(cell: Cell, base: Config) -> Config:
@@ -61,16 +56,10 @@ def check_cells(cells: Sequence[Cell], base: Config) -> None:
 
 
 def _values(cell: Cell, base: Config) -> dict[str, Any]:
-    update = {
-        "scenario": cell.scenario,
-        "algorithm": cell.algorithm,
-        "closing": cell.closing,
-        "seed": base.seed + cell.seed,
-    }
     given = base.model_dump(exclude_unset=True)
     if ALGORITHMS[cell.algorithm].shares_batches:
         given.pop("topology", None)
-    return {**given, **update, "report": None}
+    return {**given, **asdict(cell), "seed": base.seed + cell.seed, "report": None}
 
 
 def command_line(config: Config) -> list[str]:
@@ -89,10 +78,9 @@ def command_line(config: Config) -> list[str]:
 
 
 def run_processes(config: Config, on_log: Callable[[Mapping[str, Any]], None] = lambda entry: None) -> dict[str, Any]:
-    """Start a cluster with `grapevine up`, wait for its end, and return its report. If the run fails after training has begun, the report
-    contains the error.
+    """Run `grapevine up`, and return its report, which contains the error of a failed training. Raise Fatal if it fails before that.
 
-    on_log: called with each log entry of the run. Raise Fatal with the error of the run if it fails before training."""
+    on_log: called with each log entry of the run."""
     with tempfile.TemporaryDirectory(prefix="grapevine-compare-") as folder:
         report = Path(folder) / "report.json"
         outputs = ["--log-format", "json", "--report", str(report), "--save", "none"]
@@ -109,9 +97,9 @@ def run_processes(config: Config, on_log: Callable[[Mapping[str, Any]], None] = 
 def _run_command(command: Sequence[str], on_log: Callable[[Mapping[str, Any]], None]) -> tuple[int, str]:
     """Run `grapevine up` with a log in JSON. Return the exit code, and the last error message from the log."""
     last = "the run ended before training began"
-    with subprocess.Popen(
-        command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True, env=_clean_environment()
-    ) as process:
+    # The run gets all options on its command line, and none from the environment.
+    env = {k: v for k, v in os.environ.items() if not k.startswith(ENV_PREFIX) and k not in ENV_ALIASES.values()}
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True, env=env) as process:
         assert process.stderr is not None
         try:
             for line in process.stderr:
@@ -144,21 +132,22 @@ def run_cells(
     *,
     simulated: bool,
     on_result: Callable[[CellResult], None],
-    on_log: OnLog = lambda cell, entry: None,
+    on_log: Callable[[Cell, Mapping[str, Any]], None] = lambda cell, entry: None,
 ) -> list[CellResult]:
-    """Carry out all runs of a comparison whose results are not in the folder yet. Return the results of all runs, in the order of `cells`.
-    Raise Fatal if a run fails before training.
+    """Carry out the runs whose results are not in the folder yet, and write each result to it at once. Return the results of all runs, in
+    the order of `cells`. Raise Fatal if a run fails before training.
 
-    Each result is written to the folder immediately. base: the options that the user set for all runs. simulated: simulate the runs in
-    virtual time instead of starting real processes. on_result: called with each result, first with the results that were already in the
-    folder. on_log: called with each log entry of real processes."""
+    on_result: called with each result, first with those that were already in the folder. on_log: called with each log entry of real
+    runs."""
     results: dict[Cell, CellResult] = {}
     for cell in cells:
         if (kept := load(cell, folder)) is not None:
             results[cell] = kept
             on_result(kept)
     missing = [cell for cell in cells if cell not in results]
-    reports = _virtual(missing, base) if simulated else _real(missing, base, on_log)
+    # Real runs would slow each other down, so they run one after the other.
+    real = ((cell, run_processes(config_of(cell, base), partial(on_log, cell))) for cell in missing)
+    reports = _virtual(missing, base) if simulated else real
     # If a signal interrupts this loop, the traceback still refers to the generator `reports`, so Python does not close it. Close it
     # explicitly, which ends its processes.
     with closing(reports):
@@ -170,17 +159,13 @@ def run_cells(
     return [results[cell] for cell in cells]
 
 
-def _real(cells: Sequence[Cell], base: Config, on_log: OnLog) -> Reports:
-    """Carry out the runs with real processes. They run one after the other, because parallel runs would slow each other down."""
-    for cell in cells:
-        yield cell, run_processes(config_of(cell, base), partial(on_log, cell))
-
-
-def _virtual(cells: Sequence[Cell], base: Config) -> Reports:
-    """Simulate as many runs at the same time as there are processors. Virtual time does not depend on the load."""
+def _virtual(cells: Sequence[Cell], base: Config) -> Generator[tuple[Cell, dict[str, Any]], None, None]:
+    """Simulate as many runs at the same time as there are processors, and yield their reports. Virtual time does not depend on the load."""
     if not cells:
         return
-    pool = ProcessPoolExecutor(min(os.cpu_count() or 1, len(cells)), context(base), initializer=_ignore_interrupts)
+    # The terminal sends Ctrl-C to all processes. Only this one handles it, and then ends the others.
+    ignore_interrupts = partial(signal.signal, signal.SIGINT, signal.SIG_IGN)
+    pool = ProcessPoolExecutor(min(os.cpu_count() or 1, len(cells)), context(base), initializer=ignore_interrupts)
     try:
         running = {pool.submit(simulate, config_of(cell, base)): cell for cell in cells}
         for finished in as_completed(running):
@@ -195,11 +180,6 @@ def _virtual(cells: Sequence[Cell], base: Config) -> Reports:
         if pool._result_queue is not None:  # otherwise the pool could wait forever for the rest of an incomplete report
             pool._result_queue._writer.close()  # type: ignore[attr-defined]
         pool.shutdown(cancel_futures=True)
-
-
-def _ignore_interrupts() -> None:
-    """Leave Ctrl-C to the parent process, which then ends this one. The terminal sends the signal to all processes."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
 
 
 def _fingerprint(scenario: str, base: Config) -> str:
@@ -250,9 +230,3 @@ def open_folder(
         path.write_text(json.dumps({**settings, "files": files}, indent=1) + "\n")
     except OSError as error:
         raise ConfigError(f"--out: can't write to {folder}: {error.strerror}") from None
-
-
-def _clean_environment() -> dict[str, str]:
-    """Return the environment without options of Grapevine, because the runs get all options on their command line."""
-    ours = {*ENV_ALIASES.values()}
-    return {name: value for name, value in os.environ.items() if not name.startswith(ENV_PREFIX) and name not in ours}

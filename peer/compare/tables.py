@@ -1,9 +1,4 @@
-"""Compute the tables of a comparison: one row for each run, and one summary for each method, with statistics over its runs with different
-seeds.
-
-A method is a combination of algorithm and closing policy. The speed-up of a method is a comparison with the same algorithm and the closing
-policy `barrier`: 2 means that the method is twice as fast.
-"""
+"""Compute the tables of a comparison: one row for each run, and one summary for each method, over its runs with different seeds."""
 
 from __future__ import annotations
 
@@ -102,18 +97,16 @@ class Summary:
 
     @property
     def label(self) -> str:
-        """The name of the method in tables: algorithm and closing policy."""
         return f"{self.algorithm} {self.closing}"
 
 
 def row(result: CellResult) -> dict[str, Any]:
     """Return the row of a run in the table of all runs, by column. The last columns are metrics that the task defines."""
-    values: dict[str, Any] = {name: getattr(result.cell, name) for name in _CELL}
-    values["simulated"] = "simulation" in result.report
+    values = {**asdict(result.cell), "simulated": "simulation" in result.report}
     values |= {name: result.report.get(name) for name in _OF_REPORT}
     values |= {name: result.theory.get(name) for name in _OF_THEORY}
     values |= {f"metric {name}": value for name, value in result.report.get("metrics", {}).items()}
-    return {name: plain(value) for name, value in values.items()}
+    return dict(plain(values))
 
 
 def write_csv(rows: Sequence[Mapping[str, Any]], path: Path) -> None:
@@ -230,9 +223,9 @@ def _summary(runs: Sequence[CellResult], barrier: Sequence[CellResult]) -> Summa
         seeds=len(runs),
         reached=sum(map(math.isfinite, times)),
         failed=sum(result.report.get("error") is not None for result in runs),
-        seconds=_finite(statistics.median(times)),
-        least=_finite(min(times)),
-        most=_finite(max(times)),
+        seconds=plain(statistics.median(times)),
+        least=plain(min(times)),
+        most=plain(max(times)),
         speed_up=speed_up,
         at_least=at_least,
         rate=rate,
@@ -246,8 +239,7 @@ def _summary(runs: Sequence[CellResult], barrier: Sequence[CellResult]) -> Summa
 
 
 def _speed_up(runs: Sequence[CellResult], barrier: Sequence[CellResult]) -> tuple[float | None, bool]:
-    """Compare how fast a method reached the target with the same algorithm and the closing policy `barrier`. Return the factor (2 means
-    twice as fast), and whether it is only a lower bound."""
+    """Return `speed_up` and `at_least` of a `Summary`."""
     if not barrier:
         return None, False
     mine, theirs = median_seconds(runs), median_seconds(barrier)
@@ -260,8 +252,6 @@ def _speed_up(runs: Sequence[CellResult], barrier: Sequence[CellResult]) -> tupl
 
 
 def _samples_needed(runs: Sequence[CellResult], barrier: Sequence[CellResult]) -> float | None:
-    """Compare how many samples a method needed to reach the target with the same algorithm and the closing policy `barrier`. Return the
-    factor: 2 means twice as many samples. Return None if a run missed the target."""
     if not barrier or not all(math.isfinite(seconds_to_target(result)) for result in (*runs, *barrier)):
         return None
     mine, theirs = _median(runs, "samples"), _median(barrier, "samples")
@@ -298,10 +288,6 @@ def _metrics(runs: Sequence[CellResult]) -> dict[str, float]:
     return {name: statistics.median(values) for name, values in found.items()}
 
 
-def _finite(value: float) -> float | None:
-    return value if math.isfinite(value) else None
-
-
 def seconds_text(seconds: float | None) -> str:
     """Return the time until the target loss was reached, as text with a unit. seconds: None if the target was not reached."""
     return "not reached" if seconds is None else f"{format_number(seconds)} s"
@@ -331,14 +317,11 @@ def remarks(results: Sequence[CellResult], summaries: Sequence[Summary]) -> list
     return sentences
 
 
-def format_number(value: float) -> str:
-    """Return a number as text, with about three significant digits and without an exponent."""
+def format_number(value: float | None) -> str:
+    """Return a number as text, with about three significant digits and without an exponent; a dash if it is unknown."""
+    if value is None:
+        return "–"
     return f"{value:,.0f}" if value >= 100 else f"{value:.1f}" if value >= 10 else f"{value:.2f}"
-
-
-def number_text(value: float | None) -> str:
-    """Return a number as text; a dash if it is unknown."""
-    return "–" if value is None else format_number(value)
 
 
 def factor_text(factor: float | None, *, at_least: bool = False) -> str:
@@ -355,10 +338,8 @@ def _spread_text(entry: Summary) -> str:
     if not entry.reached:
         return f"0 of {entry.seeds} seeds"
     if entry.reached < entry.seeds:
-        return f"{entry.reached} of {entry.seeds} seeds, from {format_number(entry.least or 0.0)}"
-    return (
-        f"{format_number(entry.least or 0.0)} – {format_number(entry.most or 0.0)}" if entry.seeds > 1 else "one seed"
-    )
+        return f"{entry.reached} of {entry.seeds} seeds, from {format_number(entry.least)}"
+    return f"{format_number(entry.least)} – {format_number(entry.most)}" if entry.seeds > 1 else "one seed"
 
 
 class Entry(NamedTuple):
@@ -384,7 +365,7 @@ def results_line(entry: Summary, metrics: Iterable[str]) -> list[Entry]:
         Entry("to target", seconds_text(entry.seconds), failed, "missed" if missed else ""),
         Entry("min – max, s", _spread_text(entry)),
         Entry("speed-up", speed_up, mark="faster" if faster else ""),
-        Entry("samples/s", number_text(entry.rate)),
+        Entry("samples/s", format_number(entry.rate)),
         Entry("vs. barrier", factor_text(entry.rate_gain), f"expected {factor_text(expected)}" if expected else ""),
         Entry("accuracy", _share_text(entry.test_accuracy), "" if worst is None else f"worst {_share_text(worst)}"),
         *(Entry(name, f"{entry.metrics[name]:.4g}" if name in entry.metrics else "–") for name in metrics),
@@ -396,7 +377,7 @@ def results_line(entry: Summary, metrics: Iterable[str]) -> list[Entry]:
 def time_line(entry: Summary) -> list[Entry]:
     """Return the line of a method in the table that explains its speed."""
     return [
-        Entry("samples/s", number_text(entry.rate)),
+        Entry("samples/s", format_number(entry.rate)),
         Entry("gain", factor_text(entry.rate_gain)),
         Entry("theory", factor_text(entry.expected_speed_up)),
         Entry("samples", factor_text(entry.samples_needed)),
@@ -440,7 +421,7 @@ def _table(entries: Sequence[Summary], lines: Sequence[Sequence[Entry]], *, has_
         if entry.scenario != before:
             table.add_row(Text(entry.scenario, style="bold"))
             if has_ceiling:
-                table.add_row("  ceiling", number_text(entry.ceiling), style="dim")
+                table.add_row("  ceiling", format_number(entry.ceiling), style="dim")
             before = entry.scenario
         table.add_row(Text(f"  {entry.label}"), *(Text(each.text, style=STYLES.get(each.mark, "")) for each in line))
     return table

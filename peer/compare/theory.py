@@ -30,11 +30,8 @@ from grapevine.training.stragglers import Draw, Pause, Slowness
 
 
 def theory(config: Config, report: Mapping[str, Any], default_chunk_seconds: float = 0.0) -> dict[str, float | None]:
-    """Return the speed that a run should have in theory, and its measured samples per second, as values by name.
-
-    A value is None if no formula is known for the config, or if it is not known how long a peer needs for a chunk.
-
-    report: the report of the run. default_chunk_seconds: how long a chunk takes if the config does not say it; 0 if this is not known."""
+    """Return the speed that a run should have in theory, and its measured samples per second. A value is None if no formula applies, or if
+    it is not known how long a chunk takes. default_chunk_seconds: this time if the config does not have it; 0: unknown."""
     scenario = make_scenario(config)
     nominal = nominal_chunk_seconds(config, scenario) or default_chunk_seconds
     peers = make_stragglers(config, scenario)

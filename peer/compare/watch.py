@@ -1,7 +1,4 @@
-"""Observe the peers of the current run of a comparison, for the live view in the terminal.
-
-The peers run in separate processes. The log of the run contains the address of one peer, through which this module finds the others.
-"""
+"""Observe the current run of a comparison for the live view. Its log has the address of one peer, through which the others are found."""
 
 from __future__ import annotations
 
