@@ -13,7 +13,6 @@ import platform
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, fields
-from types import MappingProxyType
 from typing import Any, Final
 
 import torch
@@ -41,7 +40,7 @@ class MeteredPeer:
     state: returns the state of the peer.
     measure: returns the measurements for the figures of the peer, which `figures` declares.
     deadline: returns how many seconds the peer waits for the vector of a neighbour.
-    fates: the number of computed chunks (parts of batches), by what happened to them, for instance "finished" or "redone".
+    fates: the number of computed chunks, by what happened to them, for instance "finished" or "redone".
     evaluation: evaluates the model at regular intervals, if the user wants this."""
 
     config: Config
@@ -97,12 +96,9 @@ class Metric:
     @property
     def kind(self) -> str:
         """The type that Prometheus knows. An info metric is always 1, and has the information in its labels."""
-        kinds = {
-            "counter": self.name.endswith("_total"),
-            "info": self.name.endswith("_info"),
-            "summary": self.is_summary,
-        }
-        return next((kind for kind, holds in kinds.items() if holds), "histogram" if self.buckets else "gauge")
+        if self.name.endswith(("_total", "_info")):
+            return "counter" if self.name.endswith("_total") else "info"
+        return "summary" if self.is_summary else "histogram" if self.buckets else "gauge"
 
 
 def metrics_of(figures: type[PeerSummary]) -> list[Metric]:
@@ -117,28 +113,6 @@ def metrics_of(figures: type[PeerSummary]) -> list[Metric]:
 
     shown = (figure.metadata for figure in fields(figures) if figure.metadata["metric"])
     return [declare(figure["metric"], figure["meaning"], figure["source"]) for figure in shown]
-
-
-SECTIONS: Final[dict[str, list[Metric]]] = {"Training": metrics_of(PeerSummary)}
-"""All metrics by section, in the order of their declaration."""
-
-
-def _section(title: str) -> None:
-    SECTIONS[title] = []
-
-
-def _metric(
-    name: str,
-    help: str,
-    labels: Mapping[str, str] = MappingProxyType({}),
-    read: Callable[[MeteredPeer], Values] | None = None,
-    *,
-    first: tuple[object, ...] = (),
-    buckets: tuple[float, ...] = (),
-    is_summary: bool = False,
-) -> None:
-    """Declare a metric in the present section. For the parameters, see `Metric`."""
-    next(reversed(SECTIONS.values())).append(Metric(name, help, labels, read, first, buckets, is_summary))
 
 
 def _chosen(state: str, among: Iterable[str]) -> dict[str, float]:
@@ -165,80 +139,12 @@ REFUSALS: Final = (
 EVERYWHERE: Final = {"run": "name of the run (--run)", "peer": "id of the scraped peer"}
 OPTIONS: Final = ("algorithm", "topology", "task", "closing", "in_flight", "weighting", "wire_dtype", "trainer")
 
-_section("What runs")
-_metric(
-    "grapevine_build_info",
-    "The versions of this peer's software",
-    {"version": "version of Grapevine", "python": "version of Python", "torch": "version of PyTorch"},
-    read=lambda peer: {(__version__, platform.python_version(), torch.__version__): 1},
-)
+ACTIVITIES: Final = ("computing", "waiting", "exchanging", "mixing", "other")
 
 
 def _options(peer: MeteredPeer) -> Values:
     options = in_effect(peer.config).model_copy(update={"trainer": peer.trainer})
     return {(options.peers, *(getattr(options, name) for name in OPTIONS)): 1}
-
-
-_metric(
-    "grapevine_run_info",
-    "The options of the run",
-    {
-        "peers": "number of peers",
-        **{name: f"--{name.replace('_', '-')}" for name in OPTIONS},
-        "trainer": "what computes the gradients: thread or process",
-    },
-    read=_options,
-)
-_metric(
-    "grapevine_state",
-    "1 for the current state of this peer, 0 for the other states",
-    {
-        "state": "starting, ready, training, resting, finished, draining. Ready: the peer waits for the start of the training. Resting: "
-        "the other peers make the steps without this one, because that is faster. Finished: its last "
-        "round is over, but it still answers other peers. Draining: it closes its connections and exits"
-    },
-    read=lambda peer: _chosen(peer.state(), (*(state.name.lower() for state in State), "resting")),
-)
-
-_section("Rounds")
-_metric(
-    "grapevine_rounds_total",
-    "Finished rounds, by the reason why they ended. Quota: this peer finished its batch. Word: a message of another peer ended the round. "
-    "Quorum, deadline, barrier: the policy of --closing ended it. Missed: the model did not arrive, so this peer computed nothing. "
-    "Gradient: the "
-    "parameter server of async-sgd applied a gradient. Timeout: the round took longer than --round-timeout",
-    {"reason": ", ".join(CLOSE_REASONS)},
-    read=lambda peer: {reason: peer.totals.rounds_by_reason[reason] for reason in CLOSE_REASONS},
-)
-_metric(
-    "grapevine_rounds_closed_first_total",
-    "Finished rounds, by the peer that was the first to finish its batch",
-    {"closer": "id of that peer, which can be this one"},
-    read=lambda peer: dict.fromkeys((peer.coordination.peer, *peer.neighbors), 0) | peer.totals.closed_by,
-)
-_metric(
-    "grapevine_round_age_seconds",
-    "How many seconds ago the last round of this peer ended",
-    read=lambda peer: max(peer.measure().seconds - peer.totals.last_round_ended, 0.0),
-)
-_metric("grapevine_round_seconds", "Seconds from the start of a round to its end", buckets=_ROUND_SECONDS)
-_metric(
-    "grapevine_matchings_activated_total",
-    "Rounds in which a matching was active. Matchings are groups of edges that matcha activates together",
-    {"matching": "number of the matching"},
-)
-
-_section("Work")
-_metric(
-    "grapevine_chunks_total",
-    "Computed chunks (parts of a batch), by the use of their gradients",
-    {
-        "fate": "finished, carried, redone, nonfinite. Finished: the gradient of the chunk was used in the "
-        "round in which its computation began. Carried: used in a "
-        "later round. Redone: dropped, and computed again. Nonfinite: dropped, because the loss or the gradient is NaN or infinite"
-    },
-    read=lambda peer: {fate: peer.fates.get(fate, 0) for fate in ("finished", "carried", "redone", "nonfinite")},
-)
 
 
 def _samples(peer: MeteredPeer) -> Values:
@@ -247,84 +153,6 @@ def _samples(peer: MeteredPeer) -> Values:
         "applied": peer.totals.samples,
         **{fate: getattr(samples, fate) for fate in ("redone", "nonfinite", "dropped", "abandoned")},
     }
-
-
-_metric(
-    "grapevine_samples_total",
-    "Computed samples, and whether their gradients were used",
-    {
-        "fate": "applied, redone, nonfinite, dropped, abandoned. Applied: the gradient has changed the model. Redone, nonfinite: as in "
-        "grapevine_chunks_total. Dropped: the parameter server did not use it. Abandoned: the training ended first"
-    },
-    read=_samples,
-)
-_metric(
-    "grapevine_staleness_updates",
-    "Age of each gradient when it changes the model, as the number of model updates since its computation began",
-    buckets=(0.0, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0),
-)
-_metric(
-    "grapevine_eval_loss",
-    "Mean loss of this peer's model on the test set. Needs --metrics-eval-every",
-    read=lambda peer: peer.evaluated and peer.evaluated[1].loss,
-)
-_metric(
-    "grapevine_eval_accuracy_ratio",
-    "Accuracy of this peer's model on the test set, if the task measures accuracy. Needs --metrics-eval-every",
-    read=lambda peer: peer.evaluated and peer.evaluated[1].accuracy,
-)
-_metric(
-    "grapevine_eval_metric",
-    "A value that `evaluate` of the task returns for this peer's model. Needs --metrics-eval-every",
-    {"metric": "name of the task's own metric"},
-    read=lambda peer: peer.evaluated and peer.evaluated[1].metrics,
-)
-_metric(
-    "grapevine_eval_round",
-    "How many rounds this peer had finished at the last evaluation",
-    read=lambda peer: peer.evaluated and peer.evaluated[0],
-)
-_metric(
-    "grapevine_evaluation_seconds",
-    "Duration of each evaluation in seconds",
-    read=lambda peer: None if peer.evaluation is None else peer.evaluation.seconds,
-    is_summary=True,
-)
-_metric(
-    "grapevine_neighbor_distance",
-    "Distance of this peer's model x_i to those of its neighbours x_j, before they are averaged: sqrt(mean ||x_j - x_i||^2). Only with "
-    "algorithms that average models, such as dpsgd",
-    read=lambda peer: peer.totals.neighbor_distance,
-)
-
-_section("Time")
-ACTIVITIES: Final = ("computing", "waiting", "exchanging", "mixing", "other")
-_metric(
-    "grapevine_activity_seconds_total",
-    "Seconds that this peer spent on each activity in its finished rounds",
-    {
-        "activity": "computing, waiting, exchanging, mixing, other. Waiting: the batch of this peer is finished, but the round is open. "
-        "Exchanging: the round is closed, but data of neighbours is missing. Mixing: the algorithm combines models. Other: the remaining "
-        "time"
-    },
-    read=lambda peer: {activity: getattr(peer.totals, f"seconds_{activity}") for activity in ACTIVITIES},
-)
-_metric(
-    "grapevine_trainer_seconds_total",
-    "Seconds in which this peer computed gradients, and in which it did not",
-    {"state": "computing, idle"},
-    read=lambda peer: {"computing": peer.measure().computing, "idle": peer.measure().idle},
-)
-_metric(
-    "grapevine_idle_ratio",
-    "Share of the training time in which this peer computed no gradients",
-    read=lambda peer: peer.measure().idle_fraction,
-)
-_metric(
-    "grapevine_exchange_wait_seconds",
-    "Seconds of each round in which this peer waited for the data of its neighbours, after the round had closed",
-    buckets=_ROUND_SECONDS,
-)
 
 
 def _waited(peer: MeteredPeer) -> Values:
@@ -336,100 +164,6 @@ def _waited(peer: MeteredPeer) -> Values:
     }
 
 
-_metric(
-    "grapevine_waited_seconds_total",
-    "Seconds that this peer waited for others, by the peer that was the last to finish",
-    {
-        "waited_for": "id of that peer",
-        "activity": "waiting (until that peer finished its batch) or exchanging (until its data arrived)",
-    },
-    read=_waited,
-)
-_metric(
-    "grapevine_loop_lag_seconds",
-    "Seconds by which this peer reacts late to messages, because its event loop is busy. Measured ten times a second",
-    buckets=_LAG_SECONDS,
-)
-
-_section("Neighbours and membership")
-_metric(
-    "grapevine_neighbor_info",
-    "How this peer and a neighbour send vectors to each other",
-    {**_NEIGHBOR, "data_plane": "grpc (over the network) or local (through shared memory)"},
-    read=lambda peer: {(j, peer.traffic[j].data_plane): 1 for j in peer.neighbors if j in peer.traffic},
-)
-_metric(
-    "grapevine_neighbor_state",
-    "1 for the current state of a neighbour from the view of this peer, 0 for the other states",
-    {
-        **_NEIGHBOR,
-        "state": "alive, suspect, left, absent. Suspect: the neighbour can't be reached or did not answer in time. Left: it has finished. "
-        "Absent: it has never started",
-    },
-    read=lambda peer: {
-        (j, state): now for j in peer.neighbors for state, now in _chosen(peer.coordination.status(j), Status).items()
-    },
-)
-_metric(
-    "grapevine_neighbor_round_trip_seconds",
-    "Seconds until a neighbour answers a message, measured every 5 s. Absent while the neighbour does not answer",
-    _NEIGHBOR,
-    read=lambda peer: {
-        j: link.round_trip_seconds
-        for j in peer.neighbors
-        if (link := peer.traffic.get(j)) is not None and not math.isnan(link.round_trip_seconds)
-    },
-)
-_metric(
-    "grapevine_neighbor_sent_bytes_total",
-    "Bytes that this peer has sent to a neighbour",
-    _NEIGHBOR,
-    read=lambda peer: {j: link.bytes_sent for j, link in peer.traffic.items()},
-)
-_metric(
-    "grapevine_neighbor_received_bytes_total",
-    "Bytes that this peer has received from a neighbour",
-    _NEIGHBOR,
-    read=lambda peer: {j: link.bytes_received for j, link in peer.traffic.items()},
-)
-_metric(
-    "grapevine_neighbor_exchange_seconds",
-    "Duration of each exchange with a neighbour in seconds, without dropped exchanges",
-    _NEIGHBOR,
-    read=lambda peer: {j: (peer.exchanges.seconds.get(j, 0.0), peer.exchanges.number[j]) for j in peer.traffic},
-    is_summary=True,
-)
-_metric(
-    "grapevine_neighbor_deadline_seconds",
-    "How many seconds after the end of a round this peer drops the exchange with a slow neighbour",
-    _NEIGHBOR,
-    read=lambda peer: {j: peer.deadline(j) for j in peer.neighbors},
-)
-_metric(
-    "grapevine_neighbor_messages_behind",
-    "Messages that a neighbour has not confirmed yet. 0 with other algorithms than relay",
-    _NEIGHBOR,
-    read=lambda peer: {j: 0 if peer.broadcast is None else peer.broadcast.messages_behind(j) for j in peer.neighbors},
-)
-_metric(
-    "grapevine_neighbor_missed_payloads_total",
-    "Dropped exchanges with a neighbour, by reason",
-    {
-        **_NEIGHBOR,
-        "reason": "deadline, declined, stale, suspect, left, absent, link_down, corrupt, outlier, restarted. Deadline: the neighbour was "
-        "too slow. Declined: it cancelled the exchange. Stale: it was in a later round. Suspect, left: see grapevine_neighbor_state. "
-        "Absent: it does not have the model yet. Link_down: there was no connection. Corrupt: its data was damaged or not finite. "
-        "Outlier: the two models differ too much",
-    },
-)
-_metric(
-    "grapevine_neighbor_late_payloads_total",
-    "Vectors of a neighbour that arrived after the end of their exchange",
-    _NEIGHBOR,
-    read=lambda peer: {j: link.late_payloads for j, link in peer.traffic.items()},
-)
-
-
 def _peers(peer: MeteredPeer) -> Values:
     numbers = Counter(map(peer.coordination.status, range(peer.config.peers)))
     if peer.config.task == SCRIPT:  # any number of machines may take part, so none is missing
@@ -437,44 +171,288 @@ def _peers(peer: MeteredPeer) -> Values:
     return {status: numbers[status] for status in Status}
 
 
-_metric(
-    "grapevine_peers",
-    "Number of peers in each state, from the view of this peer. It counts itself as alive",
-    {"state": "as in grapevine_neighbor_state"},
-    read=_peers,
-)
-_metric(
-    "grapevine_closed_words_total",
-    "Received messages that a peer has finished a round, by kind. New: can end the current round. Known: repeated. Stale: about an "
-    "earlier round. Future: about a round far ahead. Own: about this peer",
-    {"kind": ", ".join(CLOSED_KINDS)},
-    first=CLOSED_KINDS,
-)
-_metric(
-    "grapevine_refused_links_total",
-    "Refused connections to other peers, by reason",
-    {
-        "field": "run, num_peers, secret, protocol, fingerprint, peer, certificate, duplicate, hello, data, other, or the name of an "
-        "option. Run, num_peers, secret, protocol, options: the peers have different values. Fingerprint: they have different models. "
-        "Peer, "
-        "certificate: the id is wrong. Duplicate: another process has this id. Hello, data: the other peer sent invalid data"
-    },
-    first=REFUSALS,
-)
-_metric(
-    "grapevine_dropped_messages_total",
-    "Dropped messages and refused clients, by reason",
-    {"reason": f"{', '.join(DROPS)}. The file peer/transport/README.md explains them"},
-    first=DROPS,
-)
-_metric(
-    "grapevine_http_answers_total",
-    "HTTP responses on the metrics port: scrapes, pages and errors",
-    {
-        "status": "200, 400 (not HTTP), 401 (no read token), 403 (foreign host name or site), 404, 405, 503 (too many connections), "
-        "or another status"
-    },
-    first=(200, 400, 401, 403, 404, 405, 503),
-)
+#: All metrics by section.
+SECTIONS: Final[dict[str, list[Metric]]] = {"Training": metrics_of(PeerSummary)}
+
+SECTIONS["What runs"] = [
+    Metric(
+        "grapevine_build_info",
+        "The versions of this peer's software",
+        {"version": "version of Grapevine", "python": "version of Python", "torch": "version of PyTorch"},
+        read=lambda peer: {(__version__, platform.python_version(), torch.__version__): 1},
+    ),
+    Metric(
+        "grapevine_run_info",
+        "The options of the run",
+        {
+            "peers": "number of peers",
+            **{name: f"--{name.replace('_', '-')}" for name in OPTIONS},
+            "trainer": "what computes the gradients: thread or process",
+        },
+        read=_options,
+    ),
+    Metric(
+        "grapevine_state",
+        "1 for the current state of this peer, 0 for the other states",
+        {
+            "state": "starting, ready, training, resting, finished, draining. Ready: the peer waits for the start of the training. "
+            "Resting: the other peers make the steps without this one, because that is faster. Finished: its last round is over, but it "
+            "still answers other peers. Draining: it closes its connections and exits"
+        },
+        read=lambda peer: _chosen(peer.state(), (*(state.name.lower() for state in State), "resting")),
+    ),
+]
+
+SECTIONS["Rounds"] = [
+    Metric(
+        "grapevine_rounds_total",
+        "Finished rounds, by the reason why they ended. Quota: this peer finished its batch. Word: a message of another peer ended the "
+        "round. Quorum, deadline, barrier: the policy of --closing ended it. Missed: the model did not arrive, so this peer computed "
+        "nothing. Gradient: the parameter server of async-sgd applied a gradient. Timeout: the round took longer than --round-timeout",
+        {"reason": ", ".join(CLOSE_REASONS)},
+        read=lambda peer: {reason: peer.totals.rounds_by_reason[reason] for reason in CLOSE_REASONS},
+    ),
+    Metric(
+        "grapevine_rounds_closed_first_total",
+        "Finished rounds, by the peer that was the first to finish its batch",
+        {"closer": "id of that peer, which can be this one"},
+        read=lambda peer: dict.fromkeys((peer.coordination.peer, *peer.neighbors), 0) | peer.totals.closed_by,
+    ),
+    Metric(
+        "grapevine_round_age_seconds",
+        "How many seconds ago the last round of this peer ended",
+        read=lambda peer: max(peer.measure().seconds - peer.totals.last_round_ended, 0.0),
+    ),
+    Metric("grapevine_round_seconds", "Seconds from the start of a round to its end", buckets=_ROUND_SECONDS),
+    Metric(
+        "grapevine_matchings_activated_total",
+        "Rounds in which a matching was active. Matchings are groups of edges that matcha activates together",
+        {"matching": "number of the matching"},
+    ),
+]
+
+SECTIONS["Work"] = [
+    Metric(
+        "grapevine_chunks_total",
+        "Computed chunks (parts of a batch), by the use of their gradients",
+        {
+            "fate": "finished, carried, redone, nonfinite. Finished: the gradient of the chunk was used in the round in which its "
+            "computation began. Carried: used in a later round. Redone: dropped, and computed again. Nonfinite: dropped, because the loss "
+            "or the gradient is NaN or infinite"
+        },
+        read=lambda peer: {fate: peer.fates.get(fate, 0) for fate in ("finished", "carried", "redone", "nonfinite")},
+    ),
+    Metric(
+        "grapevine_samples_total",
+        "Computed samples, and whether their gradients were used",
+        {
+            "fate": "applied, redone, nonfinite, dropped, abandoned. Applied: the gradient has changed the model. Redone, nonfinite: as "
+            "in grapevine_chunks_total. Dropped: the parameter server did not use it. Abandoned: the training ended first"
+        },
+        read=_samples,
+    ),
+    Metric(
+        "grapevine_staleness_updates",
+        "Age of each gradient when it changes the model, as the number of model updates since its computation began",
+        buckets=(0.0, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0),
+    ),
+    Metric(
+        "grapevine_eval_loss",
+        "Mean loss of this peer's model on the test set. Needs --metrics-eval-every",
+        read=lambda peer: peer.evaluated and peer.evaluated[1].loss,
+    ),
+    Metric(
+        "grapevine_eval_accuracy_ratio",
+        "Accuracy of this peer's model on the test set, if the task measures accuracy. Needs --metrics-eval-every",
+        read=lambda peer: peer.evaluated and peer.evaluated[1].accuracy,
+    ),
+    Metric(
+        "grapevine_eval_metric",
+        "A value that `evaluate` of the task returns for this peer's model. Needs --metrics-eval-every",
+        {"metric": "name of the task's own metric"},
+        read=lambda peer: peer.evaluated and peer.evaluated[1].metrics,
+    ),
+    Metric(
+        "grapevine_eval_round",
+        "How many rounds this peer had finished at the last evaluation",
+        read=lambda peer: peer.evaluated and peer.evaluated[0],
+    ),
+    Metric(
+        "grapevine_evaluation_seconds",
+        "Duration of each evaluation in seconds",
+        read=lambda peer: None if peer.evaluation is None else peer.evaluation.seconds,
+        is_summary=True,
+    ),
+    Metric(
+        "grapevine_neighbor_distance",
+        "Distance of this peer's model x_i to those of its neighbours x_j, before they are averaged: sqrt(mean ||x_j - x_i||^2). Only "
+        "with algorithms that average models, such as dpsgd",
+        read=lambda peer: peer.totals.neighbor_distance,
+    ),
+]
+
+SECTIONS["Time"] = [
+    Metric(
+        "grapevine_activity_seconds_total",
+        "Seconds that this peer spent on each activity in its finished rounds",
+        {
+            "activity": "computing, waiting, exchanging, mixing, other. Waiting: the batch of this peer is finished, but the round is "
+            "open. Exchanging: the round is closed, but data of neighbours is missing. Mixing: the algorithm combines models. Other: the "
+            "remaining time"
+        },
+        read=lambda peer: {activity: getattr(peer.totals, f"seconds_{activity}") for activity in ACTIVITIES},
+    ),
+    Metric(
+        "grapevine_trainer_seconds_total",
+        "Seconds in which this peer computed gradients, and in which it did not",
+        {"state": "computing, idle"},
+        read=lambda peer: {"computing": peer.measure().computing, "idle": peer.measure().idle},
+    ),
+    Metric(
+        "grapevine_idle_ratio",
+        "Share of the training time in which this peer computed no gradients",
+        read=lambda peer: peer.measure().idle_fraction,
+    ),
+    Metric(
+        "grapevine_exchange_wait_seconds",
+        "Seconds of each round in which this peer waited for the data of its neighbours, after the round had closed",
+        buckets=_ROUND_SECONDS,
+    ),
+    Metric(
+        "grapevine_waited_seconds_total",
+        "Seconds that this peer waited for others, by the peer that was the last to finish",
+        {
+            "waited_for": "id of that peer",
+            "activity": "waiting (until that peer finished its batch) or exchanging (until its data arrived)",
+        },
+        read=_waited,
+    ),
+    Metric(
+        "grapevine_loop_lag_seconds",
+        "Seconds by which this peer reacts late to messages, because its event loop is busy. Measured ten times a second",
+        buckets=_LAG_SECONDS,
+    ),
+]
+
+SECTIONS["Neighbours and membership"] = [
+    Metric(
+        "grapevine_neighbor_info",
+        "How this peer and a neighbour send vectors to each other",
+        {**_NEIGHBOR, "data_plane": "grpc (over the network) or local (through shared memory)"},
+        read=lambda peer: {(j, peer.traffic[j].data_plane): 1 for j in peer.neighbors if j in peer.traffic},
+    ),
+    Metric(
+        "grapevine_neighbor_state",
+        "1 for the current state of a neighbour from the view of this peer, 0 for the other states",
+        {
+            **_NEIGHBOR,
+            "state": "alive, suspect, left, absent. Suspect: the neighbour can't be reached or did not answer in time. Left: it has "
+            "finished. Absent: it has never started",
+        },
+        read=lambda peer: {
+            (j, state): now
+            for j in peer.neighbors
+            for state, now in _chosen(peer.coordination.status(j), Status).items()
+        },
+    ),
+    Metric(
+        "grapevine_neighbor_round_trip_seconds",
+        "Seconds until a neighbour answers a message, measured every 5 s. Absent while the neighbour does not answer",
+        _NEIGHBOR,
+        read=lambda peer: {
+            j: link.round_trip_seconds
+            for j in peer.neighbors
+            if (link := peer.traffic.get(j)) is not None and not math.isnan(link.round_trip_seconds)
+        },
+    ),
+    Metric(
+        "grapevine_neighbor_sent_bytes_total",
+        "Bytes that this peer has sent to a neighbour",
+        _NEIGHBOR,
+        read=lambda peer: {j: link.bytes_sent for j, link in peer.traffic.items()},
+    ),
+    Metric(
+        "grapevine_neighbor_received_bytes_total",
+        "Bytes that this peer has received from a neighbour",
+        _NEIGHBOR,
+        read=lambda peer: {j: link.bytes_received for j, link in peer.traffic.items()},
+    ),
+    Metric(
+        "grapevine_neighbor_exchange_seconds",
+        "Duration of each exchange with a neighbour in seconds, without dropped exchanges",
+        _NEIGHBOR,
+        read=lambda peer: {j: (peer.exchanges.seconds.get(j, 0.0), peer.exchanges.number[j]) for j in peer.traffic},
+        is_summary=True,
+    ),
+    Metric(
+        "grapevine_neighbor_deadline_seconds",
+        "How many seconds after the end of a round this peer drops the exchange with a slow neighbour",
+        _NEIGHBOR,
+        read=lambda peer: {j: peer.deadline(j) for j in peer.neighbors},
+    ),
+    Metric(
+        "grapevine_neighbor_messages_behind",
+        "Messages that a neighbour has not confirmed yet. 0 with other algorithms than relay",
+        _NEIGHBOR,
+        read=lambda peer: {
+            j: 0 if peer.broadcast is None else peer.broadcast.messages_behind(j) for j in peer.neighbors
+        },
+    ),
+    Metric(
+        "grapevine_neighbor_missed_payloads_total",
+        "Dropped exchanges with a neighbour, by reason",
+        {
+            **_NEIGHBOR,
+            "reason": "deadline, declined, stale, suspect, left, absent, link_down, corrupt, outlier, restarted. Deadline: the neighbour "
+            "was too slow. Declined: it cancelled the exchange. Stale: it was in a later round. Suspect, left: see "
+            "grapevine_neighbor_state. Absent: it does not have the model yet. Link_down: there was no connection. Corrupt: its data was "
+            "damaged or not finite. Outlier: the two models differ too much",
+        },
+    ),
+    Metric(
+        "grapevine_neighbor_late_payloads_total",
+        "Vectors of a neighbour that arrived after the end of their exchange",
+        _NEIGHBOR,
+        read=lambda peer: {j: link.late_payloads for j, link in peer.traffic.items()},
+    ),
+    Metric(
+        "grapevine_peers",
+        "Number of peers in each state, from the view of this peer. It counts itself as alive",
+        {"state": "as in grapevine_neighbor_state"},
+        read=_peers,
+    ),
+    Metric(
+        "grapevine_closed_words_total",
+        "Received messages that a peer has finished a round, by kind. New: can end the current round. Known: repeated. Stale: about an "
+        "earlier round. Future: about a round far ahead. Own: about this peer",
+        {"kind": ", ".join(CLOSED_KINDS)},
+        first=CLOSED_KINDS,
+    ),
+    Metric(
+        "grapevine_refused_links_total",
+        "Refused connections to other peers, by reason",
+        {
+            "field": "run, num_peers, secret, protocol, fingerprint, peer, certificate, duplicate, hello, data, other, or the name of an "
+            "option. Run, num_peers, secret, protocol, options: the peers have different values. Fingerprint: they have different models. "
+            "Peer, certificate: the id is wrong. Duplicate: another process has this id. Hello, data: the other peer sent invalid data"
+        },
+        first=REFUSALS,
+    ),
+    Metric(
+        "grapevine_dropped_messages_total",
+        "Dropped messages and refused clients, by reason",
+        {"reason": f"{', '.join(DROPS)}. The file peer/transport/README.md explains them"},
+        first=DROPS,
+    ),
+    Metric(
+        "grapevine_http_answers_total",
+        "HTTP responses on the metrics port: scrapes, pages and errors",
+        {
+            "status": "200, 400 (not HTTP), 401 (no read token), 403 (foreign host name or site), 404, 405, 503 (too many connections), "
+            "or another status"
+        },
+        first=(200, 400, 401, 403, 404, 405, 503),
+    ),
+]
 
 METRICS: Final = tuple(metric for section in SECTIONS.values() for metric in section)

@@ -49,16 +49,12 @@ class PeerMetrics(Collector):
                     self._counters[metric.name].labels(value)
 
     def neighbor(self, peer: int) -> None:
-        """Export the counter of dropped exchanges with a neighbour from now on, with value 0. Otherwise Prometheus would not see its first
-        increase.
-
-        This is only for the reason "deadline". All reasons for all neighbours would make the answer to Prometheus much longer."""
+        """Export the exchanges with a neighbour that missed the deadline from now on, so that Prometheus sees the first one as an increase.
+        All reasons for all neighbours would make the answer much longer."""
         self._counters["grapevine_neighbor_missed_payloads_total"].labels(peer, "deadline")
 
     def closed_message(self, kind: str) -> None:
-        """Count a received CLOSED message. It reports that a peer has finished its batch of a round, or has ended the round.
-
-        kind: one of `metrics.CLOSED_KINDS`."""
+        """Count a received CLOSED message. kind: one of `metrics.CLOSED_KINDS`."""
         self._counters["grapevine_closed_words_total"].labels(kind).inc()
 
     def refused(self, field: str) -> None:
@@ -70,15 +66,12 @@ class PeerMetrics(Collector):
         self._counters["grapevine_dropped_messages_total"].labels(reason).inc()
 
     def http_response(self, status: int) -> None:
-        """Count a response of the peer's HTTP server. status: the HTTP status code."""
         self._counters["grapevine_http_answers_total"].labels(status).inc()
 
     def lag(self, seconds: float) -> None:
-        """Record by how many seconds a timer of the event loop was late."""
         self._histograms["grapevine_loop_lag_seconds"].observe(seconds)
 
     def round(self, report: RoundReport) -> None:
-        """Add the statistics of a finished round to the metrics."""
         self._histograms["grapevine_round_seconds"].observe(report.timing.total)
         self._histograms["grapevine_exchange_wait_seconds"].observe(report.timing.exchanging)
         for updates in report.staleness:
@@ -89,8 +82,6 @@ class PeerMetrics(Collector):
             self._counters["grapevine_matchings_activated_total"].labels(matching).inc()
 
     def collect(self) -> Iterator[Family]:
-        """Yield all metrics of the peer in the format of prometheus_client. Each value has the name of the run and the id of the peer as
-        labels."""
         for family in (*self._counted.collect(), *self._read()):
             family.samples = [
                 sample._replace(labels={**self._everywhere, **sample.labels})
@@ -123,10 +114,7 @@ def _family(metric: Metric, values: Mapping[Any, float | tuple[float, int]]) -> 
 
 
 class LoopLag:
-    """Measures ten times a second by how many seconds a timer of the event loop is late, from `start` to `stop`. Timers are late when other
-    work blocks the event loop.
-
-    observe: a function that is called with each measured delay."""
+    """Measures from `start` to `stop` by how many seconds a timer is late, because other work blocks the event loop."""
 
     def __init__(self, observe: Callable[[float], None]) -> None:
         self._observe = observe
