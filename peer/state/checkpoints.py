@@ -35,8 +35,7 @@ END: Final = "end.json"
 
 
 class CheckpointFile(NamedTuple):
-    """A checkpoint from which a peer can continue. round: the first round after it. samples_clock: the number of samples on which the
-    cluster had trained."""
+    """A checkpoint from which a peer can continue. round, samples_clock: see `Snapshot`."""
 
     round: int
     samples_clock: int
@@ -53,14 +52,17 @@ def find_checkpoints(
     logs: whether to log a warning for a damaged file. Damaged files are always left out.
     Raises ConfigError if a file belongs to another model, or if a newer version of Grapevine has written it."""
     if path.is_file():
-        return [_checked(path, fingerprint)]
+        try:
+            return [_matching(path, read(path, values=False), fingerprint)]
+        except BadSnapshot as error:
+            raise ConfigError(f"--resume: {path} {error}") from None
     found = []
     for file in files_of(path, peer):
         try:
             facts = read(file, values=False)
+        except NewerSnapshot as error:
+            raise ConfigError(f"--resume: {file} {error}") from None
         except BadSnapshot as error:
-            if isinstance(error, NewerSnapshot):
-                raise ConfigError(f"--resume: {file} {error}") from None
             if logs:
                 log.warning("%s %s; it is not used", file, error, extra=event("checkpoint-damaged", path=str(file)))
             continue
@@ -93,13 +95,6 @@ def files_of(folder: Path, peer: int) -> Sequence[Path]:
 
 def _files_in(folder: Path) -> Sequence[Path]:
     return sorted(folder.glob(f"*{SUFFIX}"))
-
-
-def _checked(path: Path, fingerprint: str) -> CheckpointFile:
-    try:
-        return _matching(path, read(path, values=False), fingerprint)
-    except BadSnapshot as error:
-        raise ConfigError(f"--resume: {path} {error}") from None
 
 
 def _matching(path: Path, facts: Snapshot, fingerprint: str) -> CheckpointFile:

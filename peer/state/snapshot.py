@@ -34,12 +34,11 @@ Tree: TypeAlias = Any
 
 
 class BadSnapshot(ValueError):
-    """A snapshot (the saved state of a peer) can't be written or read. The message is the end of a sentence that begins with the name of
-    the file."""
+    """A snapshot can't be written or read. The message is the end of a sentence that begins with the name of the file."""
 
 
 class NewerSnapshot(BadSnapshot):
-    """A newer version of Grapevine has written the snapshot (the saved state of a peer), so this version can't read it."""
+    """A newer version of Grapevine has written the snapshot, so this version can't read it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,7 +103,7 @@ def unpack_tree(data: bytes) -> Tree:
 
 
 def unpack(data: bytes | bytearray) -> Snapshot:
-    """Return the saved state of a peer that these bytes encode. Raises BadSnapshot, and no other exception, if they are invalid."""
+    """Return the snapshot in these bytes. Raises BadSnapshot, and no other exception, if they are invalid."""
     try:
         tensors = load(bytes(data))
         metadata = read_metadata(data)
@@ -114,13 +113,10 @@ def unpack(data: bytes | bytearray) -> Snapshot:
 
 
 def read(path: Path, *, values: bool = True) -> Snapshot:
-    """Read the saved state of a peer from a file. Raises BadSnapshot if this is impossible.
-
-    values: False to leave out the content of the tensors, which saves memory. They are then empty tensors on the device `meta`.
-    """
+    """Read a snapshot from a file. Raises BadSnapshot. values: False saves memory; the tensors are then empty, on the device `meta`."""
     try:
         with safe_open(path, "pt") as file:
-            names = file.keys() if values else ()
+            names = file.keys()
             snapshot = _snapshot(file.metadata(), {name: file.get_tensor(name) for name in names} if values else None)
             if not is_intact(path, file.metadata()):  # only now, because a newer format can have another checksum
                 raise BadSnapshot("is truncated or damaged")
@@ -132,10 +128,7 @@ def read(path: Path, *, values: bool = True) -> Snapshot:
 
 
 def _snapshot(metadata: Any, tensors: Mapping[str, Tensor] | None) -> Snapshot:
-    """Create the saved state of a peer from the two parts of a file. Raises BadSnapshot if they are invalid.
-
-    metadata: all values that are not tensors. tensors: the tensors by name. None: use empty tensors on the device `meta` instead.
-    """
+    """Create a snapshot from the two parts of a file. Raises BadSnapshot. tensors: None for empty ones."""
     if not isinstance(metadata, dict) or "snapshot" not in metadata:
         raise BadSnapshot("is not a checkpoint of Grapevine")
     try:
@@ -166,22 +159,16 @@ def _is_valid(snapshot: Snapshot) -> bool:
 
 
 def _without_tensors(tree: Tree, path: str, tensors: dict[str, Tensor]) -> Any:
-    """Convert nested dicts and lists to JSON. Each tensor is added to `tensors`, and only its name remains in the JSON. Return the JSON.
-
-    path: the position in the tree, which becomes the name of the tensor. JSON allows only strings as keys, but the keys of a dict may be
-    numbers. So a dict becomes a list of pairs.
-    """
+    """Return a tree as JSON values. Each tensor is added to `tensors`, with its path in the tree as its name. A dict becomes a list of
+    pairs, because its keys may be numbers."""
     if isinstance(tree, Tensor):
         if tree.dtype not in DTYPES:
             raise BadSnapshot(f"can't hold {path}, which is {tree.dtype}")
         tensors[path] = tree
         return {"tensor": path}
     if isinstance(tree, Mapping):
-        return {
-            "dict": [
-                [key, _without_tensors(value, f"{path}.{key}".lstrip("."), tensors)] for key, value in tree.items()
-            ]
-        }
+        pairs = [[key, _without_tensors(value, f"{path}.{key}".lstrip("."), tensors)] for key, value in tree.items()]
+        return {"dict": pairs}
     if isinstance(tree, list | tuple):
         return {"list": [_without_tensors(value, f"{path}.{i}", tensors) for i, value in enumerate(tree)]}
     if tree is None or isinstance(tree, bool | int | float | str):

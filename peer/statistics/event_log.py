@@ -52,11 +52,8 @@ class Event:
 
 @dataclass(slots=True)
 class _NewestRound:
-    """The newest round of a peer that this peer knows. With it, the event log detects that the peer is stalled. Times are in seconds since
-    the peer began to train.
-
-    since: when the round began. before: how long the previous round lasted. is_stalled: whether the log has already reported the peer as
-    stalled."""
+    """The newest known round of a peer. since: when it began, in seconds of the peer's training. before: how long the previous one lasted.
+    is_stalled: whether the log has already reported this."""
 
     round: int
     since: float
@@ -100,8 +97,7 @@ class EventLog:
         self._blocking = _Lasting()
 
     def add(self, kind: str, peer: int | None, text: str, at: float, times: int = 1) -> None:
-        """Add an event to the log. If the same event has happened shortly before, only increase its counter. For the parameters, see
-        `Event`."""
+        """Add an `Event`. If the same one has happened shortly before, only increase its counter."""
         self._number += 1
         for event in reversed(self.events):
             if at - event.at > REPEAT_SECONDS:
@@ -156,9 +152,7 @@ class EventLog:
 
     def _add_lost(self, peer: int, at: float) -> None:
         """Log that a peer is lost. This event replaces the latest sign of the loss, also on open pages."""
-        signs = [
-            e for e in self.events if (e.peer, e.kind in FIRST_SIGNS) == (peer, True) and at - e.at <= SIGN_SECONDS
-        ]
+        signs = [e for e in self.events if e.peer == peer and e.kind in FIRST_SIGNS and at - e.at <= SIGN_SECONDS]
         self.add("lost", peer, f"peer {peer} is lost", at)
         if signs and self.events[-1].times == 1:
             self.events.remove(signs[-1])

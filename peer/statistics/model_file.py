@@ -34,9 +34,7 @@ class NotSaved(Exception):
 
 
 class ModelFile:
-    """The file for the final model of a run. It is opened at the start of the run, so that the user learns at once if the path is invalid.
-
-    is_chosen: whether the user chose the path."""
+    """The file for the final model. It is opened at the start of the run, so that the user learns at once if the path is invalid."""
 
     def __init__(self, file: OutputFile, config: Config, *, is_chosen: bool = True) -> None:
         self.path = file.path
@@ -45,11 +43,8 @@ class ModelFile:
         self._is_chosen = is_chosen
 
     def prepare(self, module: nn.Module) -> None:
-        """Reserve the space on the disk for a model. Raise ConfigError if the disk is full, or if the file format does not support a value
-        in the `state_dict()` of the model.
-
-        If the user did not choose the path, a full disk is not an error. Then this method logs a warning, and `save` tries again at the end
-        of the run."""
+        """Reserve the space on the disk. Raise ConfigError if the file format does not support a value of the model, or if the disk is
+        full. If the user did not choose the path, a full disk is only a warning, and `save` tries again."""
         try:
             self._file.reserve(sum(tensor.nbytes + HEADER_BYTES for tensor in _state(module).values()) + HEADER_BYTES)
         except NoSpace as full:

@@ -41,21 +41,13 @@ def mean_model(models: Tensor) -> Tensor:
     return mean
 
 
-def model_of(models: Tensor, peers: Sequence[int], parameter_server: int | None) -> Tensor:
-    """Return the model [d] that is the result of a run. peers: the ids of n peers. models [n, d]: their models. parameter_server: the id of
-    the parameter server, None if the algorithm has none.
-
-    The result is the model of the parameter server if it is in `peers`, else the mean model."""
-    server = parameter_server
+def model_of(models: Tensor, peers: Sequence[int], server: int | None) -> Tensor:
+    """Return the result [d] of a run from the models [n, d] of these peers: that of the parameter server if it is there, else the mean."""
     return models[peers.index(server)] if server is not None and server in peers else mean_model(models)
 
 
 def consensus_distance(models: Tensor, mean: Tensor) -> float:
-    """Return how far the models x_i of n peers are apart: sqrt(mean_i ||x_i - mean||^2). The result is exactly 0.0 if all models are equal.
-
-    models: the models x [n, d]. mean: their mean [d].
-
-    This handles one model after the other, so that it does not need the memory for a copy of all models."""
+    """Return sqrt(mean_i ||x_i - mean||^2) for the models x [n, d], without a copy of all of them. It is exactly 0.0 if they are equal."""
     difference = torch.empty_like(mean)
     squares = 0.0
     for model in models:
@@ -65,10 +57,8 @@ def consensus_distance(models: Tensor, mean: Tensor) -> float:
 
 
 def time_at_loss(before: Observation | None, seen: Observation, target: float) -> float:
-    """Return the time at which the loss reached the target. It is estimated by linear interpolation between two points of the loss curve.
-
-    before: the last point above the target, None if there is none. seen: the first point at or below the target. There can be many rounds
-    between the two points, so the time of `seen` would be too late."""
+    """Return when the loss reached the target, by linear interpolation, because there can be many rounds between two points. before: the
+    last point above the target, None if there is none. seen: the first point at or below it."""
     if before is None or not before.loss > seen.loss:
         return seen.seconds
     passed = (before.loss - target) / (before.loss - seen.loss)

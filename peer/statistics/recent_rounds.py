@@ -22,18 +22,13 @@ _SUMS = (
 class RecentRounds:
     """Computes the statistics of the rounds that have ended since the previous call of `digest`, or of earlier ones if there are none."""
 
-    __slots__ = ("_before", "_recent", "_seconds")
-
     def __init__(self) -> None:
         self._before: list[dict[Any, float]] = [{}, {}, {}]  # the totals in the previous digest
         self._recent = Digest()
         self._seconds = 0.0  # how long the rounds in `_recent` lasted
 
     def digest(self, totals: Totals, exchanges: Exchanges, seconds: float) -> Digest:
-        """Return the statistics of this peer's recent rounds. seconds: the time since the training began.
-
-        If the current round lasts unusually long, the samples per second and the shares of time decrease, the longer it lasts. Otherwise
-        they would stay as high as in the previous round until the current round ends."""
+        """Return the statistics of this peer's recent rounds. seconds: the time since the training began."""
         if totals.rounds > self._before[0].get("rounds", 0):
             self._recent = self._of_new_rounds(totals, exchanges)
         return self._spread(seconds - totals.last_round_ended, totals.typical_round_seconds)
@@ -61,10 +56,8 @@ class RecentRounds:
         )
 
     def _spread(self, since: float, typical: float) -> Digest:
-        """Return the statistics of the recent rounds. If the current round is overdue, spread the rates and the shares of time over its
-        duration too, which makes them lower.
-
-        since: how many seconds the current round has lasted. typical: the length of a typical round in seconds."""
+        """If the current round is overdue, spread the recent rates and shares of time over its `since` seconds too. Otherwise they would
+        stay as high as in the previous round until it ends."""
         recent = self._recent
         if not self._before[0] or since <= max(OVERDUE_ROUNDS * typical, OVERDUE_SECONDS):
             return recent
@@ -90,10 +83,7 @@ def _most(parts: Mapping[int, float], whole: float) -> dict[int, float]:
 
 
 class Point(NamedTuple):
-    """One point of the loss curve on the web page of a peer.
-
-    seconds: the time since the training began. mean, least, greatest: the mean, lowest and highest training loss of the peers whose loss is
-    known. own: the training loss of this peer."""
+    """One point of the loss curve on a peer's web page: the mean, lowest and highest training loss of all peers, and that of this one."""
 
     seconds: float
     mean: float
@@ -103,8 +93,7 @@ class Point(NamedTuple):
 
 
 def loss_point(seconds: float, own: float, losses: Iterable[float]) -> Point | None:
-    """Return a point of the loss curve on the web page of a peer. Return None if no loss is finite. own: the loss of this peer. losses: the
-    losses of all peers."""
+    """Return the point for the losses of all peers, None if none is finite."""
     finite = [loss for loss in losses if math.isfinite(loss)]
     return Point(seconds, sum(finite) / len(finite), min(finite), max(finite), own) if finite else None
 
@@ -121,8 +110,6 @@ class LossCurve:
     new point.
 
     latest: the newest point, which `points` may not contain."""
-
-    __slots__ = ("_capacity", "_every", "_seen", "latest", "points")
 
     def __init__(self, capacity: int = 512) -> None:
         self.points: list[Point] = []

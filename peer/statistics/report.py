@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import math
 import os
 import platform
 from collections import Counter
@@ -18,6 +17,7 @@ from grapevine import __version__
 from grapevine.assembly import parameter_server_of
 from grapevine.config import Config
 from grapevine.gossip.algorithms import ALGORITHMS
+from grapevine.logs import plain
 from grapevine.output import OutputFile
 from grapevine.statistics.observation import Observation, compare, consensus_distance, model_of
 from grapevine.training.evaluate import Cancelled, Evaluator
@@ -27,6 +27,8 @@ SCHEMA = 2
 RESERVED_BYTES = 1 << 20
 #: The fields of the report with the sizes of the data sets, and with the numbers of samples on which the models were evaluated.
 SIZES = ("train_samples", "test_samples", "evaluated_train_samples", "evaluated_test_samples")
+_TOTALS = ("samples", "samples_redone", "samples_nonfinite", "samples_dropped", "bytes_sent")
+_COUNTS = ("rounds_by_reason", "edges_lost")
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,10 +58,8 @@ class Run:
 def make_report(run: Run, evaluator: Evaluator | None, cancelled: Callable[[], bool] = lambda: False) -> dict[str, Any]:
     """Return the report of a run as values for JSON. Unknown values are None.
 
-    This function first evaluates the mean model, and then the model of each peer. When `cancelled` returns True, it stops this, and the
-    remaining results are None. If the run has failed, the task may also fail here. Then the results are None too, so that the report can
-    still be written.
-    """
+    The mean model is evaluated first, then the model of each peer, until `cancelled` returns True. If the run has failed, errors of the
+    task are ignored, so that the report can still be written."""
     server = parameter_server_of(run.config)
     models = torch.stack(list(run.models.values())) if run.models else None
     mean = model_of(models, list(run.models), server) if models is not None else None
@@ -77,9 +77,20 @@ def make_report(run: Run, evaluator: Evaluator | None, cancelled: Callable[[], b
                 return None
             raise
 
+    def entry(summary: Mapping[str, Any]) -> dict[str, Any]:
+        model = run.models.get(summary["peer"])
+        apart = None if model is None or mean is None else float(torch.linalg.vector_norm(model - mean))
+        return {
+            **summary,
+            "wall_seconds": summary["seconds"],
+            "batch_loss": summary["train_loss"],
+            "train_loss": evaluated("loss", model),
+            "test_accuracy": evaluated("accuracy", model),
+            "consensus_distance": apart,  # exactly 0.0 if all models are equal
+        }
+
     train_loss, test_accuracy = evaluated("loss", mean), evaluated("accuracy", mean)
-    rows = with_data_shares(run.summaries, run.config)
-    peers = [_peer(row, run.models.get(row["peer"]), mean, evaluated) for row in rows]
+    peers = [entry(row) for row in with_data_shares(run.summaries, run.config)]
     compared = compare(run.curve, run.alone, run.config.target_loss or 0.0) or (None, None, None)
     accuracies = [row["test_accuracy"] for row in peers if row["test_accuracy"] is not None]
     return {
@@ -123,7 +134,8 @@ def with_data_shares(summaries: Sequence[Mapping[str, Any]], config: Config) -> 
     server replace those in the summaries of the workers."""
     used = {int(j): n for row in summaries for j, n in row["samples_of_workers"].items()}
     rows = [_corrected(row, used[row["peer"]], config) if row["peer"] in used else row for row in summaries]
-    fair, samples = _fair_weight(rows), sum(row["samples"] for row in rows)
+    weights, samples = [row["weight"] for row in _computed(rows)], sum(row["samples"] for row in rows)
+    fair = sum(weights) / len(weights) if weights else 0.0
     return [
         {
             **row,
@@ -135,10 +147,7 @@ def with_data_shares(summaries: Sequence[Mapping[str, Any]], config: Config) -> 
 
 
 def _corrected(row: Mapping[str, Any], samples: int, config: Config) -> Mapping[str, Any]:
-    """Return the summary of a worker with a corrected number of samples that have changed the model, and with all values that depend on
-    this number.
-
-    row: the summary that the worker has made. samples: the right number, which only the parameter server knows."""
+    """Return the summary of a worker with the number of samples that the parameter server has used, and the values that depend on it."""
     more, chunks = samples - row["samples"], samples // config.chunk_samples
     full = row["rounds"] * config.round_chunks
     return {
@@ -158,7 +167,7 @@ def totals(peers: Sequence[Mapping[str, Any]], config: Config) -> dict[str, Any]
     # If the peers have no common rounds, but a parameter server, only the rounds of the parameter server are steps of the model.
     server = None if kind.has_rounds else parameter_server_of(config)
     computing, idle = (sum(row[name] for row in peers) for name in ("seconds_computing", "seconds_idle"))
-    full = sum(row["rounds"] for row in _computed(peers)) * chunks
+    rounds, dropped = (sum(row[name] for row in _computed(peers)) for name in ("rounds", "rounds_dropped"))
     shares = {row["peer"]: row["data_share"] for row in _computed(peers) if row["data_share"] is not None}
     least = min(shares, key=lambda peer: shares[peer], default=None)
     steps = [row for row in peers if server in (None, row["peer"])]
@@ -168,8 +177,8 @@ def totals(peers: Sequence[Mapping[str, Any]], config: Config) -> dict[str, Any]
         "rounds": max((row[counter] for row in steps), default=None),
         **{name: sum(row[name] for row in peers) for name in _TOTALS},
         "idle_fraction": idle / (idle + computing) if idle + computing else 0.0,
-        "finished_fraction": sum(row["chunks"] for row in peers) / full if full else 0.0,
-        "wasted_fraction": wasted_fraction(peers),
+        "finished_fraction": sum(row["chunks"] for row in peers) / (rounds * chunks) if rounds else 0.0,
+        "wasted_fraction": dropped / rounds if rounds else 0.0,  # e / (m + e) with e backup workers and m others
         "sample_skew": max(shares.values(), default=None),
         "least_share": None if least is None else shares[least],
         "least_share_peer": least,
@@ -184,61 +193,12 @@ def _computed(peers: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
     return [row for row in peers if row["samples_started"]]
 
 
-def wasted_fraction(peers: Sequence[Mapping[str, Any]]) -> float:
-    """Return the share of all gradients that were computed in vain, because the parameter server did not wait for them.
-
-    With e backup workers and m other workers, this share is e / (m + e)."""
-    rows = _computed(peers)
-    rounds = sum(row["rounds"] for row in rows)
-    return sum(row["rounds_dropped"] for row in rows) / rounds if rounds else 0.0
-
-
-def _fair_weight(peers: Sequence[Mapping[str, Any]]) -> float:
-    """Return how strongly the data of the average peer has influenced the model. This is the mean of the `weight` of all peers that
-    computed gradients."""
-    weights = [row["weight"] for row in _computed(peers)]
-    return sum(weights) / len(weights) if weights else 0.0
-
-
-_TOTALS = ("samples", "samples_redone", "samples_nonfinite", "samples_dropped", "bytes_sent")
-_COUNTS = ("rounds_by_reason", "edges_lost")
-
-
-def _peer(
-    summary: Mapping[str, Any],
-    model: Tensor | None,
-    mean: Tensor | None,
-    evaluated: Callable[[str, Tensor | None], Any],
-) -> dict[str, Any]:
-    """Return the entry of a peer in the report."""
-    apart = None if model is None or mean is None else float(torch.linalg.vector_norm(model - mean))
-    return {
-        **summary,
-        "wall_seconds": summary["seconds"],
-        "batch_loss": summary["train_loss"],
-        "train_loss": evaluated("loss", model),
-        "test_accuracy": evaluated("accuracy", model),
-        "consensus_distance": apart,  # exactly 0.0 if all models are equal
-    }
-
-
 def open_report(config: Config) -> OutputFile | None:
-    """Open the file for the report at the start of a run. Return None without `--report`. Raise ConfigError if the file can't be
-    written."""
+    """Open the file for the report at the start of a run. Return None without `--report`. Raise ConfigError."""
     return OutputFile("--report", config.report, RESERVED_BYTES) if config.report is not None else None
 
 
 def write_report(report: Mapping[str, Any], file: OutputFile) -> None:
     """Write the report. NaN and infinities become null. Raise Fatal if the file can't be written."""
-    text = json.dumps(_finite(report), indent=2, allow_nan=False) + "\n"
+    text = json.dumps(plain(report), indent=2, allow_nan=False) + "\n"
     file.write(memoryview(text.encode()))
-
-
-def _finite(value: Any) -> Any:
-    if isinstance(value, float):
-        return value if math.isfinite(value) else None
-    if isinstance(value, Mapping):
-        return {key: _finite(entry) for key, entry in value.items()}
-    if isinstance(value, list | tuple):
-        return [_finite(entry) for entry in value]
-    return value

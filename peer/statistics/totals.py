@@ -79,7 +79,6 @@ class Totals:
     _typical: tuple[int, float] = field(default=(0, 0.0), compare=False)
 
     def add(self, report: RoundReport) -> None:
-        """Add the measurements of a finished round to the totals."""
         self.rounds += 1
         self.chunks += report.num_chunks
         self.samples += report.num_samples
@@ -101,9 +100,8 @@ class Totals:
         if report.lost:
             self.edges_lost.update(report.lost.values())
             self.lost_by_neighbor.update(report.lost.keys())
-        while (
-            self._losses and self._losses[0][0] <= report.round - LOSS_ROUNDS
-        ):  # a peer that returns has skipped rounds
+        # A peer that returns has skipped rounds, so the length of the queue is not enough.
+        while self._losses and self._losses[0][0] <= report.round - LOSS_ROUNDS:
             self._losses.popleft()
         self._losses.append((report.round, report.loss_sum, report.num_samples))
         self._add_times(report)
@@ -138,8 +136,7 @@ class Totals:
 
     @property
     def finished_fraction(self) -> float:
-        """Which share of its batches this peer has finished: the number of chunks whose gradients were used, divided by the number of
-        chunks in full rounds."""
+        """The number of chunks whose gradients were used, divided by the number of chunks in full rounds."""
         return self.chunks / (self.rounds * self.quota) if self.rounds else 0.0
 
     @property
