@@ -5,7 +5,7 @@ Real and simulated peers call the same functions, so both refuse the same invali
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from torch import Tensor
@@ -41,60 +41,44 @@ def check_method(config: Config) -> None:
             raise ConfigError(sentence)
 
 
-def _conflicts(config: Config) -> list[str]:
+def _conflicts(config: Config) -> Iterator[str]:
     kind, name, wire = ALGORITHMS[config.algorithm], config.algorithm, wire_dtype(config)
-    found = []
     if kind.has_rounds and config.closing == "none":
-        found.append(f"--closing: none is for algorithms without rounds, and {name} has rounds; leave it out")
+        yield f"--closing: none is for algorithms without rounds, and {name} has rounds; leave it out"
     other = "leave it out, or choose an --algorithm with rounds, for instance dpsgd"
     if not kind.has_rounds and config.closing != "none":
-        found.append(f"--closing: {name} has no rounds that {config.closing} could end; {other}")
+        yield f"--closing: {name} has no rounds that {config.closing} could end; {other}"
     if not kind.has_rounds and config.in_flight != "carry":
-        found.append(f"--in-flight: this option has no effect with {name}, which has no rounds; {other}")
+        yield f"--in-flight: this option has no effect with {name}, which has no rounds; {other}"
     if config.task == TIMING and name == "relay":
-        found.append(
-            f"--task: {TIMING} has no model, and relay needs one; choose another --algorithm, for instance dpsgd"
-        )
+        yield f"--task: {TIMING} has no model, and relay needs one; choose another --algorithm, for instance dpsgd"
     if config.topology in VARYING and not kind.supports_varying_topology:
         others = joined((other for other, kind in ALGORITHMS.items() if kind.supports_varying_topology), "or")
-        found.append(
-            f"--topology: the edges of {config.topology} change from round to round, and {name} needs a fixed graph; use {others}"
-        )
+        yield f"--topology: the edges of {config.topology} change from round to round, and {name} needs a fixed graph; use {others}"
     if kind.shares_batches and config.topology in TOPOLOGIES and config.topology != "complete":
-        found.append(
+        yield (
             f"--topology: {name} connects all peers with each other, not on topology {config.topology}; leave it out, or choose another "
             "--algorithm, for instance relay"
         )
     if wire.kind not in kind.wire_dtypes:
-        found.append(f"--wire-dtype: {name} does not converge with {wire}; use {joined(kind.wire_dtypes, 'or')}")
+        yield f"--wire-dtype: {name} does not converge with {wire}; use {joined(kind.wire_dtypes, 'or')}"
     if config.method.redraws_graph:
         if config.topology in VARYING:
-            found.append(
-                f"--random-graph-every: the topology {config.topology} already changes in every round; leave one of the two out"
-            )
+            yield f"--random-graph-every: the topology {config.topology} already changes in every round; leave one of the two out"
         if wire.keeps_replicas:
-            found.append(
-                f"--wire-dtype: {wire} needs fixed edges, but --random-graph-every changes them; use bf16 or fp16"
-            )
-    if (
-        isinstance(config.method, MixingOptions)
-        and config.method.consensus_step is not None
-        and not wire.keeps_replicas
-    ):
-        found.append(
-            f"--consensus-step: this option has no effect with --wire-dtype {wire}, only with int8 and top-k:R; leave it out"
-        )
+            yield f"--wire-dtype: {wire} needs fixed edges, but --random-graph-every changes them; use bf16 or fp16"
+    if _consensus_step(config) is not None and not wire.keeps_replicas:
+        yield f"--consensus-step: this option has no effect with --wire-dtype {wire}, only with int8 and top-k:R; leave it out"
     if config.optimizer != "sgd" and kind.plain_sgd:
-        found.append(
-            f"--optimizer: {name} has its own optimizer step and works only with sgd, not {config.optimizer}; leave it out"
-        )
+        yield f"--optimizer: {name} has its own optimizer step and works only with sgd, not {config.optimizer}; leave it out"
     samples = config.batch_size * config.local_steps
     if samples > MAX_FLOAT32_INTEGER and (kind.sums_gradients or kind.has_parameter_server):
         option = flag("local_steps" if config.local_steps > 1 else "batch_size")
-        found.append(
-            f"{option}: with {name}, a peer can have at most {MAX_FLOAT32_INTEGER:,} samples in a round, not {samples:,}; lower it"
-        )
-    return found
+        yield f"{option}: with {name}, a peer can have at most {MAX_FLOAT32_INTEGER:,} samples in a round, not {samples:,}; lower it"
+
+
+def _consensus_step(config: Config) -> float | None:
+    return config.method.consensus_step if isinstance(config.method, MixingOptions) else None
 
 
 def make_schedule(config: Config) -> Schedule:
@@ -113,13 +97,12 @@ def make_schedule(config: Config) -> Schedule:
 
 
 def wire_dtype(config: Config) -> WireDtype:
-    """Return the format in which peers send vectors over the network (--wire-dtype). If the user did not set it, return the default of the
-    algorithm."""
+    """Return --wire-dtype, or else the default of the algorithm."""
     return WireDtype.parse(config.wire_dtype or ALGORITHMS[config.algorithm].wire_dtypes[0])
 
 
 def make_wire(config: Config) -> WireFormat:
-    """Return the format in which peers send vectors over the network (--wire-dtype). Raise ConfigError if its name is unknown."""
+    """Return the object that encodes vectors for the network. Raise ConfigError."""
     try:
         return wire_format(wire_dtype(config))
     except ValueError as error:
@@ -150,15 +133,10 @@ def parameter_server_of(config: Config) -> int | None:
 
 
 def max_rounds(config: Config, peer: int) -> int | None:
-    """Return the number of rounds after which a peer stops, None for no limit.
-
-    If the algorithm has a parameter server but no common rounds, --max-rounds limits only the rounds of the parameter server."""
+    """Return the number of rounds after which a peer stops, None for no limit."""
     kind = ALGORITHMS[config.algorithm]
-    return (
-        None
-        if kind.has_parameter_server and not kind.has_rounds and peer != parameter_server_of(config)
-        else config.max_rounds
-    )
+    only_server_counts = kind.has_parameter_server and not kind.has_rounds
+    return None if only_server_counts and peer != parameter_server_of(config) else config.max_rounds
 
 
 def planned_samples(config: Config) -> int | None:
@@ -204,8 +182,7 @@ def make_real_scenario(config: Config) -> Scenario:
 
 
 def make_stragglers(config: Config, scenario: Scenario) -> list[Slowness]:
-    """Return how the peers are slowed down to emulate slow machines, according to the scenario and --straggler. Raise StragglerError if an
-    entry is invalid."""
+    """Return the delays of each peer, according to the scenario and --straggler. Raise StragglerError."""
     return parse((*scenario.straggler, *config.straggler), config.peers, config.seed)
 
 
@@ -221,7 +198,6 @@ def make_algorithm(
 
     params [d]: the initial parameters, which are equal on all peers; the algorithm updates them in place. optimizer: applies gradients to
     them. num_elements: the size of the simulated model if `params` is empty, as with the task `timing`."""
-    consensus_step = config.method.consensus_step if isinstance(config.method, MixingOptions) else None
     state = PeerState(
         peer=peer,
         num_peers=config.peers,
@@ -234,7 +210,7 @@ def make_algorithm(
         wire=make_wire(config),
         # The default is the fraction of the elements that the format sends. In tests with top-k:R, random vectors converge on all graphs
         # for each gamma up to 2 R, and on some graphs they diverge from 3 R on. A greater gamma converges faster.
-        consensus_step=consensus_step or wire_dtype(config).fraction,
+        consensus_step=_consensus_step(config) or wire_dtype(config).fraction,
         options=config.method,
         num_elements=num_elements,
     )
@@ -302,11 +278,8 @@ def make_optimizer(config: Config, task: Task, model: FlatModel, params: Tensor)
     """Return the optimizer of a peer. params [d]: the parameters, in the order of `model`. Raise TaskError, or ConfigError if the algorithm
     does not work with this optimizer."""
     made = MasterOptimizer(task, model.layout, params, config.optimizer, config.lr, planned_samples(config))
-    if (
-        isinstance(config.method, AsyncSGDOptions)
-        and config.method.staleness_aware_lr
-        and not made.scales_with_gradient
-    ):
+    scales_gradients = isinstance(config.method, AsyncSGDOptions) and config.method.staleness_aware_lr
+    if scales_gradients and not made.scales_with_gradient:
         which = config.optimizer if made.is_builtin else f"the optimizer of task {config.task}"
         raise ConfigError(
             f"--staleness-aware-lr: this option scales gradients, but the steps of {which} do not depend on their scale; "

@@ -31,8 +31,7 @@ _BEGIN, _END = datetime.datetime(2000, 1, 1), datetime.datetime(2200, 1, 1)
 
 @dataclass(frozen=True, slots=True)
 class Credentials:
-    """The certificate and the private key with which a process identifies itself (mutual TLS), in PEM format. authorities: the certificates
-    of the authorities that this process trusts."""
+    """The certificates of the trusted authorities, and the certificate and private key of a process, in PEM format."""
 
     authorities: bytes
     certificate: bytes
@@ -96,8 +95,7 @@ class _Authority:
         return built.sign(self._key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
 
     def sign(self, public: ec.EllipticCurvePublicKey, slot: int | None) -> x509.Certificate:
-        """Return a signed certificate for this public key. slot: the id of the peer that the certificate names, None if it is not for a
-        peer."""
+        """Return a signed certificate for this public key. slot: see `issue`."""
         names = [ANY_MEMBER] if slot is None else [peer_name(slot), ANY_MEMBER]
         both_sides = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
         issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key())

@@ -332,10 +332,8 @@ class Config(BaseModel):
     @model_validator(mode="wrap")
     @classmethod
     def _with_choice_options(cls, values: Any, handler: ModelWrapValidatorHandler[Config]) -> Config:
-        """First validate the options that every run has, and then the options of the chosen algorithm, topology, closing policy and
-        partition.
-
-        An algorithm can have its own defaults for options that every run has. Such values do not count as set by the user."""
+        """First validate the options that every run has, then those of the chosen algorithm, topology, closing policy and partition. The
+        defaults of an algorithm do not count as set by the user."""
         if not isinstance(values, Mapping):
             return handler(values)
         if values.get("topology") == "one-peer-exponential":  # an earlier name
@@ -397,7 +395,6 @@ class Config(BaseModel):
 
     @property
     def chunk_samples(self) -> int:
-        """The number of samples in a chunk, which is a part of a batch."""
         return self.batch_size // self.chunks
 
     @property
@@ -425,18 +422,14 @@ class Config(BaseModel):
 
 @dataclass(frozen=True, slots=True)
 class ChoiceOption:
-    """An option that exists only with some values of another option, whose name is `choice`.
-
-    For instance, --base-k exists only with --topology base. fields: the declaration of this option, by the value of the other option."""
+    """An option that exists only with some values of the option `choice`, such as --base-k. fields: its declaration for each value."""
 
     choice: str
     fields: dict[str, FieldInfo] = field(default_factory=dict)
 
     def is_default(self, value: object) -> bool:
-        """Return whether `value` is a default of this option. It may have several defaults, one for each value of the other option.
-
-        Config files that `grapevine init` wrote contain such defaults. So a default is no error if the user chooses an algorithm that does
-        not have the option."""
+        """Return whether `value` is one of the defaults of this option. Files from `grapevine init` contain them, so they are no error with
+        an algorithm that does not have the option."""
         return any(str(value).lower() == str(declared.default).lower() for declared in self.fields.values())
 
 

@@ -40,17 +40,13 @@ MAX_SECRETS: Final = 2
 
 @dataclass(frozen=True, slots=True)
 class Keyring:
-    """The secrets of a cluster that a process accepts. The certificate of the process is derived from the first one.
-
-    certificates: the certificate and key from an existing certificate authority, which are used instead of derived ones; None if there are
-    none."""
+    """The secrets of a cluster that a process accepts. Its certificate is derived from the first one, unless there are `certificates`."""
 
     secrets: tuple[str, ...] = field(repr=False)
     certificates: Credentials | None = None
 
     def credentials(self, slot: int | None = None) -> Credentials:
-        """Return the certificate and the key with which a process connects to peers. slot: the id of the peer that the process runs. None:
-        the process only observes, such as `grapevine status`."""
+        """Return the certificate and the key of a process. slot: see `issue`."""
         return self.certificates or issue(self.secrets, slot)
 
     def read_tokens(self) -> tuple[str, ...]:
@@ -78,7 +74,6 @@ def is_local(address: str) -> bool:
 
 
 def new_keyring() -> Keyring:
-    """Return a keyring with a new secret, for a new cluster."""
     return Keyring((new_secret(),))
 
 
@@ -98,11 +93,8 @@ def find_keyring(certificates: Path | None, secret_file: Path | None, environmen
 
 
 def keyring_for(addresses: Iterable[str], chosen: Keyring | None) -> Keyring:
-    """Return the secret or certificates of a peer that was started with `grapevine peer`. chosen: those that the user has set, None if
-    there are none.
-
-    addresses: the addresses of all peers. If all peers run on this machine, the user does not need to set a secret. Otherwise raise
-    ConfigError if it is missing."""
+    """Return the keyring of a peer that was started with `grapevine peer`: `chosen`, that of the user, or else the private one. Raise
+    ConfigError if the user has set none, but one of the addresses of the peers is on another machine."""
     if chosen is not None:
         return chosen
     remote = next((address for address in addresses if not is_local(address)), None)
@@ -115,8 +107,7 @@ def keyring_for(addresses: Iterable[str], chosen: Keyring | None) -> Keyring:
 
 
 def private_keyring() -> Keyring:
-    """Return the secret that all peers of this user on this machine share if the user has set none. Raise ConfigError if its file can't be
-    read or created."""
+    """Return the secret that all peers of this user on this machine share if the user has set none. Raise ConfigError."""
     try:
         path = private_file()
         return Keyring(_parsed(path.read_text(), str(path)))
@@ -144,10 +135,8 @@ def shared_with_user(keyring: Keyring) -> Iterator[None]:
 
 
 def keyrings_for(address: str, chosen: Keyring | None) -> list[Keyring]:
-    """Return the secrets or certificates that a running peer at this address may accept. The client tries one after the other.
-
-    chosen: those that the user has set, None if there are none. In this case, return the secrets of all peers of this user on this machine,
-    or raise ConfigError if the address is on another machine."""
+    """Return the keyrings that a running peer at this address may accept: `chosen`, or else those of all peers of this user on this
+    machine. Raise ConfigError if the user has set none, but the address is on another machine."""
     if chosen is not None:
         return [chosen]
     if not is_local(address):
@@ -175,8 +164,7 @@ def _read(path: Path, option: str) -> str:
 
 
 def _parsed(text: str, source: str) -> tuple[str, ...]:
-    """Return the secrets in a text. Raise ConfigError if they are invalid. The error message names the source of the text, but never
-    contains a secret."""
+    """Return the secrets in a text. Raise ConfigError, which names the source of the text, but never contains a secret."""
     accepted = split_secrets(text)
     if not 1 <= len(accepted) <= MAX_SECRETS:
         raise ConfigError(

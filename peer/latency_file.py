@@ -18,7 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from grapevine.config import ConfigError
-from grapevine.table_file import TableRow, numbers, read_table
+from grapevine.text_file import TableRow, numbers, read_table
 
 #: How many seconds a unit has.
 UNITS: Final[Mapping[str, float]] = {"us": 1e-6, "ms": 1e-3, "s": 1.0}

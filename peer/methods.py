@@ -16,18 +16,18 @@ if TYPE_CHECKING:
 
 
 class Options(BaseModel):
-    """The options that exist only with one algorithm, topology, closing policy or partition. This base class is used for those that have no
-    such options."""
+    """The options that exist only with one algorithm, topology, closing policy or partition. This base class has none."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False)
     #: Whether all peers together compute each batch.
     shares_batches: ClassVar[bool] = False
+    #: The other defaults that this algorithm needs for options that every run has.
+    defaults: ClassVar[Mapping[str, object]] = {}
 
     @classmethod
     def shared_defaults(cls, given: Mapping[str, object]) -> Mapping[str, object]:
-        """Return other defaults for options that every run has, which this algorithm needs. given: the options that the user set, before
-        their validation."""
-        return {}
+        """Return `defaults`, which may depend on the options that the user set. given: these options, before their validation."""
+        return cls.defaults
 
     @property
     def idle_peer(self) -> int | None:
@@ -110,16 +110,13 @@ class RandomGraphs(Options):
 
 
 class SharedBatchOptions(Options):
+    defaults: ClassVar = {"closing": "none", "topology": "complete"}
     shares_batches: ClassVar[bool] = True
     whole_batches: bool = Field(
         default=False,
         description="Use a batch of --batch-size samples for each peer in every step, instead of one that all peers share. The steps get "
         "better, not shorter [alike]",
     )
-
-    @classmethod
-    def shared_defaults(cls, given: Mapping[str, object]) -> Mapping[str, object]:
-        return {"closing": "none", "topology": "complete"}
 
 
 class DPSGDOptions(MixingOptions, RandomGraphs):
@@ -151,6 +148,7 @@ class DiLoCoOptions(OuterStep):
 
 
 class NoLoCoOptions(OuterStep):
+    defaults: ClassVar = {"topology": "complete"}
     local_steps: Steps = 50
     outer_lr: OuterRate = 0.7
     outer_momentum: OuterMomentum = 0.5
@@ -161,15 +159,8 @@ class NoLoCoOptions(OuterStep):
         description="How far a round moves the models of a pair of peers towards each other, from 0 to 1 [alike]",
     )
 
-    @classmethod
-    def shared_defaults(cls, given: Mapping[str, object]) -> Mapping[str, object]:
-        return {"topology": "complete"}
-
     def max_consensus_step(self, num_peers: int) -> float:
-        """Return the limit for --consensus-step. At this value and above, the models of the peers move further and further apart, even
-        without any gradients.
-
-        peer/gossip/algorithms/noloco.py derives the formula."""
+        """Return the --consensus-step from which on the models diverge without any gradients. gossip/algorithms/noloco.py derives it."""
         if num_peers < 2:
             return float("inf")
         pulled = (num_peers // 2) / (num_peers - 1)  # q
@@ -185,22 +176,15 @@ class NoLoCoOptions(OuterStep):
         )
 
 
-class QGDSGDmOptions(RandomGraphs):
-    pass
-
-
 class HasParameterServer(Options):
     """The options of an algorithm with a parameter server. One of the peers is the parameter server."""
 
+    defaults: ClassVar = {"topology": "star"}
     head: int = Field(
         default=0,
         ge=0,
         description="Id of the parameter server: the peer that has the model and applies the gradients [alike]",
     )
-
-    @classmethod
-    def shared_defaults(cls, given: Mapping[str, object]) -> Mapping[str, object]:
-        return {"topology": "star"}
 
     @property
     def idle_peer(self) -> int | None:
@@ -224,10 +208,9 @@ class SyncSGDOptions(HasParameterServer, LocalStepsOptions):
 
     @classmethod
     def shared_defaults(cls, given: Mapping[str, object]) -> Mapping[str, object]:
-        """Return other defaults for options that every run has. With --backup-workers, these are `--closing barrier` and `--in-flight
-        redo`, because the algorithm must not use gradients of an older model."""
+        """With backup workers, the algorithm must not use gradients of an older model."""
         backups = given.get("backup_workers") not in (None, 0, "0")
-        return {**super().shared_defaults(given), **({"closing": "barrier", "in_flight": "redo"} if backups else {})}
+        return {**cls.defaults, **({"closing": "barrier", "in_flight": "redo"} if backups else {})}
 
     @property
     def idle_peer(self) -> int | None:
@@ -246,6 +229,7 @@ class SyncSGDOptions(HasParameterServer, LocalStepsOptions):
 
 
 class AsyncSGDOptions(HasParameterServer):
+    defaults: ClassVar = {"topology": "star", "closing": "none"}
     simulate_staleness: int = Field(
         default=0,
         ge=0,
@@ -257,15 +241,9 @@ class AsyncSGDOptions(HasParameterServer):
         description="Divide the learning rate of a gradient by the number of model updates since its computation began [alike]",
     )
 
-    @classmethod
-    def shared_defaults(cls, given: Mapping[str, object]) -> Mapping[str, object]:
-        return {**super().shared_defaults(given), "closing": "none"}
-
 
 class ADPSGDOptions(Options):
-    @classmethod
-    def shared_defaults(cls, given: Mapping[str, object]) -> Mapping[str, object]:
-        return {"closing": "none"}
+    defaults: ClassVar = {"closing": "none"}
 
 
 class RelayOptions(ADPSGDOptions):
@@ -283,7 +261,7 @@ METHODS: Mapping[str, type[Options]] = {
     "slowmo": SlowMoOptions,
     "diloco": DiLoCoOptions,
     "noloco": NoLoCoOptions,
-    "qg-dsgdm": QGDSGDmOptions,
+    "qg-dsgdm": RandomGraphs,
     "gradient-tracking": Options,
     "choco-sgd": MixingOptions,
     "al-dsgd": LocalStepsOptions,

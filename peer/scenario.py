@@ -199,9 +199,7 @@ def load_scenario(name: str, num_peers: int) -> Scenario:
 
 
 def spec_error(name: str, spec: str, message: str) -> ConfigError:
-    """Return the error for an invalid entry of the field `straggler` in a scenario file. Its text has the file and the line.
-
-    name: the name or the path of the scenario. spec: the invalid entry. message: why it is invalid."""
+    """Return the error, with file and line, for an invalid entry `spec` of the field `straggler` in the scenario with this name."""
     source = _source(name)
     written = spec.partition("=")[2].removeprefix(f"trace:{source.file.parent}/")
     lines = source.text.splitlines()
@@ -289,10 +287,6 @@ def _unknown(path: tuple[int | str, ...], value: object) -> str:
         return f"the fields of a scenario must not be in a table; delete the line [{name}]"
     if len(path) == 1 and name in OPTIONS:
         return f"{name!r} is an option of the run; set it in the config file or on the command line"
-    return f"unknown field {name!r}; {suggest(name, _fields(path))}"
-
-
-def _fields(path: tuple[int | str, ...]) -> list[str]:
-    parts: dict[str, type[_Part]] = {"network": Network, "crash": Crash, "partition": Partition}
-    where = parts.get(str(path[0]), Scenario) if len(path) > 1 else Scenario
-    return list(where.model_fields)
+    tables: dict[str, type[_Part]] = {"network": Network, "crash": Crash, "partition": Partition}
+    table = tables.get(str(path[0]), Scenario) if len(path) > 1 else Scenario
+    return f"unknown field {name!r}; {suggest(name, table.model_fields)}"

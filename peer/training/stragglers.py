@@ -28,8 +28,7 @@ from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
 
-from grapevine.table_file import numbers, read_lines
-from grapevine.text_file import NotText
+from grapevine.text_file import NotText, numbers, read_lines
 from grapevine.topology.randomness import stable_uniform
 
 _UNITS = {"ms": 1e-3, "s": 1.0, "": 1.0, "m": 60.0}
