@@ -14,10 +14,11 @@ from rich.console import Console
 
 from grapevine.cluster.forkserver import start_early
 from grapevine.cluster.live import ProgressView, Screen, headline
+from grapevine.cluster.results import Results
 from grapevine.cluster.table import Row, update_rows
 from grapevine.cluster.up import LocalRun
 from grapevine.config import Config, validated
-from grapevine.daemon.process import run_loop
+from grapevine.event_loop import run_loop
 from grapevine.statistics.observation import Observation
 from grapevine.wire.gossip_pb2 import State, StatusReply
 
@@ -26,12 +27,9 @@ class LastFrame(ProgressView):
     """Takes the place of the live view of `grapevine up`. It shows nothing, but keeps the last frame for the picture."""
 
     def __init__(self, config: Config) -> None:
-        self._config = config
+        super().__init__(Console(quiet=True), config)
         self._rows: dict[int, Row] = {}
-        self.console = Console(record=True, width=116, file=io.StringIO(), force_terminal=True, force_interactive=False)
-
-    def note(self, sentence: str) -> None:
-        """Print nothing."""
+        self.picture = Console(record=True, width=116, file=io.StringIO(), force_terminal=True, force_interactive=False)
 
     def show(
         self, curve: Sequence[Observation], statuses: Sequence[StatusReply | None], alone: Sequence[Observation] = ()
@@ -39,8 +37,8 @@ class LastFrame(ProgressView):
         update_rows(self._rows, dict(enumerate(statuses)))
         training = [status is not None and status.state == State.STATE_TRAINING for status in statuses]
         if training and all(training):
-            self.console.export_text(clear=True)
-            self.console.print(Screen(headline(self._config, curve, alone), self._rows.values()))
+            self.picture.export_text(clear=True)
+            self.picture.print(Screen(headline(self._config, curve, alone), self._rows.values()))
 
 
 def main() -> None:
@@ -52,8 +50,9 @@ def main() -> None:
     options = {"straggler": ("0=4x",), "chunk_seconds": 0.01, "target_loss": 0.1, "max_seconds": arguments.at}
     config = validated({**options, "metrics_port": -1, "save": "none"})
     frame = LastFrame(config)
-    run_loop(LocalRun(config, frame, alone=True).run())
-    frame.console.save_svg(str(arguments.out), title="make run")
+    with Results(config, frame) as results:
+        run_loop(LocalRun(results, frame, alone=True).run())
+    frame.picture.save_svg(str(arguments.out), title="make run")
     print(arguments.out)
 
 

@@ -17,7 +17,7 @@ from prometheus_client.exposition import choose_encoder
 
 from grapevine.config import validated
 from grapevine.daemon.peer import BoundPorts, Peer
-from grapevine.daemon.process import run_loop
+from grapevine.event_loop import run_loop
 from tests.transport.memory import MemoryNetwork
 
 #: The Accept header of Prometheus, which selects the OpenMetrics format.

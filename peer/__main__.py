@@ -11,9 +11,9 @@ if __name__ == "__main__" and not sys.flags.safe_path:
 import os
 import signal
 
-from grapevine import standard_streams
+from grapevine import own_process
 
-standard_streams.repair()
+own_process.repair_streams()
 
 # The imports take a second or more. If the user presses Ctrl-C during that time, this ends the process without a traceback. `main` restores
 # the usual handler.

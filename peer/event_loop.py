@@ -1,26 +1,34 @@
-"""Event loops, and the signals that stop a process. Both differ between operating systems."""
+"""The event loop of a process, the signals that stop it, and work that must not block it."""
 
 from __future__ import annotations
 
 import asyncio
 import signal
-from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+import threading
+from collections.abc import Awaitable, Callable, Coroutine
+from concurrent.futures import Future
+from functools import partial
+from queue import SimpleQueue
+from typing import Any, ClassVar, Final, TypeVar
 
 T = TypeVar("T")
+#: The type of a function that returns True when the caller does not need the result any more.
+IsCancelled = Callable[[], bool]
 #: The signals that stop a run. Windows has no SIGHUP.
 STOPPING: Final[tuple[signal.Signals, ...]] = tuple(
     getattr(signal, name) for name in ("SIGINT", "SIGTERM", "SIGHUP") if hasattr(signal, name)
 )
 
 
-def new_event_loop() -> asyncio.AbstractEventLoop:
-    """Return a new event loop. It is a uvloop, or that of asyncio where uvloop does not exist, as on Windows."""
+def run_loop(main: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine on a new event loop and return its result. Use only one event loop in a process, because grpc.aio fails with
+    several."""
     try:
-        import uvloop
-    except ImportError:
-        return asyncio.SelectorEventLoop()  # the default loop of Windows has no `add_reader`
-    return uvloop.new_event_loop()
+        from uvloop import new_event_loop
+    except ImportError:  # on Windows, whose default loop has no `add_reader`
+        from asyncio import SelectorEventLoop as new_event_loop  # type: ignore[assignment]
+    with asyncio.Runner(loop_factory=new_event_loop) as runner:
+        return runner.run(main)
 
 
 def add_signal_handler(sign: signal.Signals, function: Callable[..., object], *arguments: object) -> None:
@@ -78,15 +86,61 @@ class Interrupted(Exception):
     """The work was stopped before it was finished."""
 
 
+async def first_of(*works: Awaitable[T]) -> T:
+    """Run all works until one has ended, and cancel the others. Return its result, or raise its error."""
+    tasks = [asyncio.ensure_future(work) for work in works]
+    try:
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        return next(task for task in tasks if task.done()).result()
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
 async def unless_stopped(stop: asyncio.Event, work: Awaitable[T]) -> T:
     """Return the result of `work`. If `stop` is set before `work` is finished, cancel it and raise Interrupted."""
-    working, stopping = asyncio.ensure_future(work), asyncio.ensure_future(stop.wait())
-    try:
-        await asyncio.wait((working, stopping), return_when=asyncio.FIRST_COMPLETED)
-        if not working.done():
-            raise Interrupted
-        return working.result()
-    finally:
-        working.cancel()
-        stopping.cancel()
-        await asyncio.gather(working, stopping, return_exceptions=True)
+
+    async def interrupt() -> T:
+        await stop.wait()
+        raise Interrupted
+
+    return await first_of(work, interrupt())
+
+
+class Background:
+    """Runs the code of the task, which may take long, on one daemon thread. So the event loop still handles signals and the live view.
+
+    Python can't interrupt a thread, so a long function should regularly call its argument, an `IsCancelled`, and return when the result is
+    True. `busy` is True while a function runs. Then the program can only end with `os._exit`."""
+
+    busy: ClassVar[bool] = False
+
+    def __init__(self) -> None:
+        self._calls: SimpleQueue[tuple[Future[Any], Callable[[], Any]]] = SimpleQueue()
+        self._thread = threading.Thread(target=self._run, name="background", daemon=True)
+
+    async def run(self, function: Callable[[IsCancelled], T]) -> T:
+        """Run `function(cancelled)` on the thread, and return its result. `cancelled()` returns True after this coroutine was cancelled."""
+        if self._thread.ident is None:
+            self._thread.start()
+        result: Future[T] = Future()
+        cancelled = threading.Event()
+        self._calls.put((result, partial(function, cancelled.is_set)))
+        try:
+            return await asyncio.wrap_future(result)
+        finally:
+            cancelled.set()
+
+    def _run(self) -> None:
+        while True:
+            result, call = self._calls.get()
+            if not result.set_running_or_notify_cancel():
+                continue
+            Background.busy = True
+            try:
+                result.set_result(call())
+            except BaseException as error:  # the code of the task may call sys.exit()
+                result.set_exception(error)
+            Background.busy = False
+            del result, call  # release the memory of their models

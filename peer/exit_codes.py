@@ -29,3 +29,7 @@ class Fatal(Exception):
     def __reduce__(self) -> tuple[type[Fatal], tuple[ExitCode, str]]:
         """Make the exception picklable, because a worker process may raise it."""
         return Fatal, (self.code, self.sentence)
+
+
+class SlotTaken(Fatal):
+    """Another process that still runs has the id of this peer."""

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from grapevine.cluster.addresses import free_address
 from grapevine.config import validated
-from grapevine.session.door import free_address
 from grapevine.sim.simulate import simulate
 
 ROOT = Path(__file__).parents[1]

@@ -148,17 +148,12 @@ def test_an_uncaught_exception_in_a_thread_is_logged(
 def named_events(path: Path) -> Iterator[str]:
     """Yield the names of all log events in the source file at this path. They are arguments of `event(...)`, or of the methods with which a
     `Reporter` logs events."""
-    if not re.search(
-        r"grapevine\.logs import|grapevine\.cli\.console import|^def event\(", path.read_text(), re.MULTILINE
-    ):
+    if not re.search(r"grapevine\.(logs|cluster\.console) import|^def event\(", path.read_text(), re.MULTILINE):
         return
     for node in ast.walk(ast.parse(path.read_text())):
         if isinstance(node, ast.Call):
             called = ast.unparse(node.func)
-            position = {"event": 0, "self.show": 2}.get(
-                called,
-                1 if called in ("self.emit", "Reporter(console).emit") or called.endswith("reporter.emit") else None,
-            )
+            position = {"event": 0, "self.show": 2}.get(called, 1 if called.endswith(".emit") else None)
             if position is not None and len(node.args) > position and isinstance(node.args[position], ast.Constant):
                 yield ast.literal_eval(node.args[position])
 

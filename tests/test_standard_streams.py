@@ -11,8 +11,8 @@ import pytest
 #: Opens a file, as libraries do, and prints its number and those that a child process has.
 PROGRAM = """
 import os, subprocess, sys
-from grapevine import standard_streams
-standard_streams.repair()
+from grapevine import own_process
+own_process.repair_streams()
 opened = os.open(os.devnull, os.O_RDONLY)
 child = subprocess.run(["sh", "-c", "test -e /dev/fd/0 && test -e /dev/fd/1 && test -e /dev/fd/2"])
 print("a line")
@@ -33,7 +33,7 @@ def test_closed_standard_streams_are_replaced(closed: str) -> None:
 
 
 def test_a_stream_prints_characters_that_its_encoding_lacks() -> None:
-    program = "from grapevine import standard_streams\nstandard_streams.repair()\nprint('wrote /home/Jürgen/модель')"
+    program = "from grapevine import own_process\nown_process.repair_streams()\nprint('wrote /home/Jürgen/модель')"
     environment = {**os.environ, "PYTHONIOENCODING": "latin-1"}
     done = subprocess.run([sys.executable, "-c", program], env=environment, capture_output=True, check=True)
     assert done.stdout.decode("latin-1").startswith("wrote /home/Jürgen/\\u043c")

@@ -14,24 +14,22 @@ import sys
 from contextlib import nullcontext, suppress
 from enum import Enum
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, TypeAlias
+from typing import Annotated, Any, TypeAlias
 
 import typer
 
 from grapevine import __version__
-from grapevine.cli.console import Reporter, make_console, mention_default
-from grapevine.cli.options import JOIN_OPTIONS, JoinCommand, all_but, check_address, with_options
-from grapevine.cluster.background import Background
+from grapevine.cli.options import JOIN_OPTIONS, JoinCommand, all_but, with_options
+from grapevine.cluster.addresses import check_address
+from grapevine.cluster.console import Reporter, lines_above, make_console
 from grapevine.config import DAEMON_OPTIONS, Config, ConfigError
-from grapevine.event_loop import Interrupted
+from grapevine.event_loop import Background, run_loop
 from grapevine.exit_codes import ExitCode, Fatal
 from grapevine.keyring import Keyring, find_keyring, keyrings_for
 from grapevine.logs import as_json, configure_logs_from, event
+from grapevine.own_process import exit_at_once, print_notice
 from grapevine.secret import create_secret, new_secret
 from grapevine.topology import TopologyError
-
-if TYPE_CHECKING:
-    from grapevine.cluster.results import Results
 
 app = typer.Typer(
     name="grapevine",
@@ -79,10 +77,7 @@ def main() -> None:
         _run()
     except SystemExit as end:
         if Background.busy:  # the interpreter would wait for the code of the task, which still runs
-            for stream in (sys.stdout, sys.stderr):
-                with suppress(OSError):
-                    stream.flush()
-            os._exit(end.code if isinstance(end.code, int) else 0)
+            exit_at_once(end.code if isinstance(end.code, int) else 0)
         raise
 
 
@@ -111,8 +106,7 @@ def _fail(code: ExitCode, sentence: str) -> None:
     if as_json():
         log.error("%s", sentence, extra=event("failed", code=int(code), exit=code.name))
     else:
-        with suppress(OSError):  # standard error may be closed
-            print(f"grapevine: {sentence}", file=sys.stderr)  # noqa: T201
+        print_notice(sentence)
     sys.exit(code)
 
 
@@ -146,44 +140,30 @@ def up(
     """Run a cluster of several peers on this machine, with a live view, until the target loss or a limit."""
     if open_page and config.metrics_port < 0:
         raise ConfigError("--open: with --metrics-port -1 there is no page; leave out --metrics-port, or set a port")
-    from grapevine.cluster.stderr_lines import lines_above, share_terminal
-
     configure_logs_from(config)
-    reporter = Reporter(console)
-    with lines_above(console) if config.log_format == "text" and share_terminal(console) else nullcontext():
-        results = _run_cluster(config, reporter, open_page=open_page, alone=alone)
-    if results is None:
-        reporter.emit("interrupted before training began", "interrupted")
-        return
-    from grapevine.cluster.live import summary
-
-    reporter.summary(summary(results.report, config.target_loss), results.report)
-    reporter.results(results)
+    with Reporter(console).until_interrupted():
+        _run_cluster(config, open_page=open_page, alone=alone)
 
 
-def _run_cluster(config: Config, reporter: Reporter, *, open_page: bool, alone: bool) -> Results | None:
-    """Run the cluster of `grapevine up`. Return None if the user interrupted it before training began. Raise Fatal if it can't start."""
-    from grapevine.cluster.forkserver import kill, start_early
+def _run_cluster(config: Config, *, open_page: bool, alone: bool) -> None:
+    """Run the cluster of `grapevine up`, and print its results. Raise Interrupted or KeyboardInterrupt before training, and Fatal."""
+    from grapevine.cluster.forkserver import started_early
 
-    def on_start(why_no_model: str) -> None:
-        mention_default(config)
-        reporter.emit(describe(config), "start", style="dim", run=config.run, peers=config.peers)
-        reporter.model(None, why_no_model)
-
-    try:
-        with console.status("loading torch ...") if console.is_interactive and not reporter.as_json else nullcontext():
-            start_early(config)
-            from grapevine.cluster.live import describe, make_view
+    is_live = console.is_interactive and config.log_format == "text"
+    with lines_above(console) if is_live and sys.stderr.isatty() else nullcontext(), started_early(config):
+        with console.status("loading torch ...") if is_live else nullcontext():
+            from grapevine.cluster.live import LiveView, ProgressView
+            from grapevine.cluster.process import check_open_files
+            from grapevine.cluster.results import Results
             from grapevine.cluster.up import LocalRun
-            from grapevine.daemon.process import check_open_files, run_loop
 
         check_open_files(0, config.peers)  # before the event loop, which also opens files
         keyring = find_keyring(config.certificates, config.secret_file, os.environ)
-        view = make_view(console, config)
-        return run_loop(LocalRun(config, view, on_start, keyring=keyring, open_page=open_page, alone=alone).run())
-    except (Interrupted, KeyboardInterrupt):
-        kill()
-        return None
+        view = (LiveView if is_live else ProgressView)(console, config)
+        with Results(config, view) as results:
+            report = run_loop(LocalRun(results, view, keyring=keyring, open_page=open_page, alone=alone).run())
+    view.show_summary(report)
+    results.announce()
 
 
 @app.command()

@@ -15,7 +15,7 @@ from rich.console import Group, RenderableType
 from rich.live import Live
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
-from grapevine.cli.console import Reporter
+from grapevine.cluster.console import Reporter
 from grapevine.cluster.live import Screen, headline
 from grapevine.compare.cells import Cell, CellResult, matrix
 from grapevine.compare.report_page import write_comparison

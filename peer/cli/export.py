@@ -9,8 +9,8 @@ from pathlib import Path
 
 from rich.console import Console
 
-from grapevine.cli.console import Reporter
 from grapevine.cli.options import check_allowed
+from grapevine.cluster.console import Reporter
 from grapevine.cluster.crawl import Crawl
 from grapevine.config import ConfigError, validated
 from grapevine.exit_codes import ExitCode, Fatal
@@ -23,7 +23,6 @@ from grapevine.state.snapshot import BadSnapshot, Snapshot, read, unpack
 from grapevine.statistics.model_file import ModelFile, NotSaved
 from grapevine.training.flat import FlatModel
 from grapevine.training.task import TaskError, build_model, load_task
-from grapevine.transport.client import PeerUnreachable
 
 #: The largest training state (model, optimizer and so on) that is accepted from a running peer, in bytes.
 MAX_STATE_BYTES = 1 << 38
@@ -74,7 +73,7 @@ class Mean:
             round=first.round,
             peers=len(self.peers),
         )
-        reporter.model(path, "")
+        reporter.model(path)
 
 
 async def export_running(
@@ -88,8 +87,6 @@ async def export_running(
         servers = [status for status in answering if status.HasField("head") and status.head == status.peer]
         for status in servers or answering:
             mean.add(unpack(await crawl.client(status.peer).complete_snapshot(MAX_STATE_BYTES, SILENCE_SECONDS)))
-    except PeerUnreachable as error:
-        raise Fatal(ExitCode.ABSENT, str(error)) from None
     except BadSnapshot as error:
         raise Fatal(ExitCode.ABSENT, f"export: the state of a peer {error}") from None
     finally:

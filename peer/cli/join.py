@@ -7,15 +7,18 @@ from __future__ import annotations
 import asyncio
 import os
 import shlex
+import signal
 import sys
 from getpass import getpass
 
 from rich.console import Console
 
-from grapevine.cli.console import Reporter
-from grapevine.cli.options import check_address, check_allowed
-from grapevine.cluster.start import no_slot, request_invitation, take_slot
+from grapevine.cli.options import check_allowed
+from grapevine.cluster.addresses import check_address
+from grapevine.cluster.console import Reporter
+from grapevine.cluster.start import Slot, SlotSearch, no_slot, request_invitation
 from grapevine.config import SCRIPT, Config
+from grapevine.event_loop import run_loop
 from grapevine.exit_codes import ExitCode, Fatal
 from grapevine.keyring import Keyring, find_keyring, is_local, keyrings_for
 from grapevine.secret import VARIABLE
@@ -30,24 +33,22 @@ def join(address: str, own: Config, console: Console, task: str | None = None) -
     chosen = find_keyring(own.certificates, own.secret_file, os.environ)
     if chosen is None and not is_local(address) and sys.stdin.isatty():
         chosen = find_keyring(None, None, {VARIABLE: getpass("Secret of the cluster (not shown): ")})
-    keyrings = keyrings_for(address, chosen)
-    tried: set[int] = set()
-    while True:
-        answer = asyncio.run(request_invitation(address, keyrings))
-        slot = take_slot(address, answer, tried, own.model_dump(exclude_unset=True))
+    reporter = Reporter(console)
+
+    async def run(slot: Slot) -> None:
+        signal.signal(signal.SIGINT, signal.default_int_handler)  # so ctrl-C interrupts the imports
         check_allowed(slot.config.task, task)
         # Imported only now, because it loads torch; a wrong secret is reported before that.
         from grapevine.cli.standalone import run_peer
-        from grapevine.daemon.joining import SlotTaken
 
         _check_task(slot.config.task)
-        try:
-            run_peer(slot, console)
-            return
-        except SlotTaken:
-            sentence = f"another machine took slot {slot.number}; trying the next empty slot"
-            Reporter(console).emit(sentence, "slot-taken", slot=slot.number)
-            keyrings = [answer.keyring]
+        await run_peer(slot, reporter)
+
+    def on_taken(slot: int) -> None:
+        reporter.emit(f"another machine took slot {slot}; trying the next empty slot", "slot-taken", slot=slot)
+
+    with reporter.until_interrupted():
+        run_loop(SlotSearch([address], chosen, on_taken=on_taken).run(own.model_dump(exclude_unset=True), run))
 
 
 def invite(address: str, chosen: Keyring | None, console: Console) -> None:

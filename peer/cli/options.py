@@ -149,13 +149,6 @@ class JoinCommand(TyperCommand):
         return super().parse_args(ctx, args)
 
 
-def check_address(address: str) -> None:
-    """Raise ConfigError if the address is not HOST:PORT."""
-    host, _, port = address.rpartition(":")
-    if not host or not port.isdecimal() or not 0 < int(port) < 65536:
-        raise ConfigError(f"{address!r} is not an address of a peer; write HOST:PORT, as in 127.0.0.1:7000")
-
-
 def check_allowed(task: str, allowed: str | None) -> None:
     """Raise ConfigError if a task is not built in, and the user has not allowed its code to run on this machine. allowed: the name of the
     allowed task."""

@@ -10,7 +10,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from grapevine.cli.console import ProgressLine
+from grapevine.cluster.console import ProgressLine
 from grapevine.config import CHOICE_OPTIONS, Config, ConfigError
 from grapevine.methods import MatchaOptions
 from grapevine.topology import (

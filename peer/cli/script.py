@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final
 
-from grapevine.cli.options import check_address
+from grapevine.cluster.addresses import check_address, check_page_ports, free_address
 from grapevine.config import ConfigError
-from grapevine.event_loop import new_event_loop
+from grapevine.event_loop import run_loop
 from grapevine.session.copies import launch
-from grapevine.session.door import SLOTS, ClusterRequest, free_address
-
-LAST_PORT: Final = 65535
+from grapevine.session.door import SLOTS, ClusterRequest
 
 
 def run_script(request: ClusterRequest, words: Sequence[str], *, is_module: bool, log_dir: Path | None) -> int:
@@ -39,10 +35,6 @@ def run_script(request: ClusterRequest, words: Sequence[str], *, is_module: bool
         raise ConfigError(
             f"--secret-file: there is no file {secret_file}; `grapevine secret {secret_file}` creates one"
         )
-    if request.metrics_port + request.num_loops - 1 > LAST_PORT:
-        raise ConfigError(
-            f"--metrics-port: {request.num_loops} processes need as many ports, but the last one is {LAST_PORT}"
-        )
+    check_page_ports(request.metrics_port, request.num_loops)
     request = request._replace(addresses=request.addresses or [free_address()])
-    with asyncio.Runner(loop_factory=new_event_loop) as runner:
-        return runner.run(launch(request, words, is_module=is_module, log_dir=log_dir))
+    return run_loop(launch(request, words, is_module=is_module, log_dir=log_dir))

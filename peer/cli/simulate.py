@@ -7,7 +7,7 @@ from typing import Any
 
 from rich.console import Console
 
-from grapevine.cli.console import ProgressLine, mention_default
+from grapevine.cluster.console import ProgressLine, mention_default
 from grapevine.cluster.live import describe, summary
 from grapevine.config import TIMING, Config
 from grapevine.exit_codes import ExitCode, Fatal

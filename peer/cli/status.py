@@ -13,10 +13,9 @@ from rich.table import Table
 from grapevine.cluster.live import by_reason
 from grapevine.cluster.table import format_bytes, shares_batches, what_trains
 from grapevine.config import SCRIPT
-from grapevine.exit_codes import ExitCode, Fatal
 from grapevine.gossip.digest import ALONE_ROUNDS
 from grapevine.keyring import Keyring
-from grapevine.transport.client import PeerUnreachable, connect
+from grapevine.transport.client import connect
 from grapevine.transport.records import state_name
 from grapevine.wire.gossip_pb2 import StatusReply
 
@@ -26,10 +25,7 @@ async def show_status(
 ) -> None:
     """Print the status of the peer at this address. keyrings: the secrets and certificates to try. Raise Fatal if the peer does not
     answer."""
-    try:
-        client, reply = await connect(address, keyrings, timeout)
-    except PeerUnreachable as error:
-        raise Fatal(ExitCode.ABSENT, str(error)) from None
+    client, reply = await connect(address, keyrings, timeout)
     await client.close()
     if as_json:
         print(to_json(reply))  # noqa: T201

@@ -1,3 +1,1 @@
-"""`grapevine up`: a cluster whose peers are processes on this machine. up.py contains one run, from its start to its report.
-
-start.py, results.py, crawl.py and table.py also work with peers on several machines."""
+"""The start of a peer for all commands (start.py, process.py, results.py), `grapevine up` (up.py), and the views of a running cluster."""

@@ -18,9 +18,10 @@ from grapevine.assembly import (
     make_stragglers,
     make_wire,
 )
-from grapevine.config import Config, ConfigError
+from grapevine.cluster.addresses import check_page_ports
+from grapevine.cluster.process import check_open_files
+from grapevine.config import Config
 from grapevine.daemon.checkpointing import check_checkpoints
-from grapevine.daemon.process import check_open_files
 from grapevine.daemon.tracing import check_tracing
 from grapevine.exit_codes import ExitCode, Fatal
 from grapevine.training.flat import FlatModel
@@ -28,7 +29,6 @@ from grapevine.training.task import Task, build_model, check_task, load_task
 
 log = logging.getLogger("grapevine.run")
 
-LAST_PORT: Final = 65535
 #: With fewer samples at a time, the statistics of BatchNorm are so inexact that the model gets much worse.
 MIN_NORMED_SAMPLES: Final = 8
 
@@ -37,12 +37,7 @@ def check(config: Config) -> tuple[Task, int]:
     """Check all options and load the data sets. Return the task, which keeps them, and the number of elements of the model's vector. Raise
     Fatal if an option is invalid."""
     try:
-        port = config.metrics_port
-        if port > 0 and port + config.peers - 1 > LAST_PORT:
-            raise ConfigError(
-                f"--metrics-port: {config.peers} peers need {config.peers} ports from {port} on, but the last port is {LAST_PORT}; "
-                "use a lower port, or 0 for any free ports"
-            )
+        check_page_ports(config.metrics_port, config.peers)
         check_tracing(config)
         schedule = make_schedule(config)
         check_open_files(max(len(schedule.links(0, peer)) for peer in range(config.peers)), config.peers)

@@ -12,19 +12,18 @@ import logging
 import os
 import signal
 import socket
-import sys
 import time
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
-from grapevine.config import Config
+from grapevine.cluster.process import open_peer
+from grapevine.cluster.start import Slot
 from grapevine.daemon.peer import BoundPorts, Peer
-from grapevine.daemon.process import open_peer, run_loop
-from grapevine.event_loop import STOPPING, add_signal_handler
+from grapevine.event_loop import STOPPING, add_signal_handler, run_loop
 from grapevine.exit_codes import ExitCode, Fatal
-from grapevine.keyring import Keyring
-from grapevine.logs import configure_logs_from, event
+from grapevine.logs import event
+from grapevine.own_process import exit_at_once
 from grapevine.topology import Solutions, reuse_solutions
 
 log = logging.getLogger("grapevine.cluster")
@@ -67,11 +66,11 @@ class Channel:
             await self._writer.wait_closed()
 
 
-async def _run(config: Config, peer: int, end: socket.socket, keyring: Keyring) -> ExitCode:
+async def _run(slot: Slot, end: socket.socket) -> ExitCode:
     """Run the peer until it stops, and send its summary to the launcher. Return the exit code."""
     channel, code = await Channel.open(end), ExitCode.OK
     try:
-        async with open_peer(config, peer, keyring) as (host, transport):
+        async with open_peer(slot) as (host, transport):
             addresses: asyncio.Future[Sequence[str]] = asyncio.get_running_loop().create_future()
             reading = asyncio.create_task(_obey(host, channel, addresses), name="launcher")
 
@@ -115,7 +114,7 @@ async def _obey(host: Peer, channel: Channel, addresses: asyncio.Future[Sequence
     stop("the launcher has ended")
 
 
-def child_main(config_json: str, peer: int, end: socket.socket, solved: Solutions, keyring: Keyring) -> None:
+def child_main(slot: Slot, end: socket.socket, solved: Solutions) -> None:
     """Run the forked process of a peer. This function never returns. end: the socket to the launcher. solved: results of long computations
     for the schedule of exchanges, which the launcher makes once for all peers."""
     # The terminal sends these signals to all processes. The peers ignore them, because the launcher stops the peers.
@@ -126,15 +125,12 @@ def child_main(config_json: str, peer: int, end: socket.socket, solved: Solution
     code = ExitCode.BUG
     try:
         reuse_solutions(solved)
-        config = Config.model_validate_json(config_json)
-        configure_logs_from(config)
-        code = run_loop(_run(config, peer, end, keyring))
+        code = run_loop(_run(slot, end))
     except Exception:
-        log.exception("peer %d: a bug ended this peer", peer, extra=event("failed", code=int(code), exit=code.name))
+        log.exception(
+            "peer %d: a bug ended this peer", slot.number, extra=event("failed", code=int(code), exit=code.name)
+        )
     finally:
         end.close()
         logging.shutdown()
-        for stream in (sys.stdout, sys.stderr):
-            with suppress(Exception):  # the stream may be closed, or replaced by the code of the task
-                stream.flush()
-        os._exit(code)  # the regular shutdown of torch and the interpreter would take long
+        exit_at_once(code)  # the regular shutdown of torch and the interpreter would take long

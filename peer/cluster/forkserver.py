@@ -10,10 +10,13 @@ import os
 import signal
 import sys
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from multiprocessing import forkserver, util
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from grapevine.config import Config
+from grapevine.event_loop import Interrupted
 
 if TYPE_CHECKING:
     from multiprocessing.context import ForkServerContext
@@ -70,12 +73,19 @@ def _choose_folder() -> None:
             tempfile.tempdir = before
 
 
-def kill() -> None:
-    """Kill the fork server, if it runs. Otherwise it would first finish its imports, and keep standard output open until then."""
-    server: Any = forkserver._forkserver
-    if server._forkserver_pid is not None:
-        os.kill(server._forkserver_pid, signal.SIGKILL)
-        server._stop()
+@contextmanager
+def started_early(config: Config) -> Iterator[None]:
+    """Call `start_early`, and kill the fork server if the user interrupts this context. Otherwise it would first finish its imports, and
+    keep standard output open until then."""
+    try:
+        start_early(config)
+        yield
+    except (Interrupted, KeyboardInterrupt):
+        server: Any = forkserver._forkserver
+        if server._forkserver_pid is not None:
+            os.kill(server._forkserver_pid, signal.SIGKILL)
+            server._stop()
+        raise
 
 
 def start_early(config: Config | None = None) -> None:

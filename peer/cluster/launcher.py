@@ -10,12 +10,12 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from multiprocessing.process import BaseProcess
-from pathlib import Path
 from typing import Any
 
 from grapevine.assembly import make_schedule, parameter_server_of
 from grapevine.cluster.child import Channel, child_main
 from grapevine.cluster.forkserver import context
+from grapevine.cluster.start import local_slot
 from grapevine.config import Config
 from grapevine.daemon.peer import GOODBYE_SECONDS, TRAINER_SECONDS
 from grapevine.exit_codes import ExitCode, Fatal
@@ -83,14 +83,12 @@ class Child:
 
 @dataclass(slots=True)
 class Launcher:
-    """Starts, watches and stops the processes of a cluster on this machine. `changed` is set whenever one sends a message or ends.
-    `model_path`: the file for the final model, which the web pages of the peers name."""
+    """Starts, watches and stops the processes of a cluster on this machine. `changed` is set whenever one sends a message or ends."""
 
     config: Config
     keyring: Keyring = field(default_factory=new_keyring)
     children: list[Child] = field(default_factory=list)
     changed: asyncio.Event = field(default_factory=asyncio.Event)
-    model_path: Path | None = None
     _stopping: bool = False
 
     def spawn(self, cancelled: Callable[[], bool] = lambda: False) -> list[Child]:
@@ -101,12 +99,8 @@ class Launcher:
         children: list[Child] = []
         for peer in range(self.config.peers):
             ours, theirs = socket.socketpair()
-            config = self._config_of(peer)
-            process = processes.Process(
-                target=child_main,
-                args=(config.model_dump_json(), peer, theirs, solved, self.keyring),
-                name=f"grapevine-peer-{peer}",
-            )
+            slot = local_slot(self.config, peer, self.keyring)
+            process = processes.Process(target=child_main, args=(slot, theirs, solved), name=f"grapevine-peer-{peer}")
             process.start()
             theirs.close()
             children.append(Child(peer, process, ours))
@@ -203,18 +197,6 @@ class Launcher:
             if child.process.pid is not None and child.process.is_alive():
                 child.overdue = True
                 child.process.kill()
-
-    def _config_of(self, peer: int) -> Config:
-        port = self.config.metrics_port
-        update = {
-            "peer": peer,
-            "metrics_port": port + peer if port > 0 else port,
-            "target_loss": None,
-            "report": None,
-            "save": self.model_path,
-            "listen": self.config.listen.rpartition(":")[0] + ":0",
-        }
-        return self.config.model_copy(update=update)
 
     async def _until(self, condition: Callable[[], bool]) -> None:
         while not condition():

@@ -3,11 +3,11 @@ of a run."""
 
 from __future__ import annotations
 
-import logging
 import math
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict
+from statistics import fmean
 from typing import TYPE_CHECKING, Any, Self, TypeAlias
 
 from rich.console import Console, ConsoleOptions, Group, RenderResult
@@ -17,9 +17,9 @@ from rich.spinner import Spinner
 from rich.table import Table
 from rich.text import Text
 
+from grapevine.cluster.console import Reporter
 from grapevine.cluster.table import PeersTable, Row, format_bytes, on_topology, update_rows
 from grapevine.config import Config
-from grapevine.logs import event
 from grapevine.statistics.figures import CLOSE_REASONS
 from grapevine.wire.gossip_pb2 import StatusReply
 
@@ -33,18 +33,23 @@ Curve: TypeAlias = "Sequence[Observation]"
 MAX_LOST = 3
 #: How often a line or a JSON event shows the progress.
 EVERY_SECONDS = 2.0
-#: If the evaluation of the loss takes longer than this, `PlainView` prints a line without the loss. So the user sees that the run
+#: If the evaluation of the loss takes longer than this, `ProgressView` prints a line without the loss. So the user sees that the run
 #: continues.
 SILENT_SECONDS = 10.0
 BLOCKS = " ▁▂▃▄▅▆▇█"
-log = logging.getLogger("grapevine.run")
 #: The text with which the model is described if the run has a parameter server.
 SERVER_MODEL = "the parameter server's model"
 ALONE = "one machine"
 
 
-class ProgressView:
-    """Shows the progress of a run."""
+class ProgressView(Reporter):
+    """Shows the progress of a run every two seconds: as a line in a file or a pipe, or as a JSON event."""
+
+    def __init__(self, console: Console, config: Config) -> None:
+        super().__init__(console)
+        self._config = config
+        self._next = 0.0
+        self._shown_at = math.inf
 
     def __enter__(self) -> Self:
         return self
@@ -54,41 +59,21 @@ class ProgressView:
 
     def note(self, sentence: str) -> None:
         """Print a sentence that stays visible."""
-        raise NotImplementedError
+        self.emit(sentence, "said", style="dim")
 
     def show_status(self, sentence: str) -> None:
         """Show a sentence about what the launcher does now. The next call may replace the sentence."""
         self.note(sentence)
 
-    def ready(self, addresses: Sequence[str]) -> None:
-        """Show that all peers train. addresses: the addresses of the peers for clients on this machine, in the order of ids."""
-        self.note(f"{len(addresses)} peers train; to watch them in another terminal: grapevine top {addresses[0]}")
-
-    def show(self, curve: Curve, statuses: Sequence[StatusReply | None], alone: Curve = ()) -> None:
-        """Show the loss of the cluster and the statuses of its peers.
-
-        curve: the loss over time. alone: the loss over time of one machine that trains alone, if the user wants this comparison."""
-        raise NotImplementedError
-
-
-class PlainView(ProgressView):
-    """Prints a line about the progress of the run every two seconds. It is used if the output is a file or a pipe."""
-
-    def __init__(self, console: Console, *, has_one_model: bool = False) -> None:
-        """has_one_model: whether all peers have the same model, so that there is no distance between their models."""
-        self._console = console
-        self._has_one_model = has_one_model
-        self._next = 0.0
-        self._shown_at = math.inf
-
-    def note(self, sentence: str) -> None:
-        self._console.print(sentence, highlight=False, markup=False, soft_wrap=True)
-
-    def ready(self, addresses: Sequence[str]) -> None:
-        super().ready(addresses)
+    def ready(self, address: str) -> None:
+        """Show that all peers train. address: that of one of them, for clients on this machine."""
+        peers = self._config.peers
+        hint = "" if self.as_json else f"; to watch them in another terminal: grapevine top {address}"
+        self.emit(f"{peers} peers train{hint}", "ready", style="dim", address=address, peers=peers)
         self._shown_at = time.monotonic()
 
     def show(self, curve: Curve, statuses: Sequence[StatusReply | None], alone: Curve = ()) -> None:
+        """Show the loss of the cluster and the statuses of its peers. alone: the loss of one machine that trains alone."""
         answering = [status for status in statuses if status is not None]
         if not curve or curve[-1].seconds < self._next:
             self._show_without_loss(answering)
@@ -97,15 +82,18 @@ class PlainView(ProgressView):
         self._next = seen.seconds + EVERY_SECONDS
         self._shown_at = time.monotonic()
         line = f"{seen.seconds:7.1f} s  round {seen.rounds:6.0f}  loss {seen.loss:7.4f}"
-        if not self._has_one_model:
+        facts = {**asdict(seen), "idle_fraction": None, "answering": len(answering)}
+        if not self._config.method.shares_batches:  # otherwise all peers have the same model
             line += f"  consensus distance {seen.consensus_distance:7.4f}"
         if answering:
-            line += f"  idle {mean_idle(answering):4.0%}"
+            facts["idle_fraction"] = idle = fmean(status.idle_fraction for status in answering)
+            line += f"  idle {idle:4.0%}"
         if gain := gain_of(answering):
             line += f"  {gain:.1f} times as fast as one"
         if alone:
+            facts |= {"seconds_alone": alone[-1].seconds, "loss_alone": alone[-1].loss}
             line += f"  one machine alone {alone[-1].loss:7.4f} after {alone[-1].seconds:.1f} s"
-        self.note(line)
+        self.emit(line, "progress", **facts)
 
     def _show_without_loss(self, statuses: Sequence[StatusReply]) -> None:
         if not statuses or time.monotonic() < self._shown_at + SILENT_SECONDS:
@@ -115,28 +103,16 @@ class PlainView(ProgressView):
         seconds = max(status.seconds for status in statuses)
         self.note(f"{seconds:7.1f} s  round {mean_round:6.0f}  evaluating the loss ...")
 
-
-class JsonView(ProgressView):
-    """Logs the progress as JSON events."""
-
-    _next = 0.0
-
-    def note(self, sentence: str) -> None:
-        log.info("%s", sentence, extra=event("said"))
-
-    def ready(self, addresses: Sequence[str]) -> None:
-        log.info("%d peers train", len(addresses), extra=event("ready", address=addresses[0], peers=len(addresses)))
-
-    def show(self, curve: Curve, statuses: Sequence[StatusReply | None], alone: Curve = ()) -> None:
-        if not curve or curve[-1].seconds < self._next:
+    def show_summary(self, report: Mapping[str, Any]) -> None:
+        """Print the summary of a run, or log all values of the report that describe the whole run."""
+        if not self.as_json:
+            self.console.print(summary(report, self._config.target_loss))
             return
-        seen = curve[-1]
-        self._next = seen.seconds + EVERY_SECONDS
-        answering = [status for status in statuses if status is not None]
-        idle = mean_idle(answering) if answering else None
-        one = {"seconds_alone": alone[-1].seconds, "loss_alone": alone[-1].loss} if alone else {}
-        facts = event("progress", **asdict(seen), idle_fraction=idle, answering=len(answering), **one)
-        log.info("%.1f s, round %.0f, loss %.4f", seen.seconds, seen.rounds, seen.loss, extra=facts)
+        facts: dict[str, Any] = {
+            name: value for name, value in report.items() if isinstance(value, bool | int | float | str | None)
+        }
+        ended = report["error"] or report["stop_reason"]
+        self.emit(f"the run ended after {report['wall_seconds']:.1f} s: {ended}", "summary", **facts)
 
 
 def reason_of(statuses: Sequence[StatusReply | None]) -> str:
@@ -146,20 +122,16 @@ def reason_of(statuses: Sequence[StatusReply | None]) -> str:
     return reason and f"the peers are not much faster than one of them, because {reason}"
 
 
-def gain_of(statuses: Sequence[StatusReply]) -> float:
+def gain_of(statuses: Sequence[StatusReply | None]) -> float:
     """Return how many times as fast as the fastest machine alone the peers make their steps. 0: unknown."""
-    return max((status.further["gain"] for status in statuses if "gain" in status.further), default=0.0)
-
-
-def mean_idle(statuses: Sequence[StatusReply]) -> float:
-    return sum(status.idle_fraction for status in statuses) / len(statuses)
+    return max((status.further["gain"] for status in statuses if status and "gain" in status.further), default=0.0)
 
 
 class LiveView(ProgressView):
     """Shows a table of the peers in the terminal, and updates it four times a second."""
 
     def __init__(self, console: Console, config: Config) -> None:
-        self._config = config
+        super().__init__(console, config)
         self._rows: dict[int, Row] = {}
         self._live = Live(
             Spinner("dots", Text("loading ...", style="dim")), console=console, refresh_per_second=4, transient=True
@@ -175,26 +147,14 @@ class LiveView(ProgressView):
     def show_status(self, sentence: str) -> None:
         self._live.update(Spinner("dots", Text(sentence, style="dim")))
 
-    def note(self, sentence: str) -> None:
-        self._live.console.print(Text(sentence, style="dim"), soft_wrap=True)
-
     def show(self, curve: Curve, statuses: Sequence[StatusReply | None], alone: Curve = ()) -> None:
         update_rows(self._rows, dict(enumerate(statuses)))
         header = progress_text(self._config, curve, alone)
-        if gain := gain_of([status for status in statuses if status is not None]):
+        if gain := gain_of(statuses):
             header.append(f"\n{len(statuses)} machines: {gain:.1f} times as fast as the fastest one alone")
         if reason := reason_of(statuses):
             header.append(f"\n{reason}", style="dim")
         self._live.update(Screen(header, self._rows.values()))
-
-
-def make_view(console: Console, config: Config) -> ProgressView:
-    """Return the object that shows the progress of a run in a form that fits the output: a terminal, a file or pipe, or JSON."""
-    if config.log_format == "json":
-        return JsonView()
-    if console.is_interactive:
-        return LiveView(console, config)
-    return PlainView(console, has_one_model=config.method.shares_batches)
 
 
 class Screen:

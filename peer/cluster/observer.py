@@ -13,10 +13,10 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
-from grapevine.cluster.background import Background, IsCancelled
-from grapevine.exit_codes import ExitCode, Fatal
+from grapevine.cluster.results import loss_of
+from grapevine.event_loop import Background, IsCancelled
 from grapevine.statistics.observation import Observation, consensus_distance, model_of
-from grapevine.training.evaluate import Cancelled, Evaluator
+from grapevine.training.evaluate import Evaluator
 from grapevine.transport.client import PeerClient, PeerUnreachable
 from grapevine.wire.gossip_pb2 import StatusReply
 
@@ -134,14 +134,3 @@ class Observer:
     def silent_for_long(self, peer: int) -> bool:
         """Return whether the peer did not answer the last `MAX_UNANSWERED` status requests."""
         return bool(self._unanswered) and self._unanswered[peer] >= MAX_UNANSWERED
-
-
-def loss_of(evaluator: Evaluator, model: Tensor, cancelled: IsCancelled) -> float:
-    """Return the loss of a model [d]. Raise Fatal if the code of the task fails."""
-    try:
-        return evaluator.loss(model, cancelled)
-    except Cancelled:
-        raise
-    except Exception as error:
-        reason = f"{type(error).__name__}: {error}"
-        raise Fatal(ExitCode.TASK, f"the task failed when a model was evaluated: {reason}") from error

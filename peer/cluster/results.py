@@ -1,50 +1,54 @@
-"""Write the results of a run or of a single peer: the report, the final model, and the values for an experiment tracker."""
+"""The results of a task, for `up`, `peer` and `join`: the target loss, the experiment tracker, the final model and the report.
+
+With `run`, the script itself decides when it ends, and what it writes."""
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Mapping
-from contextlib import ExitStack, closing
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 
 from torch import Tensor
 
+from grapevine.cluster.console import Reporter
 from grapevine.config import Config
-from grapevine.exit_codes import Fatal
+from grapevine.event_loop import IsCancelled
+from grapevine.exit_codes import ExitCode, Fatal
 from grapevine.statistics.model_file import NotSaved, open_model_file
 from grapevine.statistics.report import open_report, write_report
-from grapevine.trackers import Tracker, open_tracker
-from grapevine.training.task import Task
+from grapevine.trackers import CLOSE_SECONDS, Tracker, open_tracker
+from grapevine.training.evaluate import Cancelled, Evaluator
+from grapevine.training.task import Task, build_model
 
 
 class Results:
-    """The results, and the files for them. They are opened at the start, so that an invalid path is reported at once. Use this object in a
-    `with` block. The constructor raises ConfigError.
+    """The results of a run or of one peer, and the files for them. The constructor opens the files, so that an invalid path is reported at
+    once, and raises ConfigError. Use this object in a `with` block.
 
-    report: see docs/reference/report.md. fatal: the error that ended the run. report_path, model_path: the written files. why_no_model: the
-    reason for a missing model, to show it to the user; may be empty."""
+    config: the options, in which `save` is the file for the model. The web pages name it. fatal: the error that ended the run.
+    seconds_to_target: after how many seconds of training the target loss was reached. model_path: the written model."""
 
-    def __init__(self, config: Config) -> None:
-        self.report: dict[str, Any] = {}
+    def __init__(self, config: Config, reporter: Reporter) -> None:
         self.fatal: Fatal | None = None
-        self.report_path: Path | None = None
+        self.seconds_to_target: float | None = None
         self.model_path: Path | None = None
-        self.why_no_model = ""
-        self.tracker: Tracker | None = None
-        self._config = config
+        self._reporter = reporter
+        self._report_path: Path | None = None
+        self._why_no_model = ""
+        self._tracker: Tracker | None = None
         self._lock = threading.Lock()
         with ExitStack() as opened:
-            self._report_file = open_report(config)
-            if self._report_file is not None:
-                opened.enter_context(self._report_file)
+            self._report_file = opened.enter_context(open_report(config) or nullcontext())
             try:
-                self.model_file = open_model_file(config)
+                self._model_file = open_model_file(config)
             except NotSaved as reason:
-                self.model_file, self.why_no_model = None, str(reason)
-            if self.model_file is not None:
-                opened.enter_context(closing(self.model_file))
+                self._model_file, self._why_no_model = None, str(reason)
+            if self._model_file is not None:
+                opened.callback(self._model_file.close)
             self._opened = opened.pop_all()
+        self.config = config.model_copy(update={"save": self._model_file and self._model_file.path})
 
     def __enter__(self) -> Results:
         return self
@@ -52,35 +56,92 @@ class Results:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def close(self) -> None:
-        self._opened.close()
+    def close(self, seconds: float = CLOSE_SECONDS) -> None:
+        """Close the files. seconds: how long the tracker may need for its last values."""
+        with self._opened:
+            if self._tracker is not None:
+                self._tracker.close(seconds)
 
-    def open_tracker(self, peer: int | None = None) -> None:
-        """Connect to the experiment tracker of `--track`. peer: as in `trackers.open_tracker`. Raise ConfigError."""
-        self.tracker = open_tracker(self._config, peer)
-        if self.tracker is not None:
-            self._opened.enter_context(closing(self.tracker))
+    def prepare(self, task: Task, peer: int | None = None) -> None:
+        """Reserve the space for the model on the disk, and connect to the tracker. peer: as in `open_tracker`. Raise ConfigError."""
+        if self._model_file is not None:
+            self._model_file.prepare(build_model(task, self.config.seed))
+        self._tracker = open_tracker(self.config, peer)
+
+    def track(self, values: Mapping[str, float | None], step: int) -> None:
+        """Send values to the tracker, if there is one."""
+        if self._tracker is not None:
+            self._tracker.log(values, step)
+
+    def check_target(self, loss: float, seconds: float) -> str:
+        """If a loss after so many seconds of training reaches the target, return the reason for the end of the run, else no text."""
+        target = self.config.target_loss
+        if target is None or not loss <= target:  # the loss may be NaN
+            return ""
+        self.seconds_to_target = seconds
+        return f"target loss {target:g} reached"
 
     def save_model(self, task: Task, vector: Tensor, integers: Mapping[str, Any], facts: Mapping[str, object]) -> None:
         """Write the final model, unless the user does not want it, or an earlier call has written it. The arguments are those of
         `ModelFile.save`. Any thread may call this method."""
         with self._lock:
-            if self.model_file is None or self.model_path is not None:
+            if self._model_file is None or self.model_path is not None:
                 return
             try:
-                self.model_file.save(task, vector, integers, facts)
-                self.model_path = self.model_file.path
+                self._model_file.save(task, vector, integers, facts)
+                self.model_path = self._model_file.path
             except NotSaved as reason:
-                self.why_no_model = str(reason)
+                self._why_no_model = str(reason)
             except Fatal as error:
                 self.fatal = self.fatal or error
 
     def write_report(self, report: dict[str, Any]) -> None:
-        self.report = report
         if self._report_file is None:
             return
         try:
             write_report(report, self._report_file)
-            self.report_path = self._report_file.path
+            self._report_path = self._report_file.path
         except Fatal as error:
             self.fatal = self.fatal or error
+
+    def explain_missing_model(self) -> None:
+        """Print why the model is not saved, unless the user has seen the reason already."""
+        reason, self._why_no_model = self._why_no_model, ""
+        if reason:
+            self._reporter.emit(reason, "no-model", reason=reason)
+
+    def announce(self) -> None:
+        """Print which files were written, after the summary of a run. If an error has ended the run, raise it."""
+        if (path := self._report_path) is not None:
+            self._reporter.emit(f"report: {path}", "report", style="dim", path=str(path))
+        if self.model_path is not None:
+            self._reporter.model(self.model_path)
+        else:
+            self.explain_missing_model()
+        if self.fatal is not None:
+            raise self.fatal
+
+
+@contextmanager
+def code_of_task(when: str = "a model was evaluated") -> Iterator[None]:
+    """A context that converts each error to a Fatal which says that the task failed, and when."""
+    try:
+        yield
+    except Cancelled:
+        raise
+    except Exception as error:
+        raise Fatal(ExitCode.TASK, f"the task failed when {when}: {type(error).__name__}: {error}") from error
+
+
+def make_evaluator(config: Config, task: Task) -> Evaluator:
+    """Return the object that evaluates the models of a run. Raise Fatal if the code of the task fails."""
+    with code_of_task():
+        evaluator = Evaluator(task, config.seed, config.eval_samples)
+        evaluator.warm_up()
+    return evaluator
+
+
+def loss_of(evaluator: Evaluator, model: Tensor, cancelled: IsCancelled) -> float:
+    """Return the loss of a model [d]. Raise Fatal if the code of the task fails."""
+    with code_of_task():
+        return evaluator.loss(model, cancelled)

@@ -11,10 +11,9 @@ from contextlib import suppress
 from typing import Final
 
 from grapevine.assembly import make_model, make_optimizer
-from grapevine.cluster.background import IsCancelled
-from grapevine.cluster.observer import loss_of
+from grapevine.cluster.results import code_of_task, loss_of
 from grapevine.config import Config
-from grapevine.exit_codes import ExitCode, Fatal
+from grapevine.event_loop import IsCancelled
 from grapevine.statistics.observation import Observation
 from grapevine.training.chunk import LocalGradientWorker
 from grapevine.training.data import SampleStream, partition_dataset
@@ -86,12 +85,9 @@ class SingleMachine:
         """Train until `batches` batches were computed since the start, or `enough` returns True. Raise Fatal if the code of the task
         fails."""
         while self._batches + 1 <= batches and not enough():
-            try:
+            with code_of_task("one machine trained alone"):
                 self._gradient_worker.load(self._x)
                 batch = self._gradient_worker.compute(self._stream.next(), self._stream.seed)
-            except Exception as error:
-                reason = f"{type(error).__name__}: {error}"
-                raise Fatal(ExitCode.TASK, f"the task failed when one machine trained alone: {reason}") from error
             if batch.finite:
                 self._optimizer.step(batch.gradient, self._batches * self._batch_size, 1 / batch.num_samples)
             self._batches += 1

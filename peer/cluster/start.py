@@ -1,35 +1,50 @@
-"""Find the place (slot) of a peer in a run, and the address at which others reach it.
+"""Find the place (slot) of a peer in a run, for all commands. process.py then starts the peer there.
 
-A new machine requests an invitation from any peer of a run, with the options of the run, the addresses of the peers and the empty slots."""
+`up` and `peer` have the slots in their options. `join`, `run` and `grapevine.join` search one: they request an invitation from any peer of
+the run, which contains its options, the addresses of the peers and the empty slots."""
 
 from __future__ import annotations
 
-import errno
-import ipaddress
+import asyncio
 import json
 import os
-import socket
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
-from typing import NamedTuple
+import secrets
+import time
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple, TypeVar
 
 from grapevine.certificates import names_in, peer_name
-from grapevine.config import SCRIPT, Config, options_of_run, validated
-from grapevine.exit_codes import ExitCode, Fatal
+from grapevine.cluster.addresses import (
+    address_here,
+    address_to_listen_at,
+    can_listen,
+    check_address,
+    is_used,
+    own_host,
+    page_port,
+)
+from grapevine.config import SCRIPT, Config, ConfigError, options_of_run, validated
+from grapevine.exit_codes import ExitCode, Fatal, SlotTaken
 from grapevine.gossip.members import SLOT_KEPT_SECONDS
-from grapevine.keyring import Keyring, is_local, is_loopback
+from grapevine.keyring import Keyring, find_keyring, keyring_for, keyrings_for
 from grapevine.transport.client import NotAdmitted, PeerUnreachable, connect
 from grapevine.wire.gossip_pb2 import Invitation, StatusReply
 
+T = TypeVar("T")
 #: How many seconds the new machine waits for the answer of the peer.
 ANSWER_SECONDS = 5.0
+#: How long a script waits for the machine that starts the run, and the pause between two attempts, in seconds.
+WAIT_SECONDS, RETRY_SECONDS = 600.0, 0.25
+#: If no machine has answered after so many seconds, a line informs the user about possible reasons.
+SILENT_SECONDS: Final = 10.0
 
 
 class Slot(NamedTuple):
     """The place of a peer in a run, and everything that is needed to start this peer.
 
     number: the id of the peer. keyring: the keys for the connections to the others. addresses: the known addresses of the peers, by id.
-    begins: whether the peer may begin a new run; otherwise it joins one."""
+    begins: whether the peer may begin the training together with others; otherwise it waits for peers that already train."""
 
     number: int
     config: Config
@@ -47,6 +62,137 @@ class Slot(NamedTuple):
         return {**self.addresses, self.number: self.address(bound)}
 
 
+def configured_slot(config: Config) -> Slot:
+    """Return the slot that the options of `grapevine peer` describe. Raise ConfigError."""
+    peer = config.peer
+    if peer is None:
+        raise ConfigError("--peer: set the id of this peer, from 0 to peers-1, with --peer, GRAPEVINE_PEER or RANK")
+    if len(config.addresses) != config.peers:
+        raise ConfigError(
+            f"--address: {len(config.addresses)} addresses for {config.peers} peers; set HOST:PORT of every peer, in the order of ids"
+        )
+    for address in config.addresses:
+        check_address(address)
+        if config.addresses.count(address) > 1:
+            raise ConfigError(f"--address: two peers have the address {address}; each needs its own")
+    if "listen" not in config.model_fields_set and peer < config.peers:
+        config = config.model_copy(update={"listen": address_to_listen_at(config.addresses[peer])})
+    keyring = keyring_for(
+        [*config.addresses, config.listen], find_keyring(config.certificates, config.secret_file, os.environ)
+    )
+    return Slot(peer, config, keyring, dict(enumerate(config.addresses)))
+
+
+def local_slot(config: Config, peer: int, keyring: Keyring) -> Slot:
+    """Return the slot of a peer of `grapevine up`. It listens on any free port, and gets the addresses of the others later. The launcher
+    handles the target loss and the report."""
+    own = {
+        "peer": peer,
+        "listen": config.listen.rpartition(":")[0] + ":0",
+        "metrics_port": page_port(config.metrics_port, peer),
+        "target_loss": None,
+        "report": None,
+    }
+    # A peer has all options set, so a machine that joins it gets the same defaults.
+    return Slot(peer, Config.model_validate_json(config.model_copy(update=own).model_dump_json()), keyring, {})
+
+
+@dataclass
+class SlotSearch:
+    """Finds slots in a run for the peers of this process.
+
+    addresses: those of peers of the run. chosen: the secret or certificates that the user has set. notify: shows a sentence to the user.
+    on_taken: called if another machine has taken a slot first.
+
+    new_run: only for scripts, the options of a new run. A script waits until a machine answers, or begins a new run if the first address
+    belongs to this machine. listen: where the connections to this address arrive, if a router passes them on."""
+
+    addresses: Sequence[str]
+    chosen: Keyring | None
+    notify: Callable[[str], None] = lambda sentence: None
+    on_taken: Callable[[int], None] = lambda slot: None
+    new_run: Mapping[str, object] | None = None
+    listen: str | None = None
+    _tried: set[int] = field(default_factory=set)
+    _finding: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+    async def run(self, own: Mapping[str, object], run_peer: Callable[[Slot], Awaitable[T]]) -> T:
+        """Call `run_peer` with a slot, and with another one if the peer can't keep it. own: the options of this machine. Raise Fatal or
+        ConfigError."""
+        until = time.monotonic() + WAIT_SECONDS
+        same_port = is_script = self.new_run is not None
+        while True:
+            async with self._finding:
+                slot = await self.find(own, same_port=same_port)
+            try:
+                return await run_peer(slot)
+            except SlotTaken:
+                self.on_taken(slot.number)
+            except Fatal as fatal:
+                if fatal.code is ExitCode.PORT and not slot.begins and same_port:
+                    same_port = False  # another process of this machine took the port at the same time
+                    self._tried.discard(slot.number)
+                elif is_script and _has_run_changed(slot, fatal) and time.monotonic() < until:
+                    await asyncio.sleep(RETRY_SECONDS)
+                else:
+                    raise
+
+    async def find(self, own: Mapping[str, object], *, same_port: bool = False) -> Slot:
+        """Return a slot that this process has not tried. The arguments are those of `take_slot`."""
+        first, *others = self.addresses
+        if self.new_run is None:
+            return await self._request(first, own, same_port=same_port)
+        here = self.listen or address_to_listen_at(first)
+        # If a router passes connections on to this machine, the machine itself may not be able to use the address of the router.
+        near = [address_here(here, here.rpartition(":")[2])] if self.listen else []
+        began, has_advised = time.monotonic(), False
+        while True:
+            is_own = can_listen(here)
+            for address in others if is_own else [*near, *self.addresses]:
+                try:
+                    return await self._request(address, own, same_port=same_port)
+                except Fatal as error:
+                    if error.code is not ExitCode.ABSENT or isinstance(error, NotAdmitted):
+                        raise
+                    problem = error.sentence
+            if is_own:
+                config = validated({"run": f"script-{secrets.token_hex(4)}", **self.new_run, **own, "listen": here})
+                return Slot(0, config, keyrings_for(first, self.chosen)[0], {0: first})
+            seconds = time.monotonic() - began
+            if seconds > SILENT_SECONDS and not has_advised:
+                has_advised = True
+                self.notify(f"{problem}. {_advice(first)}")
+            if seconds > WAIT_SECONDS:
+                raise Fatal(
+                    ExitCode.ABSENT, f"no machine of the cluster has answered within {WAIT_SECONDS:g} s: {problem}"
+                )
+            await asyncio.sleep(RETRY_SECONDS)
+
+    async def _request(self, address: str, own: Mapping[str, object], *, same_port: bool) -> Slot:
+        answer = await request_invitation(address, keyrings_for(address, self.chosen))
+        return take_slot(address, answer, self._tried, own, is_script=self.new_run is not None, same_port=same_port)
+
+
+def _has_run_changed(slot: Slot, fatal: Fatal) -> bool:
+    """Return whether a peer has failed because another process began the run first, or because the run ended before the peer joined."""
+    if slot.begins:
+        return fatal.code is ExitCode.PORT and not can_listen(slot.config.listen)
+    return fatal.code is ExitCode.ABSENT
+
+
+def _advice(first: str) -> str:
+    """Return what the user can do if no machine answers at the first address, as sentences."""
+    host, _, port = first.rpartition(":")
+    if can_listen(f"{host}:0"):
+        problem = f"Another program of this machine uses port {port}, so choose another port"
+    else:
+        problem = "Start the machine that has this address"
+    return (
+        f"{problem}. If a router, a container or that program passes connections on to this machine, add --listen 0.0.0.0:PORT here, with "
+        "the port at which they arrive"
+    )
+
+
 class Answer(NamedTuple):
     """The answer of a peer to the request for an invitation. keyring: the secret or certificates that the peer accepted."""
 
@@ -57,8 +203,8 @@ class Answer(NamedTuple):
 
 async def request_invitation(address: str, keyrings: Sequence[Keyring]) -> Answer:
     """Request an invitation to a run from the peer at this address. Try the keyrings (secrets or certificates) until the peer accepts one.
-    Raise Fatal; its cause is a `PeerUnreachable`."""
-    refusal: PeerUnreachable = PeerUnreachable(f"there is no secret for the peer at {address}")
+    Raise PeerUnreachable."""
+    refusal = PeerUnreachable(f"there is no secret for the peer at {address}")
     for keyring in keyrings:
         try:
             client, status = await connect(address, [keyring], ANSWER_SECONDS)
@@ -68,10 +214,7 @@ async def request_invitation(address: str, keyrings: Sequence[Keyring]) -> Answe
                 await client.close()
         except NotAdmitted as refused:
             refusal = refused
-        except PeerUnreachable as silent:
-            refusal = silent
-            break
-    raise Fatal(ExitCode.ABSENT, str(refusal)) from refusal
+    raise refusal
 
 
 def take_slot(
@@ -101,14 +244,14 @@ def take_slot(
     host, _, port = str(own.get("listen", ":0")).rpartition(":")
     if host in ("", "0.0.0.0", "[::]"):
         host = own_host(address, *others.values())
-    if same_port and not _is_used(host, address.rpartition(":")[2]):
+    if same_port and not is_used(host, address.rpartition(":")[2]):
         port = address.rpartition(":")[2]
     addresses[number] = f"{host}:{port}"
     # Take only the options of the run from the other peer, and not those of its machine. It must not decide which files this process
     # writes.
     of_run = options_of_run(json.loads(answer.invitation.options))
     config = validated({"listen": addresses[number], **of_run, **own, "addresses": addresses})
-    return Slot(number, config, answer.keyring, others | {number: addresses[number]}, begins=False)
+    return Slot(number, config, answer.keyring, others | {number: addresses[number]}, begins=not is_script)
 
 
 def _next_slot(address: str, answer: Answer, tried: set[int]) -> int:
@@ -130,87 +273,3 @@ def no_slot(address: str, answer: Answer) -> str:
     """Return the error message for a run that a new machine can't join, because all its slots are taken."""
     hint = f"a new machine can join when a peer has left, or {SLOT_KEPT_SECONDS:g} s after a peer was lost"
     return f"all {answer.status.num_peers} slots of the run at {address} are taken; {hint}"
-
-
-def can_listen(address: str) -> bool:
-    """Return whether this machine can listen at an address: it must belong to this machine, and the port must be free. Raise Fatal if the
-    host is unknown."""
-    host, _, port = address.rpartition(":")
-    try:
-        family, kind, _, _, own = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)[0]
-    except OSError as error:
-        raise Fatal(ExitCode.ABSENT, f"can't find {address}: {error.strerror}") from None
-    with socket.socket(family, kind) as probe:
-        if os.name != "nt":  # on Windows, this option lets two programs use the same port
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            probe.bind(own)
-        except OSError as error:
-            if error.errno in (errno.EADDRINUSE, errno.EADDRNOTAVAIL):
-                return False
-            raise Fatal(ExitCode.PORT, f"can't listen on {address}: {error.strerror}") from None
-    return True
-
-
-def _is_used(host: str, port: str) -> bool:
-    """Return whether a process of this machine listens at this address. A test with `bind` would disturb processes that join at the same
-    time."""
-    with suppress(OSError):
-        socket.create_connection((host.strip("[]"), int(port)), timeout=1.0).close()
-        return True
-    return False
-
-
-def address_to_listen_at(address: str) -> str:
-    """Return where a peer listens that others reach at `address`.
-
-    Many systems map the name of a machine to a loopback address, but only on this machine. Then others could not reach a peer that listens
-    there, so it listens at all addresses."""
-    host, _, port = address.rpartition(":")
-    if is_local(address):
-        return address
-    try:
-        found = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)
-    except OSError:
-        return address  # whoever listens there reports the error
-    return f"0.0.0.0:{port}" if all(is_loopback(str(entry[4][0])) for entry in found) else address
-
-
-def own_host(address: str, *others: str) -> str:
-    """Return the IP address at which the peer at `address` reaches this machine, without sending data. Raise Fatal if there is no way to
-    it.
-
-    others: more peers of the run. If the first peer is on this machine, they decide, because they must reach this one too."""
-    own = _source(address)
-    for other in others:
-        if not is_loopback(own):
-            break
-        with suppress(Fatal):
-            own = _source(other)
-    return f"[{own}]" if ipaddress.ip_address(own.partition("%")[0]).version == 6 else own
-
-
-def _source(address: str) -> str:
-    """Return the IP address from which this machine connects to `address`."""
-    host, _, port = address.rpartition(":")
-    try:
-        family, kind, _, _, target = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_DGRAM)[0]
-        with socket.socket(family, kind) as probe:
-            probe.connect(target)
-            return str(probe.getsockname()[0])
-    except OSError as error:
-        raise Fatal(ExitCode.ABSENT, f"can't reach {address}: {error.strerror}") from None
-
-
-def address_here(listen: str, port: int | str) -> str:
-    """Return the HOST:PORT with which a client on this machine reaches a peer. listen: the HOST:PORT on which the peer listens."""
-    host = listen.rpartition(":")[0].strip("[]")
-    host = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-
-
-def page_address(listen: str, port: int, keyring: Keyring, page: str | None = None) -> str:
-    """Return the URL of the web page of a peer on this machine. If the page is protected, it contains the token for the browser. page: the
-    URL without a token, if it is not that of the port."""
-    url = page or f"http://{address_here(listen, port)}/"
-    return url if is_local(listen) else f"{url}?token={keyring.read_tokens()[0]}"

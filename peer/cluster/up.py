@@ -7,34 +7,34 @@ import math
 import threading
 import time
 import webbrowser
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from os import _exit
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NoReturn, TypeVar
 
 import torch
 
 from grapevine.assembly import parameter_server_of
-from grapevine.cluster.background import Background, IsCancelled
+from grapevine.cluster.addresses import address_here, page_address
 from grapevine.cluster.checks import check
+from grapevine.cluster.console import mention_default
 from grapevine.cluster.launcher import Launcher
-from grapevine.cluster.live import ProgressView, reason_of
+from grapevine.cluster.live import ProgressView, describe, reason_of
 from grapevine.cluster.observer import Observer
-from grapevine.cluster.results import Results
+from grapevine.cluster.results import Results, make_evaluator
 from grapevine.cluster.single_machine import SingleMachine
-from grapevine.cluster.start import address_here, page_address
 from grapevine.config import Config
 from grapevine.daemon.evaluation import pause_after
 from grapevine.daemon.round_runner import STOP_REQUESTED
-from grapevine.event_loop import Interrupted, Signals, unless_stopped
+from grapevine.event_loop import Background, Interrupted, IsCancelled, Signals, first_of, unless_stopped
 from grapevine.exit_codes import ExitCode, Fatal
 from grapevine.keyring import Keyring, new_keyring, shared_with_user
+from grapevine.own_process import exit_at_once
 from grapevine.statistics.observation import Observation
 from grapevine.statistics.report import Run, make_report, totals, with_data_shares
 from grapevine.training.evaluate import Evaluator
-from grapevine.training.task import Task, build_model
+from grapevine.training.task import Task
 from grapevine.transport.client import PeerClient, PeerUnreachable
 from grapevine.wire.gossip_pb2 import State
 
@@ -53,42 +53,30 @@ FINAL_EVALUATION_SECONDS: Final = 5.0
 FINAL_FETCH_SECONDS: Final = 5.0
 
 
-class RunEnd(NamedTuple):
-    """Why the training ended. reason: a text for the report. seconds_to_target: after how many seconds of training the target loss was
-    reached."""
-
-    reason: str
-    seconds_to_target: float | None = None
-    fatal: Fatal | None = None
-
-
 class LocalRun:
-    """One run of `grapevine up`. The order of the methods is the order of the run: load, start, train, finish."""
+    """One run of `grapevine up`. The order of the methods is the order of the run: load, start, train, finish.
+
+    keyring: the secret or certificates of the cluster; None creates a new secret. open_page: open the page of peer 0 in the browser. alone:
+    also train one machine alone, and compare it with the cluster."""
 
     def __init__(
         self,
-        config: Config,
+        results: Results,
         view: ProgressView,
-        on_start: Callable[[str], None] = lambda why_no_model: None,
         *,
         keyring: Keyring | None = None,
         open_page: bool = False,
         alone: bool = False,
     ) -> None:
-        """on_start: called when all options have been checked, with the reason why the model can't be saved, or "". keyring: the secret or
-        certificates of the cluster; None creates a new secret. open_page: open the page of peer 0 in the browser. alone: also train one
-        machine alone, and compare it with the cluster."""
-        self.config = config
+        self.config = results.config
+        self.results = results
         self.view = view
-        self.launcher = Launcher(config, keyring or new_keyring())
+        self.launcher = Launcher(self.config, keyring or new_keyring())
         self.stop = asyncio.Event()
-        self._on_start = on_start
         self._open_page = open_page
         self._compares = alone
         self._alone: SingleMachine | None = None
         self._background = Background()
-        self._started_at = 0.0
-        self._results: Results | None = None
         self._save: Callable[[], None] = lambda: None  # writes the newest model
 
     # signals
@@ -102,43 +90,43 @@ class LocalRun:
         self.launcher.kill()
         with suppress(Exception):
             self.view.__exit__(None, None, None)  # shows the cursor of the terminal again
-            if (results := self._results) is not None:
-                self._save()
-                if results.model_path is not None:
-                    self.view.note(f"ended at once; the newest model is in {results.model_path}")
-                if results.tracker is not None:
-                    results.tracker.close(seconds=1.0)
-                results.close()
-        _exit(ExitCode.INTERRUPTED)
+            self._save()
+            if self.results.model_path is not None:
+                self.view.note(f"ended at once; the newest model is in {self.results.model_path}")
+            self.results.close(seconds=1.0)
+        exit_at_once(ExitCode.INTERRUPTED)
 
     # load and start
 
-    async def run(self) -> Results:
+    async def run(self) -> dict[str, Any]:
         """Run the cluster until it reaches the target loss or a limit, or until a signal or an error stops it. Write its model and its
-        report. Raise Fatal or Interrupted if the run ends before training."""
+        report, and return the report. Raise Fatal or Interrupted if the run ends before training."""
+        config, launcher = self.config, self.launcher
         torch.set_num_threads(1)
-        with (
-            Signals(self.request_stop, self.end_at_once),
-            shared_with_user(self.launcher.keyring),
-            self.view,
-            Results(self.config) as results,
-        ):
-            self._results = results
-            if results.model_file is not None:
-                self.launcher.model_path = results.model_file.path
-            task, num_elements = await unless_stopped(self.stop, self._load(results))
-            await self._background.run(lambda _: results.open_tracker())
-            self._on_start(results.why_no_model)
-            results.why_no_model = ""
-            async with self._started(task) as evaluator:
-                await self._run_started(results, task, num_elements, evaluator)
-            return results
+        with Signals(self.request_stop, self.end_at_once), shared_with_user(launcher.keyring), self.view:
+            loading = self._show_wait(
+                self._background.run(self._load), lambda: f"loading the data of task {config.task}"
+            )
+            task, num_elements = await unless_stopped(self.stop, loading)
+            mention_default(config)
+            self.view.emit(describe(config), "start", style="dim", run=config.run, peers=config.peers)
+            self.results.explain_missing_model()
+            self.view.show_status(f"starting {config.peers} peers ...")
+            started_at = time.monotonic()
+            for child in await unless_stopped(self.stop, self._background.run(launcher.spawn)):
+                launcher.add(child)
+            evaluator = asyncio.ensure_future(self._background.run(lambda _: make_evaluator(config, task)))
+            try:
+                return await self._run_started(task, num_elements, evaluator, started_at)
+            finally:
+                evaluator.cancel()
+                await launcher.stop("the cluster stops")
 
     async def _run_started(
-        self, results: Results, task: Task, num_elements: int, evaluator: asyncio.Future[Evaluator]
-    ) -> None:
+        self, task: Task, num_elements: int, evaluator: asyncio.Future[Evaluator], started_at: float
+    ) -> dict[str, Any]:
         """Train, stop the peers, and write the results, after the processes of the peers have been started."""
-        config, launcher = self.config, self.launcher
+        config, launcher, results = self.config, self.launcher, self.results
         ready_at = await unless_stopped(self.stop, self._wait_until_training())
         mine = launcher.keyring.credentials()
         observer = Observer(
@@ -148,21 +136,21 @@ class LocalRun:
             parameter_server_of(config),
             shares_batches=config.method.shares_batches,
         )
-        self._save = partial(self._save_model, results, task, observer)
-        end = await self.train(observer, evaluator)
+        self._save = partial(self._save_model, task, observer)
+        reason = await self.train(observer, evaluator)
         wall_seconds = time.monotonic() - ready_at
-        if reason := reason_of(observer.statuses):
-            self.view.note(reason)
+        if why_slow := reason_of(observer.statuses):
+            self.view.note(why_slow)
         self.view.show_status("stopping the peers ...")
-        await launcher.stop(end.reason, is_complete=end.seconds_to_target is not None)
-        results.fatal = fatal = end.fatal or _final_error(launcher)
+        await launcher.stop(reason, is_complete=results.seconds_to_target is not None)
+        results.fatal = fatal = results.fatal or _final_error(launcher)
         run = Run(
             config=config,
             error=fatal.sentence if fatal is not None else None,
-            seconds_to_target=end.seconds_to_target,
+            seconds_to_target=results.seconds_to_target,
             wall_seconds=wall_seconds,
-            start_seconds=ready_at - self._started_at,
-            stop_reason=end.reason if fatal is not None else _stop_reason(end.reason, config, launcher),
+            start_seconds=ready_at - started_at,
+            stop_reason=reason if fatal is not None else _stop_reason(reason, config, launcher),
             curve=observer.curve,
             summaries=launcher.summaries,
             models=observer.final_models(),
@@ -171,47 +159,17 @@ class LocalRun:
         )
         await asyncio.to_thread(self._save)
         report = await self._evaluated(run, evaluator)
-        if results.tracker is not None:
-            results.tracker.log({"test accuracy": report["test_accuracy"], **report["metrics"]}, report["rounds"] or 0)
+        results.track({"test accuracy": report["test_accuracy"], **report["metrics"]}, report["rounds"] or 0)
         results.write_report(report)
+        return report
 
-    async def _load(self, results: Results) -> tuple[Task, int]:
-        """Check all options and load the data. Reserve the space for the final model on the disk."""
-
-        def load(_: IsCancelled) -> tuple[Task, int]:
-            task, num_elements = check(self.config)
-            if results.model_file is not None:
-                results.model_file.prepare(build_model(task, self.config.seed))
-            if self._compares:
-                self._alone = SingleMachine(self.config, task)
-            return task, num_elements
-
-        return await self._show_wait(self._background.run(load), lambda: f"loading the data of task {self.config.task}")
-
-    def _make_evaluator(self, task: Task, _: IsCancelled) -> Evaluator:
-        """Return the object that evaluates the models of the run. Raise Fatal if the code of the task fails."""
-        try:
-            evaluator = Evaluator(task, self.config.seed, self.config.eval_samples)
-            evaluator.warm_up()
-        except Exception as error:
-            reason = f"{type(error).__name__}: {error}"
-            raise Fatal(ExitCode.TASK, f"the task failed when a model was evaluated: {reason}") from error
-        return evaluator
-
-    @asynccontextmanager
-    async def _started(self, task: Task) -> AsyncIterator[asyncio.Future[Evaluator]]:
-        """A context in which the peers run. Meanwhile, it creates the object that evaluates their models."""
-        evaluator, self._started_at = None, time.monotonic()
-        try:
-            self.view.show_status(f"starting {self.config.peers} peers ...")
-            for child in await unless_stopped(self.stop, self._background.run(self.launcher.spawn)):
-                self.launcher.add(child)
-            evaluator = asyncio.ensure_future(self._background.run(partial(self._make_evaluator, task)))
-            yield evaluator
-        finally:
-            if evaluator is not None:
-                evaluator.cancel()
-            await self.launcher.stop("the cluster stops")
+    def _load(self, _: IsCancelled) -> tuple[Task, int]:
+        """Check all options, load the data, and prepare the results. Return what `check` returns."""
+        task, num_elements = check(self.config)
+        self.results.prepare(task)
+        if self._compares:
+            self._alone = SingleMachine(self.config, task)
+        return task, num_elements
 
     async def _wait_until_training(self) -> float:
         """Wait until all peers train. Return the (monotonic) time at which the last peer began to train."""
@@ -226,16 +184,17 @@ class LocalRun:
         if resumed := launcher.children[0].resumed:
             self.view.note(f"the run continues in {resumed}")
             self._alone = None  # one machine alone can't continue an earlier run, so there is no comparison
-        self.view.ready([address_here(child.address, child.address.rpartition(":")[2]) for child in launcher.children])
+        first = launcher.children[0].address
+        self.view.ready(address_here(first, first.rpartition(":")[2]))
         return ready_at
 
-    async def _show_wait(self, work: Coroutine[Any, Any, T], describe: Callable[[], str]) -> T:
-        """Wait for `work`, and return its result. If this takes long, show the user regularly the reason, which `describe` returns."""
+    async def _show_wait(self, work: Coroutine[Any, Any, T], explain: Callable[[], str]) -> T:
+        """Wait for `work`, and return its result. If this takes long, show the user regularly the reason, which `explain` returns."""
         began, working, pause = time.monotonic(), asyncio.ensure_future(work), LONG_WAIT
         try:
             while not (await asyncio.wait({working}, timeout=pause))[0]:
                 seconds = time.monotonic() - began
-                self.view.show_status(f"{describe()} ({seconds:.0f} s) ...")
+                self.view.show_status(f"{explain()} ({seconds:.0f} s) ...")
                 pause = seconds
             return working.result()
         finally:
@@ -254,39 +213,24 @@ class LocalRun:
 
     # train
 
-    async def train(self, observer: Observer, evaluator: Awaitable[Evaluator]) -> RunEnd:
-        """Measure the loss of the cluster until the training ends. An error is returned and not raised, so that the run still writes its
-        report."""
-        target = self.config.target_loss
+    async def train(self, observer: Observer, evaluator: Awaitable[Evaluator]) -> str:
+        """Evaluate the mean model and refresh the statuses of the peers until the training ends. Return the reason for the report. An error
+        is stored in the results and not raised, so that the run still writes its report."""
         try:
-            seconds = await self.watch(observer, evaluator)
+            return await unless_stopped(
+                self.stop, first_of(self._observe(observer, evaluator), self._keep_statuses(observer))
+            )
         except Interrupted:
             with suppress(PeerUnreachable):  # fetch the final models, because those of the last evaluation may be old
                 await observer.fetch(FINAL_FETCH_SECONDS)
-            return RunEnd("interrupted")
+            return "interrupted"
         except Fatal as fatal:
-            return RunEnd(fatal.sentence, fatal=fatal)
+            self.results.fatal = fatal
+            return fatal.sentence
         finally:
             await asyncio.gather(*(client.close() for client in observer.clients))
-        return (
-            RunEnd(LIMIT) if seconds is None else RunEnd(f"target loss {target:g} reached", seconds_to_target=seconds)
-        )
 
-    async def watch(self, observer: Observer, evaluator: Awaitable[Evaluator]) -> float | None:
-        """Evaluate the mean model again and again, and refresh the statuses of the peers at the same time.
-
-        Return after how many seconds of training the target loss was reached, or None if the peers reached a limit first. Raise Interrupted
-        or Fatal."""
-        try:
-            async with asyncio.TaskGroup() as group:  # an error in one of the two tasks cancels the other one
-                statuses = group.create_task(self._keep_statuses(observer), name="statuses")
-                seconds = await unless_stopped(self.stop, self._observe(observer, evaluator))
-                statuses.cancel()
-        except BaseExceptionGroup as errors:
-            raise errors.exceptions[0] from None
-        return seconds
-
-    async def _observe(self, observer: Observer, evaluator: Awaitable[Evaluator]) -> float | None:
+    async def _observe(self, observer: Observer, evaluator: Awaitable[Evaluator]) -> str:
         # Do not cancel the evaluator together with this coroutine, because `_evaluated` still needs it.
         config, ready = self.config, await asyncio.shield(evaluator)
         while True:
@@ -299,15 +243,15 @@ class LocalRun:
                 await self.launcher.wait_for_error()
                 raise Fatal(ExitCode.LOST, str(error)) from None
             self._show(observer)
-            if self._results is not None and self._results.tracker is not None:
-                known = {"train loss": seen.loss, "consensus distance": seen.consensus_distance}
-                self._results.tracker.log({**known, "samples": seen.samples, "seconds": seen.seconds}, int(seen.rounds))
-            if config.target_loss is not None and seen.loss <= config.target_loss:
-                return seen.seconds
-            if finished:
-                return None
+            known = {"train loss": seen.loss, "consensus distance": seen.consensus_distance}
+            self.results.track({**known, "samples": seen.samples, "seconds": seen.seconds}, int(seen.rounds))
             if self._alone is not None:
                 self._alone.match_fastest(observer.statuses)
+            if reached := self.results.check_target(seen.loss, seen.seconds):
+                return reached
+            if finished:
+                return LIMIT
+            if self._alone is not None:
                 await self._compare(partial(self._alone.train_until, ready, seen.seconds))
             await asyncio.sleep(pause_after(time.monotonic() - began, time.process_time() - busy, config.eval_every))
 
@@ -319,7 +263,7 @@ class LocalRun:
             self._alone = None
             self.view.note(f"{failed.sentence}; the run continues without the comparison")
 
-    async def _keep_statuses(self, observer: Observer) -> None:
+    async def _keep_statuses(self, observer: Observer) -> NoReturn:
         while True:
             await observer.refresh_statuses()
             self.launcher.check()  # `_observe` checks this too, but not while it evaluates a model, which may take long
@@ -342,7 +286,7 @@ class LocalRun:
 
     # finish
 
-    def _save_model(self, results: Results, task: Task, observer: Observer) -> None:
+    def _save_model(self, task: Task, observer: Observer) -> None:
         """Write the newest model of the cluster. Do nothing if the peers have not sent one yet."""
         vector = observer.mean()
         if vector is None:
@@ -353,7 +297,7 @@ class LocalRun:
         # The integer buffers are those of one peer, because a mean of integers is no integer.
         integers = {child.peer: child.integers for child in self.launcher.children if child.integers}
         chosen = observer.parameter_server if observer.parameter_server in integers else min(integers, default=0)
-        results.save_model(task, vector, integers.get(chosen, {}), facts)
+        self.results.save_model(task, vector, integers.get(chosen, {}), facts)
 
     async def _evaluated(self, run: Run, evaluator: asyncio.Future[Evaluator]) -> dict[str, Any]:
         """Evaluate the final models and return the report. If the user stops the run, the evaluation ends within FINAL_EVALUATION_SECONDS,

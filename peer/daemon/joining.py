@@ -19,7 +19,7 @@ from grapevine.daemon.checkpointing import Checkpointing
 from grapevine.daemon.control_links import ControlLinks
 from grapevine.daemon.neighbors import Neighbors
 from grapevine.daemon.snapshots import Snapshots
-from grapevine.exit_codes import ExitCode, Fatal
+from grapevine.exit_codes import ExitCode, Fatal, SlotTaken
 from grapevine.gossip.algorithm import Algorithm
 from grapevine.gossip.members import MAX_CHECKPOINTS, Checkpoint, Member, State
 from grapevine.gossip.start_state import choose_start
@@ -45,10 +45,6 @@ LEAVE_SECONDS: Final = 10.0
 REFUSAL_SECONDS: Final = 3.0
 #: If a connection was refused for one of these reasons, it may succeed later without a change of this peer's options.
 TEMPORARY: Final = ("secret", "duplicate", "peer", "data")
-
-
-class SlotTaken(Fatal):
-    """Raised when another running process has the same peer id."""
 
 
 class Joining:

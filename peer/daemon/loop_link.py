@@ -30,7 +30,8 @@ ALONE_SECONDS: Final = 0.25
 class LoopLink:
     """The training loop of a peer, in another process. All methods run on the event loop.
 
-    stepping: set it before `run`. on_finished: called when the loop has ended, with whether it has ended normally."""
+    stepping: set it before `run`. on_finished: called when the loop has ended, with whether it has ended normally. is_complete: this or
+    another machine has completed the training. was_interrupted: ctrl-C has ended the loop."""
 
     stepping: Stepping
 
@@ -38,6 +39,7 @@ class LoopLink:
         self.quota_chunks = 1
         self.local_optimizer = None
         self.position = 0
+        self.is_complete = self.was_interrupted = False
         self._num_samples = self._seconds = 0.0
         self._began_at = time.monotonic()
         self._slot = slot
@@ -82,7 +84,10 @@ class LoopLink:
                 self._add(message)
             case channel.Saved(path):
                 self.stepping.saved(_take(Path(path), Path(path).stat().st_size, torch.uint8))
+            case channel.Interrupt():
+                self.was_interrupted = True
             case channel.Finish():
+                self.is_complete = True
                 self.stepping.end()
                 self._on_finished(True)
 
@@ -162,6 +167,7 @@ class LoopLink:
             case Donate():
                 self.send(channel.Save())
             case Ended(has_model):
+                self.is_complete = True
                 self.send(channel.TrainingEnded(has_model))
             case Failed(sentence):
                 self.send(channel.DaemonFailed(sentence, int(ExitCode.REFUSED)))

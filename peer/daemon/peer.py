@@ -109,6 +109,7 @@ class Peer:
         self.stop_reason = ""
         self.has_reached_limit = False
         self._is_complete = False  # whether the training has ended because its goal is reached
+        self._has_failed = False
         self.resumed = ""
         self._is_late = False  # whether the other members trained already when this peer joined
         self.on_start: list[Callable[[], object]] = []
@@ -220,9 +221,10 @@ class Peer:
         )
         control.on_membership = ring_membership.update
 
-    def request_stop(self, reason: str, *, is_complete: bool = False) -> None:
+    def request_stop(self, reason: str, *, is_complete: bool = False, has_failed: bool = False) -> None:
         """End the training as soon as possible, and leave the run. May be called more than once. is_complete: whether it has reached its
-        goal."""
+        goal. has_failed: whether the reason is an error."""
+        self._has_failed |= has_failed
         self._is_complete |= is_complete
         self._stop_requested.set()
         self._end(STOP_REQUESTED + reason)
@@ -548,7 +550,7 @@ class Peer:
         if not self.stop_reason:
             return None
         how = "finished" if self.has_reached_limit or self._is_complete else "stopped"
-        return PeerEnd(how, self.stop_reason.removeprefix(STOP_REQUESTED))
+        return PeerEnd("failed" if self._has_failed else how, self.stop_reason.removeprefix(STOP_REQUESTED))
 
     def _digest(self) -> Digest:
         """Return the present statistics of this peer, which it publishes for the web pages of all peers."""

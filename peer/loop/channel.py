@@ -87,6 +87,10 @@ class Finish(NamedTuple):
     """The loop has ended normally. The daemon replies with `Save` while other machines need the final state, and then with `Left`."""
 
 
+class Interrupt(NamedTuple):
+    """The user has interrupted the loop. If it ends without this message or `Finish`, it has failed."""
+
+
 # from the daemon
 
 
@@ -186,7 +190,7 @@ class Computed(NamedTuple):
     error: str = ""
 
 
-_FromLoop: TypeAlias = Enter | Ready | Memory | Step | Saved | Finish
+_FromLoop: TypeAlias = Enter | Ready | Memory | Step | Saved | Finish | Interrupt
 _ToLoop: TypeAlias = Joined | Others | Start | Summed | Restore | Save | TrainingEnded | Left | DaemonFailed
 Message: TypeAlias = _FromLoop | _ToLoop | Compute | Computed
 _KINDS: Final = {kind.__name__: kind for kind in get_args(Message)}

@@ -188,6 +188,9 @@ class Cluster:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> bool:
+        if isinstance(error, KeyboardInterrupt):
+            with suppress(OSError):
+                channel.send(self._connection, channel.Interrupt())
         is_complete = kind is None or issubclass(kind, TrainingComplete) or self.has_run_out(error)
         self.close(is_complete=is_complete)
         return kind is not None and is_complete

@@ -9,7 +9,6 @@ import asyncio
 import os
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -21,7 +20,7 @@ from typing import IO, Final
 from grapevine.config import ConfigError
 from grapevine.event_loop import Signals
 from grapevine.loop.channel import CORES, FILES, STARTED, VARIABLE
-from grapevine.own_process import command
+from grapevine.own_process import command, print_notice
 from grapevine.session.door import ClusterRequest, Door
 
 #: This text in the arguments of the script is replaced by the number of the process.
@@ -45,11 +44,15 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
 
     request: the cluster, and the number of copies. words: the script and its arguments. log_dir: the folder for the output of the copies.
     If it is None, the terminal shows the output of the first copy, and the last lines of each one that has failed."""
-    events, copies = asyncio.get_running_loop(), list[ScriptCopy]()
+    events, copies, stopped = asyncio.get_running_loop(), list[ScriptCopy](), asyncio.Event()
 
     def stop(name: str) -> None:
         for copy in copies:
             events.call_later(SIGNAL_SECONDS if name == "SIGINT" else 0.0, copy.stop, signal.Signals[name])
+
+    def interrupt(name: str = "SIGINT") -> None:
+        stopped.set()
+        stop(name)
 
     with ExitStack() as stack:
         logs = [stack.enter_context(log) if log else None for log in _open_logs(log_dir, request.num_loops)]
@@ -65,7 +68,7 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
         }
         threads = stack.enter_context(ThreadPoolExecutor(request.num_loops, "output"))
         # The copies get the default handlers of these signals, also if a shell has started this process with SIGINT ignored.
-        stack.enter_context(Signals(stop, lambda: stop("SIGINT")))
+        stack.enter_context(Signals(interrupt, interrupt))
         for number, log in enumerate(logs):
             command = _command(number, request, ["module" if is_module else "path", *words])
             variables = {**shared, **_resources(number, request.num_loops)}
@@ -78,7 +81,7 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
         # The scripts load torch at the same time as this process.
         from grapevine.session.daemon import Session
 
-        session = Session(request)
+        session = Session(request, stopped)
         connections = [asyncio.create_task(session.connect(i, door.loop(i))) for i in range(request.num_loops)]
         codes = await asyncio.gather(*ended)
         for number, connection in enumerate(connections):
@@ -170,7 +173,7 @@ class ScriptCopy:
         code = self._process.wait()
         if code and code not in INTERRUPTED and not self._was_stopped and not self._is_repeated():
             lines = self._last.decode(errors="replace").splitlines()[-LAST_LINES:]
-            _print("\n".join([f"process {self._number} ended with exit code {code}:", *lines]))
+            print_notice("\n".join([f"process {self._number} ended with exit code {code}:", *lines]))
         return code
 
     def _is_repeated(self) -> bool:
@@ -198,10 +201,5 @@ class ScriptCopy:
         try:
             self._log.write(data)
         except OSError as error:
-            _print(f"can't write {self._log.name}: {error.strerror}; the rest of this output is lost")
+            print_notice(f"can't write {self._log.name}: {error.strerror}; the rest of this output is lost")
             self._log = None
-
-
-def _print(sentence: str) -> None:
-    with suppress(OSError):  # standard error may be closed
-        print(f"grapevine: {sentence}", file=sys.stderr, flush=True)  # noqa: T201

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
-import socket
 import threading
 from multiprocessing.connection import Connection, Listener
 from typing import Final, NamedTuple, cast
@@ -77,10 +76,3 @@ class Door:
         self._is_closed = True
         with contextlib.suppress(OSError):
             self._listener.close()
-
-
-def free_address() -> str:
-    """Return a local address with a free port."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return f"127.0.0.1:{probe.getsockname()[1]}"

@@ -13,6 +13,7 @@ import grpc.aio
 from google.protobuf.message import Message
 
 from grapevine.certificates import Credentials
+from grapevine.exit_codes import ExitCode, Fatal
 from grapevine.gossip.members import Member
 from grapevine.keyring import Keyring
 from grapevine.transport.codec import Assembly, DType, ExchangeKey, Malformed, decode
@@ -33,8 +34,11 @@ PACKAGE_SERVICE = "grapevine.v1.Gossip"
 REQUEST_SECONDS = 2.0
 
 
-class PeerUnreachable(Exception):
+class PeerUnreachable(Fatal):
     """Raised when a peer did not answer, or when its answer is invalid. The text is one sentence with the address of the peer."""
+
+    def __init__(self, sentence: str) -> None:
+        super().__init__(ExitCode.ABSENT, sentence)
 
 
 class NotAdmitted(PeerUnreachable):

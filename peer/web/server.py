@@ -20,7 +20,6 @@ from aiohttp.typedefs import Handler
 from prometheus_client import CollectorRegistry
 from prometheus_client.exposition import choose_encoder
 
-from grapevine.config import SCRIPT
 from grapevine.web.cluster_monitor import ClusterMonitor, full_state, state_update
 from grapevine.web.connection import HEADERS, Access, Connection, text_response
 from grapevine.web.page import load_page
@@ -104,9 +103,7 @@ class WebServer:
 
     async def stop(self) -> None:
         """Send the final state to all pages, wait up to GRACE_SECONDS for responses in progress, then close all connections."""
-        # A script with an error only stops its peer.
-        in_order = ("finished",) if self._monitor.about["task"] == SCRIPT else ("finished", "stopped")
-        if (end := self._monitor.end()) is not None and end.how in in_order:
+        if (end := self._monitor.end()) is not None and end.how != "failed":
             self._scraped.clear()
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(self._next_scrape):

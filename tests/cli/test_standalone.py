@@ -15,7 +15,7 @@ from rich.console import Console
 from torch import nn
 
 from grapevine.cli import standalone
-from grapevine.cli.console import Reporter
+from grapevine.cluster.console import Reporter
 from grapevine.cluster.results import Results
 from grapevine.cluster.start import Slot
 from grapevine.config import validated
@@ -43,7 +43,6 @@ class Host:
     state = "training"
     has_reached_limit = False
     task = Failing()
-    parts = SimpleNamespace(schedule=SimpleNamespace(links=lambda round, peer: ()))
 
     def __init__(self) -> None:
         self.peer = 0
@@ -63,7 +62,8 @@ class Host:
     async def snapshot(self) -> tuple[int, torch.Tensor]:
         return 1, torch.zeros(7)
 
-    def request_stop(self, reason: str) -> None:
+    def request_stop(self, reason: str, *, has_failed: bool) -> None:
+        assert has_failed
         self.stopped.set()
 
 
@@ -75,12 +75,12 @@ async def test_a_failed_evaluation_of_the_target_ends_the_peer_with_a_report(mon
     monkeypatch.setattr(standalone, "open_peer", open_peer)
     config = validated({"target_loss": 0.1, "eval_every": 0.001, "save": "none"})
     slot, reporter = Slot(0, config, new_keyring(), {}), Reporter(Console(quiet=True))
-    with Results(config) as results:
+    with Results(config, reporter) as results:
         async with asyncio.timeout(20):
-            await standalone._run(slot, reporter, results, lambda: None)
+            report = await standalone._run(slot, reporter, results, lambda: None)
     assert results.fatal is not None
     assert results.fatal.code is ExitCode.TASK
     assert "the flux capacitor is empty" in results.fatal.sentence
-    assert results.report["error"] == results.report["stop_reason"] == results.fatal.sentence
+    assert report["error"] == report["stop_reason"] == results.fatal.sentence
     assert Failing.built_in
     assert threading.current_thread() not in Failing.built_in, "creating the evaluator must not block the event loop"

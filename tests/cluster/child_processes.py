@@ -9,7 +9,7 @@ import time
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from grapevine.keyring import Keyring
+    from grapevine.cluster.start import Slot
     from grapevine.topology import Solutions
 
 
@@ -38,11 +38,11 @@ def sends_summary_in_parts(channel: socket.socket) -> None:
         time.sleep(0.2)
 
 
-def cannot_solve_matcha(config_json: str, peer: int, end: socket.socket, solved: Solutions, keyring: Keyring) -> None:
+def cannot_solve_matcha(slot: Slot, end: socket.socket, solved: Solutions) -> None:
     """Run a peer that can't compute the schedule of MATCHA itself. So it fails unless the launcher sends the schedule."""
     from grapevine.cluster.child import child_main  # fast, because the fork server has already imported it
     from grapevine.topology import matcha
 
     matcha.solve.cache_clear()  # the fork server may have computed and stored a schedule
     vars(matcha).pop("activation_probabilities")
-    child_main(config_json, peer, end, solved, keyring)
+    child_main(slot, end, solved)

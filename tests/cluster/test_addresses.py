@@ -7,10 +7,9 @@ from typing import Any
 
 import pytest
 
-from grapevine.cluster import start
-from grapevine.cluster.start import address_to_listen_at, can_listen, own_host
+from grapevine.cluster import addresses
+from grapevine.cluster.addresses import address_to_listen_at, can_listen, free_address, own_host
 from grapevine.exit_codes import ExitCode, Fatal
-from grapevine.session.door import free_address
 
 #: The machine of the tests has the name "trainbox".
 HOSTS = {"trainbox": ["127.0.1.1"], "both": ["127.0.1.1", "10.0.0.1"], "other": ["10.0.0.2"]}
@@ -71,7 +70,7 @@ def test_a_machine_announces_an_address_that_other_machines_reach(monkeypatch: p
             raise Fatal(ExitCode.ABSENT, "unknown")
         return routes[address]
 
-    monkeypatch.setattr(start, "_source", source)
+    monkeypatch.setattr(addresses, "_source", source)
     assert own_host("127.0.0.1:7000", "trainbox:7000", "nowhere:7000", "other:7000") == "10.0.0.1"
     assert own_host("127.0.0.1:7000", "trainbox:7000") == "127.0.1.1"
     assert own_host("v6:7000", "other:7000") == "[fd00::1]"

@@ -6,7 +6,7 @@ import webbrowser
 
 import pytest
 
-from grapevine.cluster.start import page_address
+from grapevine.cluster.addresses import page_address
 from grapevine.cluster.up import open_in_browser
 from grapevine.keyring import new_keyring
 

@@ -16,8 +16,7 @@ from grapevine.cli import join
 from grapevine.cluster import start
 from grapevine.cluster.start import Answer, Slot, take_slot
 from grapevine.config import SCRIPT, ConfigError, options_of_run, validated
-from grapevine.daemon.joining import SlotTaken
-from grapevine.exit_codes import ExitCode, Fatal
+from grapevine.exit_codes import ExitCode, Fatal, SlotTaken
 from grapevine.keyring import Keyring, new_keyring
 from grapevine.wire.gossip_pb2 import Invitation, StatusReply
 from tests.cluster.forked_command import ForkedCommand
@@ -75,6 +74,7 @@ def member(monkeypatch: pytest.MonkeyPatch) -> Answer:
         return reply
 
     monkeypatch.setattr(join, "request_invitation", request_invitation)
+    monkeypatch.setattr(start, "request_invitation", request_invitation)
     monkeypatch.setattr(start, "own_host", lambda *_: "10.0.0.9")
     return reply
 
@@ -115,7 +115,7 @@ def test_if_another_machine_takes_a_slot_the_next_one_is_tried(member: Answer, m
     member.invitation.options = json.dumps({"peers": 3})
     tried = []
 
-    def run_peer(slot: Slot, *_: object) -> None:
+    async def run_peer(slot: Slot, *_: object) -> None:
         tried.append(slot.number)
         raise SlotTaken(ExitCode.REFUSED, "another process has this id")
 

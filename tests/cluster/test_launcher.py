@@ -15,6 +15,7 @@ import uvloop
 from grapevine.cluster.child import Channel, child_main
 from grapevine.cluster.forkserver import context
 from grapevine.cluster.launcher import STOP_SECONDS, Child, Launcher
+from grapevine.cluster.start import Slot
 from grapevine.config import validated
 from grapevine.daemon.peer import GOODBYE_SECONDS, TRAINER_SECONDS
 from grapevine.exit_codes import ExitCode
@@ -158,12 +159,13 @@ def test_the_launcher_waits_longer_than_a_peer_needs_to_stop() -> None:
     assert STOP_SECONDS >= TRAINER_SECONDS + GOODBYE_SECONDS + READ_SECONDS + 10
 
 
-def test_a_child_with_an_invalid_config_exits_with_the_code_for_bugs(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_child_with_an_unexpected_error_exits_with_the_code_for_bugs(monkeypatch: pytest.MonkeyPatch) -> None:
     ours, theirs = socket.socketpair()
     codes: list[int] = []
     monkeypatch.setattr(signal, "signal", lambda *_: None)
     monkeypatch.setattr(os, "_exit", codes.append)
-    child_main('{"peers": 0}', 0, theirs, {}, new_keyring())
+    monkeypatch.setattr("grapevine.cluster.child.reuse_solutions", lambda solved: 1 / 0)
+    child_main(Slot(0, validated({}), new_keyring(), {}), theirs, {})
     assert codes == [ExitCode.BUG]
     assert theirs.fileno() < 0
     ours.close()

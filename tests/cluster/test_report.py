@@ -16,12 +16,13 @@ import torch
 from rich.console import Console
 from torch import Tensor
 
-from grapevine.cluster.background import Background
 from grapevine.cluster.launcher import Launcher
-from grapevine.cluster.live import PlainView, summary
+from grapevine.cluster.live import ProgressView, summary
 from grapevine.cluster.observer import Observer
+from grapevine.cluster.results import Results
 from grapevine.cluster.up import LocalRun, _final_error
 from grapevine.config import validated
+from grapevine.event_loop import Background
 from grapevine.exit_codes import ExitCode, Fatal
 from grapevine.output import OutputFile
 from grapevine.statistics.observation import Observation
@@ -82,6 +83,9 @@ class Client:
         self.value = value
         self.num_sent = 2
 
+    async def close(self) -> None:
+        pass
+
     async def snapshot(self, out: Tensor, timeout: float) -> int:
         out[: self.num_sent] = self.value
         if self.num_sent < 2:
@@ -118,10 +122,12 @@ async def test_an_unexpected_error_of_the_observer_is_raised() -> None:
     evaluator: Any = SumOfModel()
     watching, ready = Broken(clients, torch.zeros(1, 2), 0.0), asyncio.get_running_loop().create_future()
     ready.set_result(evaluator)
-    run = LocalRun(validated({"eval_every": 1000.0}), PlainView(Console(quiet=True)))
+    config = validated({"eval_every": 1000.0, "save": "none"})
+    view = ProgressView(Console(quiet=True), config)
+    run = LocalRun(Results(config, view), view)
     async with asyncio.timeout(10):
         with pytest.raises(ZeroDivisionError):
-            await run.watch(watching, ready)
+            await run.train(watching, ready)
 
 
 def test_a_run_without_any_summary_is_an_error() -> None:

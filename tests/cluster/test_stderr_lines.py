@@ -10,7 +10,7 @@ import sys
 import pytest
 from rich.console import Console
 
-from grapevine.cluster.stderr_lines import MAX_LINE_BYTES, lines_above
+from grapevine.cluster.console import MAX_LINE_BYTES, lines_above
 
 
 def write_and_fail() -> None:

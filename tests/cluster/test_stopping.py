@@ -12,10 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from grapevine.cluster.background import Background
+from grapevine.cluster.process import check_open_files
 from grapevine.config import ConfigError
-from grapevine.daemon.process import check_open_files
-from grapevine.event_loop import Interrupted, Signals, unless_stopped
+from grapevine.event_loop import Background, Interrupted, Signals, unless_stopped
 from tests.cluster.test_up import DONE_WITHIN, assert_no_orphans, start_command, wait_for
 from tests.conftest import Grapevine
 
@@ -157,7 +156,7 @@ async def test_background_work_can_check_whether_it_is_cancelled() -> None:
 def test_a_limit_of_open_files_that_is_too_low_is_reported_in_one_sentence(
     grapevine: Grapevine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("grapevine.daemon.process.resource.getrlimit", lambda which: (60, 60))
+    monkeypatch.setattr("grapevine.cluster.process.resource.getrlimit", lambda which: (60, 60))
     check_open_files(4)
     with pytest.raises(ConfigError, match="may open 60 files, but needs about 70; raise the limit"):
         check_open_files(10)

@@ -22,11 +22,13 @@ import torch
 from torch import Tensor
 
 from grapevine.cluster.forkserver import context
+from grapevine.cluster.process import open_peer
+from grapevine.cluster.start import Slot
 from grapevine.config import Config, ConfigError
 from grapevine.daemon import trainer_choice
 from grapevine.daemon.peer_parts import assemble, warm_up
-from grapevine.daemon.process import open_peer, run_loop
 from grapevine.daemon.trainer_choice import PROCESS_FROM, make_gradient_worker, num_cores, trainer_kind, why_no_process
+from grapevine.event_loop import run_loop
 from grapevine.exit_codes import Fatal
 from grapevine.keyring import new_keyring
 from grapevine.loop.gradient_process import GradientProcess
@@ -232,7 +234,7 @@ def refuse_a_config_after_the_fork() -> None:
 
 
 async def open_and_close(options: Config) -> None:
-    async with open_peer(options, WORKER, new_keyring()):
+    async with open_peer(Slot(WORKER, options, new_keyring(), {})):
         pass
 
 

@@ -7,16 +7,21 @@ from collections.abc import Sequence
 
 import pytest
 
-from grapevine.cluster.start import Answer
+from grapevine.cluster import start
+from grapevine.cluster.addresses import free_address
+from grapevine.cluster.start import Answer, Slot
 from grapevine.exit_codes import ExitCode, Fatal
 from grapevine.keyring import Keyring
 from grapevine.secret import new_secret
-from grapevine.session import daemon
-from grapevine.session.daemon import Session
-from grapevine.session.door import ClusterRequest, free_address
+from grapevine.session.daemon import Session, options_of
+from grapevine.session.door import ClusterRequest
 from grapevine.transport.client import NotAdmitted, PeerUnreachable
 
 Asked = list[str]
+
+
+async def find(request: ClusterRequest, number: int = 0) -> Slot:
+    return await Session(request).search.find(options_of(request, number))
 
 
 @pytest.fixture
@@ -26,10 +31,10 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> Asked:
 
     async def request_invitation(address: str, keyrings: Sequence[Keyring]) -> Answer:
         found.append(address)
-        raise Fatal(ExitCode.ABSENT, f"no peer answers at {address}") from PeerUnreachable()
+        raise PeerUnreachable(f"no peer answers at {address}")
 
-    monkeypatch.setattr(daemon, "request_invitation", request_invitation)
-    monkeypatch.setattr(daemon, "RETRY_SECONDS", 0.001)
+    monkeypatch.setattr(start, "request_invitation", request_invitation)
+    monkeypatch.setattr(start, "RETRY_SECONDS", 0.001)
     monkeypatch.setenv("GRAPEVINE_SECRET", new_secret())
     return found
 
@@ -37,9 +42,9 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> Asked:
 async def test_the_first_machine_listens_at_all_addresses_if_its_name_means_loopback(
     asked: Asked, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(daemon, "address_to_listen_at", lambda address: address.replace("trainbox", "0.0.0.0"))
+    monkeypatch.setattr(start, "address_to_listen_at", lambda address: address.replace("trainbox", "0.0.0.0"))
     address = free_address().replace("127.0.0.1", "trainbox")
-    slot = await Session(ClusterRequest([address, "other:7000"]))._find_slot()
+    slot = await find(ClusterRequest([address, "other:7000"]))
     assert slot.begins
     assert slot.config.listen == address.replace("trainbox", "0.0.0.0")
     assert slot.addresses == {0: address}
@@ -50,7 +55,7 @@ async def test_the_first_machine_behind_a_router_listens_at_its_own_port(
     asked: Asked, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     here = free_address()
-    slot = await Session(ClusterRequest(["router:7000"], listen=here))._find_slot()
+    slot = await find(ClusterRequest(["router:7000"], listen=here))
     assert (slot.begins, slot.config.listen, slot.addresses) == (True, here, {0: "router:7000"})
     with socket.socket() as first:
         host, _, port = here.rpartition(":")
@@ -61,15 +66,15 @@ async def test_the_first_machine_behind_a_router_listens_at_its_own_port(
             asked.append(address)
             raise Fatal(ExitCode.REFUSED, "a test")
 
-        monkeypatch.setattr(daemon, "request_invitation", refuse)
+        monkeypatch.setattr(start, "request_invitation", refuse)
         with pytest.raises(Fatal, match="a test"):
-            await Session(ClusterRequest(["router:7000"], listen=here))._find_slot()
+            await find(ClusterRequest(["router:7000"], listen=here))
     assert asked == [here], "a second process of this machine does not need the router"
 
 
 async def test_a_machine_that_waits_says_what_may_be_wrong(asked: Asked, monkeypatch: pytest.MonkeyPatch) -> None:
     notices: list[str] = []
-    monkeypatch.setattr(daemon, "SILENT_SECONDS", 0.0)
+    monkeypatch.setattr(start, "SILENT_SECONDS", 0.0)
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
@@ -79,8 +84,8 @@ async def test_a_machine_that_waits_says_what_may_be_wrong(asked: Asked, monkeyp
             notices.append(sentence)
             taken.close()
 
-        monkeypatch.setattr(daemon, "print_notice", read)
-        slot = await Session(ClusterRequest([address]))._find_slot()
+        monkeypatch.setattr("grapevine.session.daemon.print_notice", read)
+        slot = await find(ClusterRequest([address]))
     assert slot.config.listen == address
     (notice,) = notices
     assert notice.startswith(f"no peer answers at {address}. Another program of this machine uses port")
@@ -90,16 +95,16 @@ async def test_a_machine_that_waits_says_what_may_be_wrong(asked: Asked, monkeyp
 async def test_each_process_of_a_machine_has_its_own_port_for_its_page(asked: Asked) -> None:
     ports = {}
     for wanted in (9100, 0, -1):
-        session = Session(ClusterRequest([free_address()], metrics_port=wanted))
-        ports[wanted] = [(await session._find_slot(number)).config.metrics_port for number in range(3)]
+        request = ClusterRequest([free_address()], metrics_port=wanted)
+        ports[wanted] = [(await find(request, number)).config.metrics_port for number in range(3)]
     assert ports == {9100: [9100, 9101, 9102], 0: [0, 0, 0], -1: [-1, -1, -1]}
 
 
 async def test_a_wrong_secret_ends_the_search(asked: Asked, monkeypatch: pytest.MonkeyPatch) -> None:
     async def refuse(address: str, keyrings: Sequence[Keyring]) -> Answer:
-        raise Fatal(ExitCode.ABSENT, "it has another secret") from NotAdmitted()
+        raise NotAdmitted("it has another secret")
 
-    monkeypatch.setattr(daemon, "request_invitation", refuse)
-    monkeypatch.setattr(daemon, "can_listen", lambda _: False)
+    monkeypatch.setattr(start, "request_invitation", refuse)
+    monkeypatch.setattr(start, "can_listen", lambda _: False)
     with pytest.raises(Fatal, match="another secret"):
-        await Session(ClusterRequest(["127.0.0.1:7000"]))._find_slot()
+        await find(ClusterRequest(["127.0.0.1:7000"]))

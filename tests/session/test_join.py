@@ -13,10 +13,10 @@ import pytest
 import torch
 
 import grapevine
+from grapevine.cluster.addresses import free_address
 from grapevine.cluster.start import Answer, take_slot
 from grapevine.exit_codes import ExitCode, Fatal
 from grapevine.keyring import new_keyring
-from grapevine.session.door import free_address
 from grapevine.session.own_loop import _without_wrapper
 from grapevine.wire.gossip_pb2 import Invitation, StatusReply
 

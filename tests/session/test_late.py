@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from grapevine.session.door import free_address
+from grapevine.cluster.addresses import free_address
 
 #: Stops early, and keeps the best model. Each evaluation takes a second.
 SCRIPT = """

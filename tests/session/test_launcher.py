@@ -9,9 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from grapevine.cluster.addresses import free_address
 from grapevine.loop.channel import CORES, FILES
 from grapevine.session import copies as launcher
-from grapevine.session.door import ClusterRequest, free_address
+from grapevine.session.door import ClusterRequest
 
 #: The first copy fails when the other one has written a file. The other one never ends.
 PROGRAM = """

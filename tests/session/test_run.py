@@ -16,8 +16,8 @@ from pathlib import Path
 
 import pytest
 
+from grapevine.cluster.addresses import free_address
 from grapevine.session.copies import LEAVE_SECONDS
-from grapevine.session.door import free_address
 from tests.transport.proxy import Proxy
 
 HOME = Path(__file__).parents[2]

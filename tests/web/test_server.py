@@ -369,18 +369,9 @@ async def test_a_browser_that_reads_nothing_is_disconnected(monkeypatch: pytest.
             reading.close()
 
 
-@pytest.mark.parametrize(
-    ("task", "how", "waits"),
-    [
-        ("script", "finished", True),
-        ("script", "stopped", False),
-        ("digits", "stopped", True),
-        ("digits", "failed", False),
-    ],
-)
-async def test_a_peer_that_ends_in_order_waits_for_prometheus(task: str, how: str, waits: bool) -> None:
+@pytest.mark.parametrize(("how", "waits"), [("finished", True), ("stopped", True), ("failed", False)])
+async def test_a_peer_that_ends_in_order_waits_for_prometheus(how: str, waits: bool) -> None:
     monitor = make_monitor()
-    monitor.about = {**monitor.about, "task": task}
     monitor.end = lambda: PeerEnd(how, "")
     async with running_server(monitor) as server:
         await server.get("/metrics", X_Prometheus_Scrape_Timeout_Seconds="5")

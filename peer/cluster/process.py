@@ -1,4 +1,4 @@
-"""Runs one peer in its own process, with an event loop, the gRPC transport, and an HTTP server for the web page and the metrics."""
+"""Start a peer in its slot, for all commands: with the gRPC transport, and an HTTP server for the web page and the metrics."""
 
 from __future__ import annotations
 
@@ -6,22 +6,23 @@ import asyncio
 import errno
 import os
 import signal
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import torch
 
 from grapevine.assembly import BAD_INPUT
+from grapevine.cluster.start import Slot
 from grapevine.config import Config, ConfigError
-from grapevine.daemon.peer import BoundPorts, Peer
-from grapevine.daemon.peer_parts import warm_up
+from grapevine.daemon.peer import BoundPorts, MakeParts, Peer
+from grapevine.daemon.peer_parts import assemble, warm_up
 from grapevine.daemon.tracing import open_tracing
-from grapevine.event_loop import new_event_loop
 from grapevine.exit_codes import ExitCode, Fatal
 from grapevine.gossip.delivery import PRESETS
 from grapevine.keyring import Keyring, is_local
+from grapevine.logs import configure_logs_from
 from grapevine.loop.gradient_process import lower_priority
 from grapevine.scenario import Scenario
 from grapevine.transport.emulated import SlowNetwork
@@ -36,23 +37,12 @@ except ImportError:  # on Windows
 if TYPE_CHECKING:
     from grapevine.web.server import WebServer
 
-T = TypeVar("T")
-
 #: How many files and sockets a peer allows its process to open. A link needs up to five. So with the usual limit of 1024, a peer could have
 #: only about 190 neighbours on one machine.
 OPEN_FILES: Final = 65_536
 #: How many files a process has open, as measured. FILES: without connections. FILES_OF_A_LINK: more for each neighbour to which a peer is
 #: connected. FILES_OF_A_CHILD: more for each peer that the launcher has started.
 FILES, FILES_OF_A_LINK, FILES_OF_A_CHILD = 30, 4, 4
-
-
-def run_loop(main: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine on a new event loop and return its result.
-
-    Use only one event loop in a process, because grpc.aio fails with several."""
-    raise_file_limit()
-    with asyncio.Runner(loop_factory=new_event_loop) as runner:
-        return runner.run(main)
 
 
 def raise_file_limit() -> None:
@@ -81,17 +71,19 @@ def check_open_files(links: int, children: int = 0) -> None:
 
 
 @asynccontextmanager
-async def open_peer(
-    config: Config, peer: int, keyring: Keyring, make_peer: Callable[[Config, int], Peer] = Peer
-) -> AsyncIterator[tuple[Peer, GrpcTransport]]:
+async def open_peer(slot: Slot, make_parts: MakeParts = assemble) -> AsyncIterator[tuple[Peer, GrpcTransport]]:
     """Build a peer and its network, and serve its web page and its metrics inside a `with` block. The block calls `Peer.run`.
 
     All errors are raised as Fatal."""
+    config, peer, keyring = slot.config, slot.number, slot.keyring
+    configure_logs_from(config)
+    raise_file_limit()
     torch.set_num_threads(1)
     async with AsyncExitStack() as opened:
         try:
-            host = make_peer(config, peer)
+            host = Peer(config, peer, make_parts, begins=slot.begins)
             opened.push_async_callback(host.close)
+            check_open_files(len(host.parts.schedule.links(0, peer)))
             warm_up(config, host.parts)
         except BAD_INPUT as error:
             raise Fatal(ExitCode.CONFIG, str(error)) from None

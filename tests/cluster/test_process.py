@@ -6,10 +6,11 @@ import resource
 
 import pytest
 
-from grapevine.daemon.process import OPEN_FILES, run_loop
+from grapevine.cluster.process import OPEN_FILES, raise_file_limit
 
 
-async def _limit() -> int:
+def raised_limit() -> int:
+    raise_file_limit()
     return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
 
 
@@ -17,7 +18,7 @@ def test_a_process_raises_its_limit_of_open_files() -> None:
     before, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (128, hard))
     try:
-        assert run_loop(_limit()) == (OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, OPEN_FILES))
+        assert raised_limit() == (OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, OPEN_FILES))
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (before, hard))
 
@@ -28,4 +29,4 @@ def test_a_process_runs_where_its_limit_of_open_files_cannot_be_raised(monkeypat
 
     monkeypatch.setattr(resource, "getrlimit", lambda which: (128, 1000))
     monkeypatch.setattr(resource, "setrlimit", setrlimit)
-    assert run_loop(_limit()) == 128
+    assert raised_limit() == 128

@@ -5,24 +5,30 @@ from __future__ import annotations
 import logging
 import os
 import sys
+import threading
 import time
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, cast
+from typing import IO, Any, Final, cast
 
-from rich.console import Console, RenderableType
+from rich.console import Console
+from rich.text import Text
 
 from grapevine.config import Config
+from grapevine.event_loop import Interrupted
 from grapevine.logs import as_json, event
-
-if TYPE_CHECKING:
-    from grapevine.cluster.results import Results
+from grapevine.own_process import print_notice
 
 log = logging.getLogger("grapevine.run")
 
 #: The width of the console without a terminal. It is so large that no line is wrapped.
 UNLIMITED = 10_000
+#: A longer line of standard error is printed in parts.
+MAX_LINE_BYTES: Final = 1 << 16
+DRAIN_SECONDS: Final = 2.0
+#: The message that ends the thread which reads the pipe. Closing the pipe would not be enough, because other processes may keep it open.
+_END: Final = b"\0end\n"
 
 
 class Output:
@@ -55,8 +61,7 @@ class Output:
             nothing = os.open(os.devnull, os.O_WRONLY)
             os.dup2(nothing, self._stream.fileno())
             os.close(nothing)
-        with suppress(OSError):
-            print("grapevine: standard output is closed; the run continues without it", file=sys.stderr)  # noqa: T201
+        print_notice("standard output is closed; the run continues without it")
         return 0
 
 
@@ -96,31 +101,16 @@ class Reporter:
         else:
             self.console.print(sentence, style=style, markup=False, soft_wrap=True)
 
-    def summary(self, picture: RenderableType, report: Mapping[str, Any]) -> None:
-        """Print the summary of a run. With `--log-format json`, log all values of the report that describe the whole run instead."""
-        if not self.as_json:
-            self.console.print(picture)
-            return
-        facts: dict[str, Any] = {
-            name: value for name, value in report.items() if isinstance(value, bool | int | float | str | None)
-        }
-        ended = report["error"] or report["stop_reason"]
-        self.emit(f"the run ended after {report['wall_seconds']:.1f} s: {ended}", "summary", **facts)
+    @contextmanager
+    def until_interrupted(self) -> Iterator[None]:
+        """A context that ctrl-C ends without an error. When the training has begun, the commands handle this signal themselves."""
+        try:
+            yield
+        except (Interrupted, KeyboardInterrupt):
+            self.emit("interrupted before training began", "interrupted")
 
-    def results(self, results: Results) -> None:
-        """Print which files were written, after the summary of a run. If an error has ended the run, raise it."""
-        if (path := results.report_path) is not None:
-            self.emit(f"report: {path}", "report", style="dim", path=str(path))
-        self.model(results.model_path, results.why_no_model)
-        if results.fatal is not None:
-            raise results.fatal
-
-    def model(self, path: Path | None, why_not: str) -> None:
-        """Print the path of the final model and the Python code that loads it. If `path` is None, print the reason `why_not`."""
-        if path is None:
-            if why_not:
-                self.emit(why_not, "no-model", reason=why_not)
-            return
+    def model(self, path: Path) -> None:
+        """Print the path of the final model and the Python code that loads it."""
         self.emit(f"model: {path}; to load it into an instance of your model:", "model", path=str(path))
         if not self.as_json:
             load = f"model.load_state_dict(load_file({str(path)!r}))"
@@ -134,5 +124,39 @@ def mention_default(config: Config) -> None:
     Call this only when the run has been checked, because an invalid option causes only one line on standard error."""
     if "algorithm" in config.model_fields_set and not config.method.shares_batches and config.log_format == "text":
         hint = f"{config.algorithm} gives each peer whole batches; the default algorithm shares them, except with --whole-batches"
-        with suppress(OSError):  # standard error may be closed
-            print(f"grapevine: {hint}", file=sys.stderr)  # noqa: T201
+        print_notice(hint)
+
+
+@contextmanager
+def lines_above(console: Console) -> Iterator[None]:
+    """While this context is active, print the lines of standard error with `console`, so that they do not overwrite its live table. This
+    includes the lines of child processes that start later."""
+    reader, writer = os.pipe()
+    terminal = os.dup(2)
+    os.dup2(writer, 2)
+    thread = threading.Thread(target=_print_lines, args=(reader, console), name="lines above", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        sys.stderr.flush()
+        os.dup2(terminal, 2)
+        os.close(terminal)
+        os.write(writer, _END)
+        os.close(writer)
+        thread.join(DRAIN_SECONDS)
+
+
+def _print_lines(reader: int, console: Console) -> None:
+    unfinished = b""
+    while piece := os.read(reader, MAX_LINE_BYTES):
+        *complete, unfinished = (unfinished + piece).split(b"\n")
+        if len(unfinished) >= MAX_LINE_BYTES:
+            complete, unfinished = [*complete, unfinished], b""
+        for line in complete:
+            text, end, _ = line.partition(_END[:-1])
+            if text or not end:
+                console.print(Text(text.decode(errors="replace")))
+            if end:
+                os.close(reader)
+                return
