@@ -61,7 +61,7 @@ docs: $(VENV)/docs-ready
 
 # docs/reference/options.md, after a change of an option
 options: $(VENV)/run-ready
-	$(BIN)/python -m grapevine.cli.reference
+	$(BIN)/python -m bench.options_page
 
 # Grafana's dashboards in docker/grafana/provisioning, after a change of their source in docker/grafana/dashboards
 dashboards: $(VENV)/test-ready

@@ -13,9 +13,9 @@ from pathlib import Path
 from rich.console import Console
 
 from grapevine.cluster.forkserver import start_early
-from grapevine.cluster.live import ProgressView, Screen, headline
+from grapevine.cluster.live import ProgressView, headline
 from grapevine.cluster.results import Results
-from grapevine.cluster.table import Row, update_rows
+from grapevine.cluster.table import Row, Screen, update_rows
 from grapevine.cluster.up import LocalRun
 from grapevine.config import Config, validated
 from grapevine.event_loop import run_loop

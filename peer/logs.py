@@ -24,10 +24,8 @@ from typing import Any, Final
 
 from grapevine.config import Config
 
+#: The length of the longest line, with its line end. Linux writes so many bytes to a pipe in one piece (PIPE_BUF).
 LINE_BYTES: Final = 4096
-"""The length of the longest line in bytes, with its line end. Linux guarantees that a process writes this many bytes to a pipe in one piece
-(PIPE_BUF)."""
-
 KEYS: Final = ("time", "level", "logger", "peer", "event", "message")
 #: If a line is too long, its texts are cut to the first of these numbers of characters with which the line fits.
 _LONGEST: Final = (2048, 1024, 512, 128)
@@ -36,7 +34,6 @@ log = logging.getLogger("grapevine.run")
 
 
 def configure_logs_from(config: Config) -> None:
-    """Write the log messages of this process to standard error, as --log-format and --log-level say."""
     configure_logs(config.log_format, config.log_level, config.peer)
 
 
@@ -61,7 +58,6 @@ def configure_logs(format: str, level: str, peer: int | None = None) -> None:
 
 
 def as_json() -> bool:
-    """Return whether this process writes its logs in JSON."""
     return _json_handler() is not None
 
 

@@ -14,75 +14,59 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from importlib import import_module
 from types import MappingProxyType
-from typing import Any, Final, Protocol
+from typing import Final, NamedTuple
 
 from grapevine.config import Config, ConfigError
 from grapevine.logs import event
 
 log = logging.getLogger("grapevine.trackers")
 
-#: A point is a set of values at one time. If the tracker is slow, at most this number of points wait in a queue. Further points are
-#: dropped.
+#: If the tracker is slow, so many points (the values of one time) wait in a queue. Further points are dropped.
 MAX_QUEUED: Final = 1000
 #: At the end of a run, the tracker has so many seconds to write the last points.
 CLOSE_SECONDS: Final = 30.0
 
 
-class Adapter(Protocol):
-    """Sends values to one kind of experiment tracker. The constructor gets the name of the run and its options."""
+class Adapter(NamedTuple):
+    """The functions of one kind of experiment tracker. log: takes values and their step."""
 
-    def log(self, values: Mapping[str, float], step: int) -> None: ...
+    log: Callable[[dict[str, float], int], object]
+    close: Callable[[], object]
 
-    def close(self) -> None: ...
 
+def tensorboard(name: str, options: dict[str, str]) -> Adapter:
+    writer = import_module("torch.utils.tensorboard").SummaryWriter(f"runs/{name}")
+    rows = [f"| {option} | {value} |" for option, value in options.items()]
+    writer.add_text("options", "\n".join(["| option | value |", "|---|---|", *rows]))
 
-class TensorBoard:
-    def __init__(self, name: str, options: Mapping[str, Any]) -> None:
-        self._writer = import_module("torch.utils.tensorboard").SummaryWriter(f"runs/{name}")
-        self._writer.add_text("options", _as_table(options))
-
-    def log(self, values: Mapping[str, float], step: int) -> None:
+    def add(values: dict[str, float], step: int) -> None:
         for key, value in values.items():
-            self._writer.add_scalar(key, value, step)
+            writer.add_scalar(key, value, step)
 
-    def close(self) -> None:
-        self._writer.close()
-
-
-class WeightsAndBiases:
-    def __init__(self, name: str, options: Mapping[str, Any]) -> None:
-        self._run = import_module("wandb").init(
-            # wandb prefers arguments to its own environment variables
-            project=os.environ.get("WANDB_PROJECT") or "grapevine",
-            name=os.environ.get("WANDB_NAME") or name,
-            config=dict(options),
-        )
-
-    def log(self, values: Mapping[str, float], step: int) -> None:
-        self._run.log(dict(values), step=step)
-
-    def close(self) -> None:
-        self._run.finish()
+    return Adapter(add, writer.close)
 
 
-class MLflow:
-    def __init__(self, name: str, options: Mapping[str, Any]) -> None:
-        self._mlflow = import_module("mlflow")
-        if self._mlflow.get_tracking_uri().startswith("sqlite:"):  # the default
-            import_module("sqlalchemy")  # the package mlflow-skinny does not install it
-        self._mlflow.start_run(run_name=name)
-        self._mlflow.log_params(dict(options))
-
-    def log(self, values: Mapping[str, float], step: int) -> None:
-        self._mlflow.log_metrics({key.replace("'", " "): value for key, value in values.items()}, step=step)
-
-    def close(self) -> None:
-        self._mlflow.end_run()
+def wandb(name: str, options: dict[str, str]) -> Adapter:
+    # wandb prefers arguments to its own environment variables
+    project, name = os.environ.get("WANDB_PROJECT") or "grapevine", os.environ.get("WANDB_NAME") or name
+    run = import_module("wandb").init(project=project, name=name, config=options)
+    return Adapter(lambda values, step: run.log(values, step=step), run.finish)
 
 
-ADAPTERS: Mapping[str, Callable[[str, Mapping[str, Any]], Adapter]] = MappingProxyType(
-    {"tensorboard": TensorBoard, "wandb": WeightsAndBiases, "mlflow": MLflow}
-)
+def mlflow(name: str, options: dict[str, str]) -> Adapter:
+    library = import_module("mlflow")
+    if library.get_tracking_uri().startswith("sqlite:"):  # the default
+        import_module("sqlalchemy")  # the package mlflow-skinny does not install it
+    library.start_run(run_name=name)
+    library.log_params(options)
+
+    def add(values: dict[str, float], step: int) -> None:
+        library.log_metrics({key.replace("'", " "): value for key, value in values.items()}, step=step)
+
+    return Adapter(add, library.end_run)
+
+
+ADAPTERS: Final = MappingProxyType({"tensorboard": tensorboard, "wandb": wandb, "mlflow": mlflow})
 
 
 class Tracker:
@@ -91,7 +75,7 @@ class Tracker:
     def __init__(self, adapter: Adapter) -> None:
         self._adapter = adapter
         self._has_ended = False
-        self._points: queue.Queue[tuple[Mapping[str, float], int] | None] = queue.Queue(MAX_QUEUED)
+        self._points: queue.Queue[tuple[dict[str, float], int] | None] = queue.Queue(MAX_QUEUED)
         self._thread = threading.Thread(target=self._run, name="tracker", daemon=True)
         self._thread.start()
 
@@ -138,7 +122,3 @@ def open_tracker(config: Config, peer: int | None = None) -> Tracker | None:
     except Exception as error:
         raise ConfigError(f"--track {config.track}: {' '.join(str(error).split())}") from None
     return Tracker(adapter)
-
-
-def _as_table(options: Mapping[str, Any]) -> str:
-    return "\n".join(["| option | value |", "|---|---|", *(f"| {name} | {value} |" for name, value in options.items())])

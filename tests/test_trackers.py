@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 from grapevine.config import ConfigError, validated
-from grapevine.trackers import Tracker, open_tracker
+from grapevine.trackers import Adapter, Tracker, open_tracker
 
 
 class Broken:
@@ -33,7 +33,8 @@ class Broken:
 
 @pytest.mark.parametrize("fails", ["log", "close", ""])
 def test_a_broken_tracker_does_not_delay_the_training(fails: str) -> None:
-    tracker, began = Tracker(Broken(fails)), time.monotonic()
+    broken = Broken(fails)
+    tracker, began = Tracker(Adapter(broken.log, broken.close)), time.monotonic()
     for step in range(2000):
         tracker.log({"loss": 1.0}, step)
     tracker.close(seconds=0.5)

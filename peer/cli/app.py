@@ -3,7 +3,6 @@ so that `grapevine --help` does not load torch."""
 
 from __future__ import annotations
 
-import asyncio
 import atexit
 import errno
 import gc
@@ -12,14 +11,14 @@ import os
 import signal
 import sys
 from contextlib import nullcontext, suppress
-from enum import Enum
 from pathlib import Path
-from typing import Annotated, Any, TypeAlias
+from typing import Annotated
 
 import typer
 
 from grapevine import __version__
-from grapevine.cli.options import JOIN_OPTIONS, JoinCommand, all_but, with_options
+from grapevine.cli import script
+from grapevine.cli.options import JOIN_OPTIONS, Certificates, JoinCommand, SecretFile, all_but, switch, with_options
 from grapevine.cluster.addresses import check_address
 from grapevine.cluster.console import Reporter, lines_above, make_console
 from grapevine.config import DAEMON_OPTIONS, Config, ConfigError
@@ -40,29 +39,11 @@ app = typer.Typer(
 )
 
 
-def _switch(name: str, text: str) -> Any:
-    """Return an option without a value. text: its description."""
-    return typer.Option(name, metavar="", help=text)
-
-
-#: Options that several commands have.
-SecretFile = Annotated[Path | None, typer.Option("--secret-file", help="File with the secret of the cluster")]
 Task = Annotated[
     str | None, typer.Option("--task", metavar="MODULE:CLASS", help="Task of the run; needed if it is not built in")
 ]
 AnyPeer = Annotated[str, typer.Argument(metavar="HOST:PORT", help="Address of any peer of the run")]
-AsJson = Annotated[bool, _switch("--json", "Print JSON")]
-Certificates = Annotated[Path | None, typer.Option("--certificates", help="Folder with ca.crt, tls.crt and tls.key")]
-PresetName = Enum("PresetName", {"local": "local", "lan": "lan", "wan": "wan"}, type=str)
-#: An option of the command `run`. Other commands have the option of the config.
-Preset = Annotated[
-    PresetName | None,
-    typer.Option(
-        "--preset",
-        help="Time-outs for links: local, lan, or wan for machines far apart (default: local on one machine, else lan)",
-        show_default=False,
-    ),
-]
+AsJson = Annotated[bool, switch("--json", "Print JSON")]
 console = make_console()
 log = logging.getLogger("grapevine.run")
 
@@ -129,12 +110,10 @@ def _root(
 @with_options(all_but("peer", "listen", "addresses", "page"))
 def up(
     config: Config,
-    open_page: Annotated[bool, _switch("--open", "Open the web page of peer 0 in the browser")] = False,
+    open_page: Annotated[bool, switch("--open", "Open the web page of peer 0 in the browser")] = False,
     alone: Annotated[
         bool,
-        _switch(
-            "--alone", "Also train one machine alone, as fast as the fastest peer, and compare it with the cluster"
-        ),
+        switch("--alone", "Also train one machine alone, as fast as the fastest peer, and compare it with the cluster"),
     ] = False,
 ) -> None:
     """Run a cluster of several peers on this machine, with a live view, until the target loss or a limit."""
@@ -172,7 +151,7 @@ def simulate(
     config: Config,
     exact: Annotated[
         bool,
-        _switch(
+        switch(
             "--exact",
             "Compute each chunk of a batch separately, as real peers do; slower, but with exactly their results",
         ),
@@ -205,9 +184,9 @@ def compare(
         int, typer.Option("--seeds", min=1, help="Number of runs of each combination, with seeds from --seed on")
     ] = 3,
     simulated: Annotated[
-        bool, _switch("--simulate", "Simulate the runs in virtual time instead of real processes")
+        bool, switch("--simulate", "Simulate the runs in virtual time instead of real processes")
     ] = False,
-    resume: Annotated[bool, _switch("--resume", "Continue a comparison: keep the finished runs in --out")] = False,
+    resume: Annotated[bool, switch("--resume", "Continue a comparison: keep the finished runs in --out")] = False,
     out: Annotated[Path, typer.Option("--out", help="Folder for the report")] = Path("comparison"),
 ) -> None:
     """Run every combination of scenario, algorithm and closing policy (the rule that ends a round), and write a report with plots."""
@@ -245,98 +224,7 @@ def peer(config: Config) -> None:
     run_standalone(config, console)
 
 
-ListenOfScript: TypeAlias = Annotated[
-    str | None,
-    typer.Option(
-        "--listen",
-        metavar="HOST:PORT",
-        help="Only for the first machine, if a router or a container passes connections on to it: where they arrive on this machine",
-        show_default=False,
-    ),
-]
-
-
-@app.command(context_settings={"allow_interspersed_args": False, "ignore_unknown_options": True})
-def run(
-    script: Annotated[str, typer.Argument(metavar="SCRIPT", help="A PyTorch script, unchanged")],
-    arguments: Annotated[
-        list[str] | None, typer.Argument(metavar="ARGS...", help="Arguments of the script", show_default=False)
-    ] = None,
-    local: Annotated[
-        int | None, typer.Option("--local", min=1, help="Number of processes on this machine", show_default=False)
-    ] = None,
-    join: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--join",
-            metavar="HOST:PORT",
-            help="Address of a machine of the cluster; may be repeated. The first machine begins the run",
-            show_default=False,
-        ),
-    ] = None,
-    listen: ListenOfScript = None,
-    min_peers: Annotated[
-        int | None,
-        typer.Option(
-            "--min-peers",
-            min=1,
-            help="Training begins when so many peers are connected (default: the number of --local, or else 1)",
-            show_default=False,
-        ),
-    ] = None,
-    module: Annotated[bool, _switch("-m", "SCRIPT is a module, as in python -m")] = False,
-    log_dir: Annotated[
-        Path | None,
-        typer.Option("--log-dir", help="With --local, write what each process prints to a file in this folder"),
-    ] = None,
-    metrics_port: Annotated[
-        int,
-        typer.Option(
-            "--metrics-port",
-            min=-1,
-            max=65535,
-            help="Port of the web page and of /metrics. With --local, the first process has this port, and the others have the next ones. "
-            "0: any free port, -1: none",
-        ),
-    ] = 0,
-    preset: Preset = None,
-    whole_batches: Annotated[
-        bool,
-        _switch(
-            "--whole-batches",
-            "Each machine computes whole batches instead of its part: the steps get better, not shorter",
-        ),
-    ] = False,
-    local_steps: Annotated[
-        int,
-        typer.Option(
-            "--local-steps",
-            min=1,
-            help="For slow links: each machine makes so many steps before it exchanges its model",
-        ),
-    ] = 1,
-    secret_file: SecretFile = None,
-    certificates: Certificates = None,
-) -> None:
-    """Run an unmodified PyTorch script, which trains its model together with the same script on other machines."""
-    if log_dir is not None and local is None:
-        raise ConfigError("--log-dir: this option needs --local; a single process prints to the terminal")
-    from grapevine.cli.script import run_script
-    from grapevine.session.door import ClusterRequest
-
-    request = ClusterRequest(
-        join or [],
-        num_loops=local or 1,
-        min_peers=min_peers or (local if local is not None and join is None else 1),
-        secret_file=None if secret_file is None else str(secret_file),
-        certificates=None if certificates is None else str(certificates),
-        metrics_port=metrics_port,
-        preset=None if preset is None else preset.value,
-        whole_batches=whole_batches,
-        local_steps=local_steps,
-        listen=listen,
-    )
-    raise typer.Exit(run_script(request, [script, *(arguments or [])], is_module=module, log_dir=log_dir))
+app.command(context_settings={"allow_interspersed_args": False, "ignore_unknown_options": True})(script.run)
 
 
 @app.command(cls=JoinCommand)
@@ -387,13 +275,13 @@ def status(
     keyrings = _keyrings(address, secret_file, certificates)
     from grapevine.cli.status import show_status
 
-    asyncio.run(show_status(address, keyrings, console, as_json=as_json, timeout=timeout))
+    run_loop(show_status(address, keyrings, console, as_json=as_json, timeout=timeout))
 
 
 @app.command()
 def top(
     address: Annotated[str, typer.Argument(metavar="HOST:PORT", help="Address of any peer of the cluster")],
-    once: Annotated[bool, _switch("--once", "Print the table once, and exit")] = False,
+    once: Annotated[bool, switch("--once", "Print the table once, and exit")] = False,
     every: Annotated[float, typer.Option("--every", min=0.1, help="Seconds between two updates")] = 1.0,
     timeout: Annotated[float, typer.Option("--timeout", min=0.1, help="Seconds to wait for an answer")] = 2.0,
     secret_file: SecretFile = None,
@@ -404,7 +292,7 @@ def top(
     with suppress(KeyboardInterrupt):  # ctrl-C during the imports; later the event loop handles it
         from grapevine.cli.top import show_top
 
-        asyncio.run(show_top(address, keyrings, console, once=once, every=every, timeout=timeout))
+        run_loop(show_top(address, keyrings, console, once=once, every=every, timeout=timeout))
 
 
 @app.command()
@@ -447,16 +335,16 @@ def export(
         export_checkpoints(folders, save, console, task)
         return
     keyrings = _keyrings(sources[0], secret_file, certificates)
-    asyncio.run(export_running(sources[0], keyrings, save, console, task))
+    run_loop(export_running(sources[0], keyrings, save, console, task))
 
 
 @app.command()
 def init(
     path: Annotated[Path, typer.Argument(help="File to write")] = Path("grapevine.toml"),
-    force: Annotated[bool, _switch("--force", "Overwrite the file")] = False,
+    force: Annotated[bool, switch("--force", "Overwrite the file")] = False,
 ) -> None:
     """Write a config file with all options, their defaults and comments."""
-    from grapevine.cli.reference import write_template
+    from grapevine.cli.template import write_template
 
     write_template(path, force=force)
     console.print(f"wrote {path}; run it with: grapevine up --config {path}")

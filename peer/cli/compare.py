@@ -1,5 +1,4 @@
-"""`grapevine compare`: run all combinations of scenarios, algorithms and closing policies, print the results as tables, and write the
-report."""
+"""`grapevine compare`: run all combinations, show their progress, print the results, and write the report."""
 
 from __future__ import annotations
 
@@ -16,7 +15,8 @@ from rich.live import Live
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
 from grapevine.cluster.console import Reporter
-from grapevine.cluster.live import Screen, headline
+from grapevine.cluster.live import headline
+from grapevine.cluster.table import Screen
 from grapevine.compare.cells import Cell, CellResult, matrix
 from grapevine.compare.report_page import write_comparison
 from grapevine.compare.run import check_cells, config_of, open_folder, run_cells
@@ -38,9 +38,7 @@ def run_comparison(
     resume: bool,
     out: Path,
 ) -> None:
-    """Run all combinations, print the results, and write the report to the folder `out`. Raise Fatal or ConfigError.
-
-    seeds: the number of runs of each combination. resume: do not repeat the runs whose results are already in `out`."""
+    """The arguments are the options of the command. Raise Fatal or ConfigError."""
     for option, given, valid in (
         ("algorithm", algorithms, choices("algorithm")),
         ("closing", closings, choices("closing")),
@@ -50,12 +48,7 @@ def run_comparison(
         for name in given:
             if name not in valid:
                 raise ConfigError(f"--{option}s: unknown {option} {name!r}; {suggest(name, valid)}")
-    if (
-        config.target_loss is None
-        and config.max_rounds is None
-        and config.max_samples is None
-        and config.max_seconds is None
-    ):
+    if all(limit is None for limit in (config.target_loss, config.max_rounds, config.max_samples, config.max_seconds)):
         raise ConfigError("the runs of a comparison need a limit: set --target-loss, --max-rounds or --max-seconds")
     cells = matrix(scenarios, algorithms, closings, seeds)
     check_cells(cells, config)
@@ -99,7 +92,6 @@ def interruptible() -> Iterator[None]:
 
 
 def _run(cells: Sequence[Cell], config: Config, reporter: Reporter, out: Path, *, simulated: bool) -> list[CellResult]:
-    """Run all cells, which are the single runs of the comparison, and show the progress."""
     progress = _Progress(cells, config, reporter, simulated=simulated)
     try:
         with interruptible(), progress:

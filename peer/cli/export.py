@@ -52,7 +52,6 @@ class Mean:
             self.first.model.add_(snapshot.model - self.first.model, alpha=1 / len(self.peers))
 
     def write(self, path: Path, reporter: Reporter) -> None:
-        """Write the mean model to a file. Raise ConfigError and Fatal."""
         first = self.first
         assert first is not None
         try:

@@ -4,7 +4,6 @@ other."""
 
 from __future__ import annotations
 
-import asyncio
 import os
 import shlex
 import signal
@@ -55,7 +54,7 @@ def invite(address: str, chosen: Keyring | None, console: Console) -> None:
     """Print instructions for a new machine that joins the run of the peer at this address. chosen: the secret or the certificates that the
     user chose, or None. Raise Fatal or ConfigError."""
     check_address(address)
-    keyring, status, invitation = answer = asyncio.run(request_invitation(address, keyrings_for(address, chosen)))
+    keyring, status, invitation = answer = run_loop(request_invitation(address, keyrings_for(address, chosen)))
     if not invitation.empty_slots:
         raise Fatal(ExitCode.REFUSED, no_slot(address, answer))
     reachable = invitation.addresses[status.peer] or address

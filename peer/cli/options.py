@@ -9,7 +9,7 @@ import re
 import shlex
 import types
 import typing
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -44,10 +44,6 @@ GROUPS = {
     "peer": "This machine",
     "log_level": "Logs and traces",
 }
-#: Some options exist only with some values of another option, such as --topology. These are the titles of their groups.
-CHOICE_GROUPS = {
-    choice: f"Options that depend on {flag(choice)}" for choice in ("algorithm", "topology", "closing", "partition")
-}
 #: The options that `--help` shows. `--help-all` shows every option.
 MAIN = frozenset(
     (
@@ -65,21 +61,29 @@ ALIKE = " [alike]"
 NO = "no_"
 
 
-def groups() -> Iterator[tuple[str, list[str]]]:
-    """Yield the title of each group of options in the help and the documentation, and the names of its options."""
-    title, names = "", list[str]()
+def switch(name: str, text: str) -> Any:
+    """Return an option without a value. text: its description."""
+    return typer.Option(name, metavar="", help=text)
+
+
+#: Options that several commands have.
+SecretFile = Annotated[Path | None, typer.Option("--secret-file", help="File with the secret of the cluster")]
+Certificates = Annotated[Path | None, typer.Option("--certificates", help="Folder with ca.crt, tls.crt and tls.key")]
+
+
+def _panels() -> dict[str, list[str]]:
+    """Return the names of the options in each group of the help and the documentation, by its title."""
+    title, panels = "", dict[str, list[str]]()
     for name in Config.model_fields:
-        if name in GROUPS:
-            if names:
-                yield title, names
-            title, names = GROUPS[name], []
-        names.append(name)
-    yield title, names
-    for choice, title in CHOICE_GROUPS.items():
-        yield title, [name for name, own in CHOICE_OPTIONS.items() if own.choice == choice]
+        title = GROUPS.get(name, title)
+        panels.setdefault(title, []).append(name)
+    for choice in ("algorithm", "topology", "closing", "partition"):
+        names = [name for name, own in CHOICE_OPTIONS.items() if own.choice == choice]
+        panels[f"Options that depend on {flag(choice)}"] = names
+    return panels
 
 
-PANELS = dict(groups())
+PANELS = _panels()
 
 
 def with_options(names: Collection[str], **always: object) -> Callable[[Callable[..., None]], Callable[..., None]]:
@@ -129,7 +133,6 @@ def _set_error_format(given: Mapping[str, object]) -> None:
 
 
 def all_but(*names: str) -> list[str]:
-    """Return the names of all options except these."""
     return [name for name in OPTIONS if name not in names]
 
 

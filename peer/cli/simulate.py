@@ -2,27 +2,25 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
+from pathlib import Path
 from typing import Any
 
 from rich.console import Console
 
-from grapevine.cluster.console import ProgressLine, mention_default
+from grapevine.cluster.console import ProgressLine, Reporter, mention_default
 from grapevine.cluster.live import describe, summary
+from grapevine.cluster.results import Results
 from grapevine.config import TIMING, Config
 from grapevine.exit_codes import ExitCode, Fatal
 from grapevine.sim.simulate import simulate
 from grapevine.sim.simulator import Simulation
-from grapevine.statistics.report import open_report, write_report
 
 #: With more peers that share their batches, a simulation takes minutes.
 MANY_PEERS = 100
 
 
 def run_simulation(config: Config, console: Console, *, exact: bool, num_parameters: int) -> None:
-    """Simulate a run, write its report, and print its summary. Raise Fatal or ConfigError.
-
-    exact: compute each chunk separately, as real peers do. num_parameters: the size of the model that the task `timing` emulates."""
+    """Simulate a run, write its report, and print its summary. The arguments are the options of the command. Raise Fatal or ConfigError."""
 
     def on_start() -> None:
         mention_default(config)
@@ -37,17 +35,9 @@ def run_simulation(config: Config, console: Console, *, exact: bool, num_paramet
             seen = simulation.curve[-1]
             line.show(f"{seen.seconds:9.1f} virtual s  round {seen.rounds:6.0f}  loss {seen.loss:7.4f}")
 
-    file = open_report(config)
-    with file or nullcontext():
-        report = simulate(
-            config,
-            exact=exact,
-            num_parameters=num_parameters,
-            on_start=on_start,
-            progress=on_progress,
-        )
-        if file is not None:
-            write_report(report, file)
+    with Results(config.model_copy(update={"save": Path("none")}), Reporter(console)) as results:
+        report = simulate(config, exact=exact, num_parameters=num_parameters, on_start=on_start, progress=on_progress)
+        results.write_report(report)
     if config.task == TIMING:
         console.print(_timing_summary(report))
     else:
@@ -57,8 +47,7 @@ def run_simulation(config: Config, console: Console, *, exact: bool, num_paramet
         f"simulated {report['wall_seconds']:.1f} s in {simulated['seconds']:.1f} s ({simulated['events']:,} events)",
         style="dim",
     )
-    if config.report is not None:
-        console.print(f"report: {config.report}", style="dim")
+    results.announce()
     if report["error"] is not None:
         raise Fatal(ExitCode(simulated["exit_code"]), report["error"])
 

@@ -122,7 +122,6 @@ def _note_end(slot: Slot) -> None:
 
 
 def _announce(slot: Slot, bound: BoundPorts, reporter: Reporter) -> None:
-    """Print the address on which the peer listens, and that of its web page."""
     config, port = slot.config, bound.metrics_port
     metrics = f", metrics on port {port}" if port > 0 else ""
     page = page_address(config.listen, port, slot.keyring, config.page) if port > 0 else None

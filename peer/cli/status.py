@@ -10,8 +10,7 @@ from google.protobuf.json_format import MessageToDict
 from rich.console import Console
 from rich.table import Table
 
-from grapevine.cluster.live import by_reason
-from grapevine.cluster.table import format_bytes, shares_batches, what_trains
+from grapevine.cluster.table import by_reason, format_bytes, shares_batches, what_trains
 from grapevine.config import SCRIPT
 from grapevine.gossip.digest import ALONE_ROUNDS
 from grapevine.keyring import Keyring
@@ -23,8 +22,7 @@ from grapevine.wire.gossip_pb2 import StatusReply
 async def show_status(
     address: str, keyrings: Sequence[Keyring], console: Console, *, as_json: bool, timeout: float
 ) -> None:
-    """Print the status of the peer at this address. keyrings: the secrets and certificates to try. Raise Fatal if the peer does not
-    answer."""
+    """Print the status of the peer at this address. Raise PeerUnreachable."""
     client, reply = await connect(address, keyrings, timeout)
     await client.close()
     if as_json:
@@ -39,7 +37,6 @@ def to_json(reply: StatusReply) -> str:
 
 
 def tables(reply: StatusReply) -> tuple[Table, Table]:
-    """Return a table with the facts about a peer, and one with its neighbours."""
     return _facts(reply), _neighbors(reply)
 
 

@@ -6,8 +6,9 @@ import errno
 import ipaddress
 import os
 import socket
+from collections.abc import Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 from grapevine.config import ConfigError
 from grapevine.exit_codes import ExitCode, Fatal
@@ -33,12 +34,11 @@ def free_address() -> str:
 def can_listen(address: str) -> bool:
     """Return whether this machine can listen at an address: it must belong to this machine, and the port must be free. Raise Fatal if the
     host is unknown."""
-    host, _, port = address.rpartition(":")
     try:
-        family, kind, _, _, own = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)[0]
+        family, own = _look_up(address)[0]
     except OSError as error:
         raise Fatal(ExitCode.ABSENT, f"can't find {address}: {error.strerror}") from None
-    with socket.socket(family, kind) as probe:
+    with socket.socket(family) as probe:
         if os.name != "nt":  # on Windows, this option lets two programs use the same port
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -64,14 +64,10 @@ def address_to_listen_at(address: str) -> str:
 
     Many systems map the name of a machine to a loopback address, but only on this machine. Then others could not reach a peer that listens
     there, so it listens at all addresses."""
-    host, _, port = address.rpartition(":")
-    if is_local(address):
-        return address
-    try:
-        found = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)
-    except OSError:
-        return address  # whoever listens there reports the error
-    return f"0.0.0.0:{port}" if all(is_loopback(str(entry[4][0])) for entry in found) else address
+    with suppress(OSError):  # the peer reports the error when it tries to listen there
+        if not is_local(address) and all(is_loopback(found[0]) for _, found in _look_up(address)):
+            return f"0.0.0.0:{address.rpartition(':')[2]}"
+    return address
 
 
 def own_host(address: str, *others: str) -> str:
@@ -90,10 +86,9 @@ def own_host(address: str, *others: str) -> str:
 
 def _source(address: str) -> str:
     """Return the IP address from which this machine connects to `address`."""
-    host, _, port = address.rpartition(":")
     try:
-        family, kind, _, _, target = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_DGRAM)[0]
-        with socket.socket(family, kind) as probe:
+        family, target = _look_up(address)[0]
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.connect(target)
             return str(probe.getsockname()[0])
     except OSError as error:
@@ -126,3 +121,12 @@ def check_page_ports(first: int, num_peers: int) -> None:
             f"--metrics-port: {num_peers} peers need {num_peers} ports from {first} on, but the last port is {LAST_PORT}; "
             "use a lower port, or 0 for any free ports"
         )
+
+
+def _look_up(address: str) -> Sequence[tuple[socket.AddressFamily, Any]]:
+    """Return the family and the socket address for each IP address of a host. Raise OSError."""
+    host, _, port = address.rpartition(":")
+    return [
+        (family, found)
+        for family, *_, found in socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)
+    ]

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -19,14 +20,12 @@ from grapevine.transport.client import PeerClient, PeerUnreachable, connect
 from grapevine.wire.gossip_pb2 import StatusReply
 
 MAX_PEERS: Final = 1000
+#: How many addresses of one peer are stored. A peer can have several: the user enters one, and its neighbours may use others.
 MAX_ADDRESSES: Final = 4
-"""How many addresses of one peer are stored at most. A peer can have several: the user enters one, and its neighbours may use others."""
-
+#: The largest number of status requests at the same time.
 MAX_REQUESTS: Final = 64
-"""The largest number of status requests at the same time."""
-
+#: The longest duration of a `refresh`, as a multiple of the time-out of one request.
 MAX_TIMEOUTS: Final = 5
-"""The longest duration of a `refresh`, as a multiple of the time-out of one request."""
 
 
 @dataclass(slots=True)
@@ -52,7 +51,7 @@ class Crawl:
 
     def __init__(self, address: str, keyrings: Iterable[Keyring], timeout: float) -> None:
         self.rows: dict[int, Row] = {}
-        self.first: StatusReply | None = None
+        self.first = StatusReply()
         self._timeout = timeout
         self._address = address
         self._keyrings = keyrings
@@ -66,24 +65,21 @@ class Crawl:
         return [row.status for _, row in sorted(self.rows.items()) if row.answers and row.status is not None]
 
     def client(self, peer: int) -> PeerClient:
-        """Return the client that is connected to this peer."""
         return self._reached[peer].client
 
     async def refresh(self) -> None:
         """Request the status of all peers. Raise PeerUnreachable if no peer has answered yet, and none answers at the address that the user
         entered."""
-        if self.first is None:
+        if not self.rows:
             client, self.first = await connect(self._address, self._keyrings, self._timeout)
             self._mine = client.credentials
             self._reached[self.first.peer] = _Reached([self._address], client)
             self.rows[self.first.peer] = Row(self.first.peer)
         self._requested.clear()
-        try:
+        with suppress(TimeoutError):  # the remaining peers count as peers that do not answer
             async with asyncio.timeout(MAX_TIMEOUTS * self._timeout), asyncio.TaskGroup() as group:
                 for peer in list(self._reached):
                     self._start_request(group, peer)
-        except TimeoutError:
-            pass  # the remaining peers count as peers that do not answer
         self._mark_left()
 
     async def close(self) -> None:
@@ -116,12 +112,10 @@ class Crawl:
 
     def _is_from(self, peer: int, reply: StatusReply) -> bool:
         """Return whether a status is from the peer with the id `peer`, and from the same run as the first status."""
-        assert self.first is not None
         return (reply.peer, reply.run, reply.num_peers) == (peer, self.first.run, self.first.num_peers)
 
     def _add_address(self, peer: int, address: str) -> bool:
         """Store an address of a peer. Return whether requests can be sent to this peer."""
-        assert self.first is not None
         reached = self._reached.get(peer)
         if reached is None:
             if not address or peer >= self.first.num_peers or len(self._reached) >= MAX_PEERS:

@@ -83,7 +83,7 @@ class Child:
 
 @dataclass(slots=True)
 class Launcher:
-    """Starts, watches and stops the processes of a cluster on this machine. `changed` is set whenever one sends a message or ends."""
+    """The processes of all peers. `changed` is set whenever one sends a message or ends."""
 
     config: Config
     keyring: Keyring = field(default_factory=new_keyring)
@@ -125,13 +125,8 @@ class Launcher:
         """Wait until every peer trains. Return the (monotonic) time at which the last peer began. Raise Fatal if a peer fails, or after
         --start-timeout."""
         seconds = self.config.start_timeout + 10.0
-        try:
-            async with asyncio.timeout(seconds):
-                await self._until(lambda: self._have("ready_at"))
-        except TimeoutError:
-            raise Fatal(
-                ExitCode.ABSENT, f"not every peer is ready after {seconds:g} s; raise --start-timeout"
-            ) from None
+        if not await self._until(lambda: self._have("ready_at"), seconds):
+            raise Fatal(ExitCode.ABSENT, f"not every peer is ready after {seconds:g} s; raise --start-timeout")
         return max(child.ready_at or 0.0 for child in self.children)
 
     @property
@@ -140,7 +135,7 @@ class Launcher:
         return [child.summary for child in self.children if child.summary is not None]
 
     def lost(self) -> dict[int, str]:
-        """Return, for each peer whose process was killed or failed, the reason as text. The keys are peer ids."""
+        """Return the cause of death of each peer that died, by its id."""
         return {child.peer: child.cause_of_death for child in self.children if child.died}
 
     def check(self) -> None:
@@ -166,9 +161,9 @@ class Launcher:
         if any(child.ready_at is None and not child.ended for child in self.children):
             seconds = min(seconds, STOP_SECONDS_BEFORE_TRAINING)
         self._send("stop", {"reason": reason, "is_complete": is_complete})
-        if not await self._becomes_true(self._all_ended, seconds):
+        if not await self._until(self._all_ended, seconds):
             self.kill()
-            await self._becomes_true(self._all_ended, KILL_SECONDS)
+            await self._until(self._all_ended, KILL_SECONDS)
         watching = [child.watching for child in self.children if child.watching is not None]
         for task in watching:
             task.cancel()
@@ -176,32 +171,26 @@ class Launcher:
 
     async def wait_for_error(self) -> None:
         """Call this when no peer answers any more. If an error message arrives that explains why, raise it as Fatal."""
-        await self._becomes_true(
-            lambda: any(child.fatal for child in self.children) or self._all_ended(), ERROR_SECONDS
-        )
+        await self._until(lambda: any(child.fatal for child in self.children) or self._all_ended(), ERROR_SECONDS)
         self.check()
 
     def _all_ended(self) -> bool:
         return all(child.ended for child in self.children)
 
-    async def _becomes_true(self, condition: Callable[[], bool], seconds: float) -> bool:
-        """Return whether the condition becomes true within `seconds`."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await self._until(condition)
-        return condition()
-
     def kill(self) -> None:
-        """Kill all peers that still run."""
         for child in self.children:
             if child.process.pid is not None and child.process.is_alive():
                 child.overdue = True
                 child.process.kill()
 
-    async def _until(self, condition: Callable[[], bool]) -> None:
-        while not condition():
-            self.changed.clear()
-            await self.changed.wait()
+    async def _until(self, condition: Callable[[], bool], seconds: float | None = None) -> bool:
+        """Return whether the condition becomes true in time."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                while not condition():
+                    self.changed.clear()
+                    await self.changed.wait()
+        return condition()
 
     def _have(self, field: str) -> bool:
         """Return whether all peers have reported this. Raise Fatal if a peer has failed."""
@@ -209,7 +198,6 @@ class Launcher:
         return all(getattr(child, field) for child in self.children)
 
     def _send(self, kind: str, content: object) -> None:
-        """Send a message to all peers."""
         for child in self.children:
             if child.channel is not None:
                 child.channel.send(kind, content)

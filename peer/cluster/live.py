@@ -1,16 +1,15 @@
-"""Show a running cluster: as a live table in a terminal, or as lines in a file or a pipe. Also make the summary that is printed at the end
-of a run."""
+"""Show a running cluster, as a live table or as lines, and the summary at the end of a run."""
 
 from __future__ import annotations
 
 import math
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
 from statistics import fmean
-from typing import TYPE_CHECKING, Any, Self, TypeAlias
+from typing import Any, Self, TypeAlias
 
-from rich.console import Console, ConsoleOptions, Group, RenderResult
+from rich.console import Console, Group
 from rich.live import Live
 from rich.panel import Panel
 from rich.spinner import Spinner
@@ -18,17 +17,14 @@ from rich.table import Table
 from rich.text import Text
 
 from grapevine.cluster.console import Reporter
-from grapevine.cluster.table import PeersTable, Row, format_bytes, on_topology, update_rows
+from grapevine.cluster.table import Row, Screen, by_reason, format_bytes, on_topology, update_rows
 from grapevine.config import Config
-from grapevine.statistics.figures import CLOSE_REASONS
+from grapevine.gossip.algorithms import ALGORITHMS
+from grapevine.statistics.observation import Observation
 from grapevine.wire.gossip_pb2 import StatusReply
 
-if TYPE_CHECKING:
-    from grapevine.gossip.algorithm import Algorithm
-    from grapevine.statistics.observation import Observation
-
 #: The loss of a model over time.
-Curve: TypeAlias = "Sequence[Observation]"
+Curve: TypeAlias = Sequence[Observation]
 #: If more peers than this were lost, the summary explains only the losses of the first ones.
 MAX_LOST = 3
 #: How often a line or a JSON event shows the progress.
@@ -157,23 +153,6 @@ class LiveView(ProgressView):
         self._live.update(Screen(header, self._rows.values()))
 
 
-class Screen:
-    """The content of the live view: a header and the table of the peers. spare: the number of lines of the terminal that the view leaves
-    free."""
-
-    def __init__(self, header: Text, rows: Iterable[Row], spare: int = 1) -> None:
-        self._header = header
-        self._rows = list(rows)
-        self._spare = spare
-
-    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        height = 0
-        if console.is_interactive:
-            height = console.height - len(self._header.wrap(console, options.max_width)) - self._spare
-        yield self._header
-        yield PeersTable(self._rows, height=max(height, 4) if height else 0)
-
-
 def describe(config: Config) -> str:
     """Return one line with the most important options of a run."""
     words = {"barrier": "blocking", "first": "non-blocking", "none": "non-blocking"}
@@ -193,10 +172,7 @@ def headline(config: Config, curve: Curve, alone: Curve = ()) -> Text:
 
 
 def progress_text(config: Config, curve: Curve, alone: Curve = ()) -> Text:
-    """Return a line with the time, the loss and the loss curve of the cluster.
-
-    curve: the loss of the cluster over time. alone: the loss over time of one machine that trains alone. If it is not empty, a second line
-    shows it on the same axes."""
+    """Return a line with the time, the loss and the loss curve of the cluster, and one on the same axes for the machine `alone`."""
     if not curve:
         return Text("evaluating the loss ...", style="not dim")
     name, points = model_name(config.algorithm), [*curve, *alone]
@@ -209,8 +185,7 @@ def progress_text(config: Config, curve: Curve, alone: Curve = ()) -> Text:
 
 
 def _progress_line(name: str, curve: Curve, points: Curve) -> Text:
-    """Return a line with the time, the newest loss and the loss curve of a model. points: the points of all curves that have the same
-    axes."""
+    """points: the points of all curves that have the same axes."""
     text = Text(style="not dim")
     text.append(f"{curve[-1].seconds:6.1f} s  ", style="bold")
     text.append(f"loss of {name} ")
@@ -218,23 +193,14 @@ def _progress_line(name: str, curve: Curve, points: Curve) -> Text:
     return text.append(_sparkline(curve, points), style="cyan")
 
 
-def kind_of(report: Mapping[str, Any]) -> type[Algorithm]:
-    """Return the class of the algorithm of a run."""
-    from grapevine.gossip.algorithms import ALGORITHMS  # it imports torch, which `top` does not need
-
-    return ALGORITHMS[report["config"]["algorithm"]]
-
-
 def model_name(algorithm: str) -> str:
     """Return the name of the model that is the result of a run, as in "the mean model"."""
-    kind = kind_of({"config": {"algorithm": algorithm}})
+    kind = ALGORITHMS[algorithm]
     return "the model" if kind.shares_batches else SERVER_MODEL if kind.has_parameter_server else "the mean model"
 
 
 def _sparkline(curve: Curve, points: Curve, width: int = 26) -> str:
-    """Return a small drawing of the loss over time: one line of block characters, on a logarithmic scale.
-
-    curve: the points to draw. points: the points of all curves that have the same axes."""
+    """Draw a curve as one line of block characters, on a logarithmic scale. points: those of all curves with the same axes."""
     logs = [math.log(seen.loss) for seen in points if math.isfinite(seen.loss) and seen.loss > 0]
     low, high = min(logs, default=0.0), max(logs, default=0.0)
     last = max(seen.seconds for seen in points) or 1.0
@@ -250,9 +216,7 @@ def _sparkline(curve: Curve, points: Curve, width: int = 26) -> str:
 
 
 def summary(report: Mapping[str, Any], target: float | None) -> Panel:
-    """Return the summary of a run. It does not contain the error of a failed run, which is printed to standard error.
-
-    report: see docs/reference/report.md. target: the target loss, None if the run had no target."""
+    """Return the summary of a report (docs/reference/report.md), without its error, which is printed to standard error."""
     table = Table(box=None, show_header=False, padding=(0, 1))
     table.add_column(style="dim")
     table.add_column(justify="right", style="bold")
@@ -289,17 +253,17 @@ def _lost(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
 def _work(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
     if not report["peers"]:
         return
-    full = "of all peers"
-    if kind_of(report).has_rounds:
+    kind, full = ALGORITHMS[report["config"]["algorithm"]], "of all peers"
+    if kind.has_rounds:
         how = f"closed {by_reason(report['rounds_by_reason'])}"
         full = f"{report['finished_fraction']:.0%} of the samples in full rounds"
-    elif kind_of(report).shares_batches:
+    elif kind.shares_batches:
         how = "steps that the peers made together"
     else:
         how = "of the peer with the most rounds"
     yield "rounds", known(report["rounds"]), how
     yield "samples", f"{report['samples']:,}", full
-    has_common_data = kind_of(report).shares_batches and report["config"]["partition"] == "iid"
+    has_common_data = kind.shares_batches and report["config"]["partition"] == "iid"
     if report["least_share"] is not None and not has_common_data:
         which = f"weight of peer {report['least_share_peer']}'s data in the updates, relative to an equal share"
         yield "least share", f"{report['least_share']:.0%}", which
@@ -323,7 +287,7 @@ def _models(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
         yield "train loss", f"{report['train_loss']:.4f}", f"{name}, {_share_of(report, 'train', 'training')}"
     if report["test_accuracy"] is not None:
         yield "test accuracy", f"{report['test_accuracy']:.1%}", f"{name}, {_share_of(report, 'test', 'test')}"
-    has_one_model = kind_of(report).shares_batches
+    has_one_model = ALGORITHMS[config["algorithm"]].shares_batches
     if report["worst_peer_test_accuracy"] is not None and not has_one_model:
         yield "", f"{report['worst_peer_test_accuracy']:.1%}", "worst peer"
     for metric, value in report["metrics"].items():
@@ -341,16 +305,13 @@ def _share_of(report: Mapping[str, Any], name: str, adjective: str) -> str:
 def _costs(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
     if report["peers"]:
         yield "idle share", f"{report['idle_fraction']:.1%}", "of the trainers' time"
-        if kind_of(report).has_rounds or report["max_staleness"]:
+        if ALGORITHMS[report["config"]["algorithm"]].has_rounds or report["max_staleness"]:
             yield "gradient age", known(report["max_staleness"]), "updates at most"
         yield "bytes sent", format_bytes(report["bytes_sent"]), "by all peers"
 
 
 def gain_text(report: Mapping[str, Any]) -> str:
-    """Return a text with the time that the cluster saved compared with its fastest machine alone, and with the contribution of the slowest
-    peer.
-
-    The saved time is known only with `grapevine up --alone`. Without it, the text has only the contribution."""
+    """Return how much time the cluster saved against its fastest machine alone (`up --alone`), and what the slowest peer contributed."""
     samples = {row["peer"]: row["samples"] for row in report["peers"] if row["samples_started"]}
     total = sum(samples.values())
     if len(samples) < 2 or not total:
@@ -358,7 +319,11 @@ def gain_text(report: Mapping[str, Any]) -> str:
     least = min(samples, key=lambda peer: samples[peer])
     contributed = f"peer {least} contributed {samples[least] / total:.0%} of the samples"
     loss, seconds, alone = (report[f"compared_{name}"] for name in ("loss", "seconds", "seconds_alone"))
-    if loss is None and kind_of(report).shares_batches and (gain := speed_up(report)) is not None:
+    if (
+        loss is None
+        and ALGORITHMS[report["config"]["algorithm"]].shares_batches
+        and (gain := speed_up(report)) is not None
+    ):
         return f"{len(samples)} machines: {gain:.1f} times as fast as the fastest one alone; {contributed}"
     if loss is None:
         return f"{contributed}, the least of {len(samples)} peers"
@@ -385,12 +350,5 @@ def duration(seconds: float) -> str:
     return f"{minutes} min {rest} s" if minutes else f"{rest} s"
 
 
-def by_reason(rounds: Mapping[str, int]) -> str:
-    """Return a text that says how many rounds ended for which reason. rounds: the number of rounds for each reason."""
-    most = sorted(rounds.items(), key=lambda x: -x[1])
-    return ", ".join(f"{number:,} because {CLOSE_REASONS.get(reason, reason)}" for reason, number in most)
-
-
 def known(value: object) -> str:
-    """Return a value as text; a dash if it is None."""
     return "–" if value is None else str(value)

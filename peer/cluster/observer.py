@@ -1,12 +1,10 @@
-"""Measure the training loss of a running cluster: fetch the models of all peers over gRPC, and evaluate their mean.
-
-The loss is that of the mean model x_mean = sum_i x_i / n on the training samples of the `Evaluator`.
-"""
+"""Measure the training loss of a running cluster: fetch the models of all peers over gRPC, and evaluate their mean."""
 
 from __future__ import annotations
 
 import asyncio
 import time
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
@@ -20,8 +18,6 @@ from grapevine.training.evaluate import Evaluator
 from grapevine.transport.client import PeerClient, PeerUnreachable
 from grapevine.wire.gossip_pb2 import StatusReply
 
-#: If a peer does not answer so many status requests in a row, the launcher ends the run without waiting for it.
-MAX_UNANSWERED = 5
 #: How many seconds a peer has to send its model.
 FETCH_SECONDS = 10.0
 
@@ -31,11 +27,9 @@ class Observer:
     """Fetches the models of all peers of a cluster, and evaluates their mean.
 
     clients: the connections to all peers, in the order of their ids. models [n, d]: the newest complete model of each peer, in the same
-    order; the row of a peer that never answered has no meaning. ready_at: the (monotonic) time at which training began. parameter_server:
-    the id of the peer that is the parameter server, None if the algorithm has none. answered: the ids of the peers that sent their model in
-    the last `fetch`; the mean model is over these peers. curve: the loss over time. statuses: the newest status of each peer.
-    shares_batches: whether all peers make the same steps. Then only the peer with the most steps counts as answered, because others may be
-    late."""
+    order; the row of a peer that never answered has no meaning. ready_at: the (monotonic) time at which training began.
+    answered: the peers that sent their model in the last `fetch`; the mean is over them. statuses: the newest status of each peer.
+    shares_batches: whether all peers make the same steps. Then only the peer with the most steps counts as answered; others may be late."""
 
     clients: Sequence[PeerClient]
     models: Tensor
@@ -47,7 +41,7 @@ class Observer:
     curve: list[Observation] = field(default_factory=list)
     statuses: list[StatusReply | None] = field(default_factory=list)
     #: For each peer, how many of its last status requests in a row got no answer.
-    _unanswered: list[int] = field(default_factory=list)
+    unanswered: Counter[int] = field(default_factory=Counter)
     _incoming: Tensor = field(init=False)
 
     def __post_init__(self) -> None:
@@ -126,11 +120,5 @@ class Observer:
                 return None
 
         self.statuses = list(await asyncio.gather(*(request(client) for client in self.clients)))
-        self._unanswered = [
-            0 if status is not None else unanswered + 1
-            for status, unanswered in zip(self.statuses, self._unanswered or [0] * len(self.clients), strict=True)
-        ]
-
-    def silent_for_long(self, peer: int) -> bool:
-        """Return whether the peer did not answer the last `MAX_UNANSWERED` status requests."""
-        return bool(self._unanswered) and self._unanswered[peer] >= MAX_UNANSWERED
+        for peer, status in enumerate(self.statuses):
+            self.unanswered[peer] = 0 if status is not None else self.unanswered[peer] + 1

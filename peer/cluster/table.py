@@ -18,6 +18,7 @@ from rich.text import Text
 
 from grapevine.config import SCRIPT
 from grapevine.gossip.digest import ALONE_ROUNDS
+from grapevine.statistics.figures import CLOSE_REASONS
 from grapevine.transport.records import state_name
 from grapevine.wire.gossip_pb2 import State, StatusReply
 
@@ -29,20 +30,13 @@ MAX_STATUSES = 64
 
 
 class Activity(NamedTuple):
-    """An activity of a peer, such as computing. The table has a bar for each peer, in which characters show the share of each activity in
-    the peer's time.
-
-    glyph: the block character of this activity. plain: its character in terminals without block characters."""
+    """A part of the bar that shows how a peer uses its time. The status has its seconds in the field `seconds_NAME`. glyph: its block
+    character. plain: its character in terminals without block characters."""
 
     name: str
     glyph: str
     plain: str
     style: str
-
-    @property
-    def field(self) -> str:
-        """The name of the field in a peer's status that has the seconds of this activity."""
-        return f"seconds_{self.name}"
 
 
 #: The activities in the bar of a peer's time. Their characters differ, so that the bar is readable without colours.
@@ -100,7 +94,8 @@ class Row:
         seconds = new.seconds - old.seconds
         if seconds <= 0:  # training has ended, so return the rates of the whole run
             old, seconds = StatusReply(), new.seconds
-        spent = [max(getattr(new, share.field) - getattr(old, share.field), 0.0) for share in SHARES]
+        names = [f"seconds_{share.name}" for share in SHARES]
+        spent = [max(getattr(new, name) - getattr(old, name), 0.0) for name in names]
         total = sum(spent)
         return Rates(
             (new.samples - old.samples) / seconds if seconds > 0 else 0.0,
@@ -114,7 +109,6 @@ class Row:
 
     @property
     def is_parameter_server(self) -> bool:
-        """Whether this peer is the parameter server."""
         status = self.status
         return status is not None and status.HasField("head") and status.head == self.peer
 
@@ -130,116 +124,91 @@ def update_rows(rows: dict[int, Row], answers: Mapping[int, StatusReply | None])
         rows.setdefault(peer, Row(peer)).update(status)
 
 
-class PeersTable:
-    """The table of the peers of a cluster. It has only the columns for which the terminal is wide enough.
+#: The widths of the terminal at which the table gets more columns. There is room for 999,999 rounds and 99,999 samples per second.
+NARROW, MEDIUM, WIDE = 52, 80, 110
+#: The header of each column, and the width of the terminal that it needs.
+COLUMNS = {
+    "peer": ("peer", 0),
+    "round": ("round", 0),
+    "loss": ("batch\nloss", 0),
+    "rate": ("samples\nper s", NARROW),
+    "completed": ("batch\ncompleted", WIDE),
+    "time": ("time", 0),
+    "age": ("gradient age\n(updates)", MEDIUM),
+    "sent": ("sent", WIDE),
+    "neighbours": ("neighbours", MEDIUM),
+}
+#: These columns mean nothing if the peers share each batch: each one finishes its part, and the loss of a part is no measure of the model.
+_NOT_SHARED = ("loss", "completed", "age")
+HEADER_LINES = 2
+#: The text before the id of the parameter server, and the width of the terminal that it needs.
+SERVER_MARK, MIN_MARKED_WIDTH = "server ", 47
 
-    height: the largest number of lines, 0 for no limit. span: the time span to which rates and shares of time refer, as text for the
-    legend."""
 
-    def __init__(self, rows: Iterable[Row], height: int = 0, span: str = RECENT) -> None:
+class Screen:
+    """A header, and below it the table of the peers, with the columns for which the terminal is wide enough.
+
+    spare: how many lines of an interactive terminal stay free; None shows all peers. span: the time span to which rates and shares of time
+    refer, as text for the legend."""
+
+    def __init__(self, header: Text, rows: Iterable[Row], spare: int | None = 1, span: str = RECENT) -> None:
+        self._header = header
         self._rows = sorted(rows, key=lambda row: row.peer)
-        self._height = height
+        self._spare = spare
         self._span = span
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        plain = options.ascii_only
         shown = self._rows
-        others = HEADER_LINES + 1  # the lines that the headers and the legend need
-        if self._height and len(shown) + others > self._height:
-            shown = shown[: max(self._height - others - 1, 1)]
-        yield _table(
-            shown, _layout(options.max_width, marked=any(row.is_parameter_server for row in shown)), plain=plain
-        )
+        if console.is_interactive and self._spare is not None:
+            height = console.height - len(self._header.wrap(console, options.max_width)) - self._spare
+            room = max(height - HEADER_LINES - 1, 1)  # the legend needs one line
+            if len(shown) > room:
+                shown = shown[: max(room - 1, 1)]
+        yield self._header
+        yield _table(shown, options.max_width, plain=options.ascii_only)
         if len(shown) < len(self._rows):
             yield Text(f" and {len(self._rows) - len(shown)} more peers", style="dim", no_wrap=True)
-        yield _legend(self._span, plain=plain)
+        yield _legend(self._span, plain=options.ascii_only)
 
 
-class Columns(NamedTuple):
-    """The columns of the table for one width of the terminal. bar, neighbors: the widths of the bar of a peer's time and of the column with
-    the neighbours, in characters."""
-
-    columns: Sequence[str]
-    bar: int
-    neighbors: int
-    mark: str = ""  # the text before the id of the parameter server
-
-
-_ALL = ("peer", "round", "batch loss", "samples/s", "batch completed", "time", "gradient age", "sent", "neighbours")
-_LEFT = ("time", "neighbours")
-#: These columns mean nothing if the peers share each batch: each one finishes its part, and the loss of a part is no measure of the model.
-_NOT_SHARED = ("batch loss", "batch completed", "gradient age")
-#: The column headers that need two lines.
-HEADERS = {
-    "batch loss": "batch\nloss",
-    "samples/s": "samples\nper s",
-    "batch completed": "batch\ncompleted",
-    "gradient age": "gradient age\n(updates)",
-}
-#: The number of lines of the column headers.
-HEADER_LINES = 2
-#: The layout for each width of the terminal. Each key is the smallest width that a layout needs. There is room for 999,999 rounds and
-#: 99,999 samples per second.
-LAYOUTS = {
-    110: Columns(_ALL, 20, 14),
-    80: Columns(("peer", "round", "batch loss", "samples/s", "time", "gradient age", "neighbours"), 12, 12),
-    52: Columns(("peer", "round", "batch loss", "samples/s", "time"), 12, 0),
-    0: Columns(("peer", "round", "batch loss", "time"), 6, 0),
-}
-
-
-def _layout(width: int, *, marked: bool) -> Columns:
-    """Return the layout of the table for a width of the terminal. marked: whether the table has a parameter server. Its row has a mark,
-    which needs space too."""
-    mark = SERVER_MARK if marked and width >= MIN_MARKED_WIDTH else ""
+def _table(rows: Sequence[Row], width: int, *, plain: bool) -> Table:
+    mark = SERVER_MARK if width >= MIN_MARKED_WIDTH and any(row.is_parameter_server for row in rows) else ""
     width -= len(mark)
-    min_width = next(min_width for min_width in LAYOUTS if width >= min_width)
-    layout = LAYOUTS[min_width]
-    return layout._replace(neighbors=layout.neighbors + width - min_width, mark=mark)
-
-
-#: The text before the id of the parameter server.
-SERVER_MARK = "server "
-#: In a terminal that is narrower than this, the parameter server has no mark.
-MIN_MARKED_WIDTH = 47
-
-
-def _table(rows: Sequence[Row], layout: Columns, *, plain: bool) -> Table:
-    shared = any(row.status is not None and shares_batches(row.status) for row in rows)
-    columns = [name for name in layout.columns if not (shared and name in _NOT_SHARED)]
+    headers = {name: header for name, (header, min_width) in COLUMNS.items() if width >= min_width}
+    if width >= NARROW:
+        headers["time"] = "time, % computing"
+    if any(row.status is not None and shares_batches(row.status) for row in rows):
+        headers = {name: header for name, header in headers.items() if name not in _NOT_SHARED} | {"round": "step"}
     table = Table(box=None, padding=(0, 1), header_style="dim")
-    for name in columns:
-        header = "time, % computing" if name == "time" and layout.bar >= 12 else HEADERS.get(name, name)
-        if shared and name == "round":
-            header = "step"
-        table.add_column(header, justify="left" if name in _LEFT else "right", vertical="bottom", no_wrap=True)
+    for name, header in headers.items():
+        is_text = name in ("time", "neighbours")
+        table.add_column(header, justify="left" if is_text else "right", vertical="bottom", no_wrap=True)
     for row in rows:
-        cells = _cells(row, layout, plain=plain)
-        table.add_row(*(cells.get(name, "-") for name in columns), style="" if row.answers else "dim")
+        cells = _cells(row, mark, width, plain=plain)
+        table.add_row(*(cells.get(name, "-") for name in headers), style="" if row.answers else "dim")
     return table
 
 
-def _cells(row: Row, layout: Columns, *, plain: bool) -> dict[str, str | Text]:
-    """Return the contents of a row of the table, by the name of the column. Columns whose value is not known are missing."""
-    mark = layout.mark if row.is_parameter_server else ""
-    cells: dict[str, str | Text] = {"peer": f"{mark}{row.peer}", "time": _time(row, layout.bar, plain=plain)}
-    status = row.status
-    if status is not None:
+def _cells(row: Row, mark: str, width: int, *, plain: bool) -> dict[str, str | Text]:
+    """Return the known values of a row, by the name of the column. width: that of the table, without the mark."""
+    bar = 20 if width >= WIDE else 12 if width >= NARROW else 6
+    peer = f"{mark if row.is_parameter_server else ''}{row.peer}"
+    cells: dict[str, str | Text] = {"peer": peer, "time": _time(row, bar, plain=plain)}
+    if (status := row.status) is not None:
         cells |= {
             "round": str(status.round),
-            "batch loss": format_loss(status.train_loss),
-            "samples/s": "-" if row.computes_nothing else _rate(row.rates.samples),
-            "batch completed": "-" if row.computes_nothing else f"{status.finished_fraction:.0%}",
-            "gradient age": str(status.max_staleness),
+            "loss": format_loss(status.train_loss),
+            "age": str(status.max_staleness),
             "sent": format_bytes(status.bytes_sent),
-            "neighbours": _neighbors(status, layout.neighbors),
+            "neighbours": _neighbors(status, 14 + width - WIDE if width >= WIDE else 12 + width - MEDIUM),
         }
+        if not row.computes_nothing:
+            cells |= {"rate": _rate(row.rates.samples), "completed": f"{status.finished_fraction:.0%}"}
     return cells
 
 
 def _time(row: Row, width: int, *, plain: bool) -> Text:
-    """Return a bar that shows how the peer divides its time between its activities. If the peer does not train, return its state or problem
-    as text."""
+    """Return the bar of a peer's activities. If the peer does not train, return its state or problem."""
     if not row.answers or row.status is None:
         return Text(row.problem, style="red not dim")
     if not row.trains:
@@ -299,7 +268,6 @@ def on_topology(topology: str) -> str:
 
 
 def format_loss(value: float) -> str:
-    """Return a loss as text; a dash for NaN."""
     if math.isnan(value):
         return "-"
     return f"{value:.4f}" if abs(value) < 1000 else f"{value:.3g}"
@@ -310,9 +278,14 @@ def _rate(samples: float) -> str:
 
 
 def format_bytes(num_bytes: float) -> str:
-    """Return a number of bytes as text with a unit, as in "1.23 kB"."""
     for unit in ("B", "kB", "MB", "GB"):
         if num_bytes < 1000:
             return f"{num_bytes:.3g} {unit}"
         num_bytes /= 1000
     return f"{num_bytes:.3g} TB"
+
+
+def by_reason(rounds: Mapping[str, int]) -> str:
+    """Return a text that says how many rounds ended for which reason. rounds: the number of rounds for each reason."""
+    most = sorted(rounds.items(), key=lambda x: -x[1])
+    return ", ".join(f"{number:,} because {CLOSE_REASONS.get(reason, reason)}" for reason, number in most)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import threading
 import time
@@ -10,23 +11,36 @@ import webbrowser
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final, NoReturn, TypeVar
 
 import torch
+from torch import nn
+from torch.nn.modules.batchnorm import _BatchNorm
 
-from grapevine.assembly import parameter_server_of
-from grapevine.cluster.addresses import address_here, page_address
-from grapevine.cluster.checks import check
+from grapevine.assembly import (
+    BAD_INPUT,
+    make_optimizer,
+    make_real_scenario,
+    make_schedule,
+    make_shares,
+    make_stragglers,
+    make_wire,
+    parameter_server_of,
+)
+from grapevine.cluster.addresses import address_here, check_page_ports, page_address
 from grapevine.cluster.console import mention_default
 from grapevine.cluster.launcher import Launcher
 from grapevine.cluster.live import ProgressView, describe, reason_of
 from grapevine.cluster.observer import Observer
+from grapevine.cluster.process import check_open_files
 from grapevine.cluster.results import Results, make_evaluator
 from grapevine.cluster.single_machine import SingleMachine
 from grapevine.config import Config
+from grapevine.daemon.checkpointing import check_checkpoints
 from grapevine.daemon.evaluation import pause_after
 from grapevine.daemon.round_runner import STOP_REQUESTED
+from grapevine.daemon.tracing import check_tracing
 from grapevine.event_loop import Background, Interrupted, IsCancelled, Signals, first_of, unless_stopped
 from grapevine.exit_codes import ExitCode, Fatal
 from grapevine.keyring import Keyring, new_keyring, shared_with_user
@@ -34,15 +48,22 @@ from grapevine.own_process import exit_at_once
 from grapevine.statistics.observation import Observation
 from grapevine.statistics.report import Run, make_report, totals, with_data_shares
 from grapevine.training.evaluate import Evaluator
-from grapevine.training.task import Task
+from grapevine.training.flat import FlatModel
+from grapevine.training.task import Task, build_model, check_task, load_task
 from grapevine.transport.client import PeerClient, PeerUnreachable
 from grapevine.wire.gossip_pb2 import State
 
+log = logging.getLogger("grapevine.run")
+
 T = TypeVar("T")
+#: With fewer samples at a time, the statistics of BatchNorm are so inexact that the model gets much worse.
+MIN_NORMED_SAMPLES: Final = 8
 #: Browsers that run in the terminal, by their names in the standard library. They would cover the output of the command.
 TEXT_BROWSERS: Final = {"www-browser", "links", "elinks", "lynx", "w3m"}
 #: How many seconds pass between two requests for the status of a peer.
 STATUS_SECONDS: Final = 0.5
+#: If a peer does not answer so many status requests in a row, the launcher ends the run without waiting for it.
+MAX_UNANSWERED = 5
 #: The reason for the end of a run if all peers stopped by themselves, and not because the launcher stopped them.
 LIMIT: Final = "the limit of rounds or seconds was reached"
 #: After so many seconds, the user sees why the launcher waits. The time until each further message is twice as long.
@@ -51,6 +72,41 @@ LONG_WAIT: Final = 5.0
 FINAL_EVALUATION_SECONDS: Final = 5.0
 #: After the user has stopped the run, the peers have so many seconds to send their final models.
 FINAL_FETCH_SECONDS: Final = 5.0
+
+
+def check(config: Config) -> tuple[Task, int]:
+    """Check all options and load the data sets. Return the task, which keeps them, and the number of elements of the model's vector. Raise
+    Fatal if an option is invalid."""
+    try:
+        check_page_ports(config.metrics_port, config.peers)
+        check_tracing(config)
+        schedule = make_schedule(config)
+        check_open_files(max(len(schedule.links(0, peer)) for peer in range(config.peers)), config.peers)
+        make_wire(config)
+        make_stragglers(config, make_real_scenario(config))
+        task = load_task(config.task, check=False)
+        # Loading a data set may take minutes, so the launcher does this only once.
+        for name in ("train_data", "test_data"):
+            setattr(task, name, cache(getattr(task, name)))
+        make_shares(config, task, check_task(task))
+        module = build_model(task, config.seed)
+        _check_batch_norm(config, module)
+        model = FlatModel(module)
+        make_optimizer(config, task, model, model.vector)
+        check_checkpoints(config, model.layout.fingerprint())
+        return task, model.vector.numel()
+    except BAD_INPUT as error:
+        raise Fatal(ExitCode.CONFIG, str(error)) from None
+
+
+def _check_batch_norm(config: Config, module: nn.Module) -> None:
+    samples = config.batch_size // config.chunks
+    is_divided = config.chunks > 1 and not config.method.shares_batches
+    if is_divided and samples < MIN_NORMED_SAMPLES and any(isinstance(layer, _BatchNorm) for layer in module.modules()):
+        log.warning(
+            "BatchNorm gets only %d samples at a time, which makes the model worse; add --chunks 1 to compute whole batches",
+            samples,
+        )
 
 
 class LocalRun:
@@ -281,7 +337,7 @@ class LocalRun:
         if not observer.statuses:
             return False
         running = [child.peer for child in self.launcher.children if not child.ended]
-        statuses = [observer.statuses[peer] for peer in running if not observer.silent_for_long(peer)]
+        statuses = [observer.statuses[peer] for peer in running if observer.unanswered[peer] < MAX_UNANSWERED]
         return all(status is not None and status.state == State.STATE_FINISHED for status in statuses)
 
     # finish
@@ -331,10 +387,7 @@ class LocalRun:
 
 
 def _stop_reason(reason: str, config: Config, launcher: Launcher) -> str:
-    """Return the reason for the end of a run, as text for its report.
-
-    reason: what the launcher knows. If it is LIMIT, the user may also have stopped single peers with a signal. If this has ended the run,
-    the result says so."""
+    """Return the reason for the report. If the launcher's reason is LIMIT, signals to single peers may have ended the run instead."""
     if reason != LIMIT:
         return reason
     server = parameter_server_of(config)

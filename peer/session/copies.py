@@ -105,7 +105,6 @@ def _open_logs(folder: Path | None, number: int) -> Sequence[IO[bytes] | None]:
 
 
 def _command(number: int, request: ClusterRequest, words: Sequence[str]) -> Sequence[str]:
-    """Return the command that starts a copy of the script."""
     return [
         *command("grapevine.session.script_process", str(number), str(request.min_peers)),
         *(str(request.local_steps), "whole" if request.whole_batches else "parts"),
@@ -192,7 +191,6 @@ class ScriptCopy:
                 self._process.send_signal(sign)
 
     def kill(self) -> None:
-        """End the process at once, if it still runs."""
         self._process.kill()
 
     def _save(self, data: bytes) -> None:

@@ -42,24 +42,22 @@ class Door:
         self._listener = Listener(("127.0.0.1", 0), "AF_INET", authkey=key)
         host, port = cast(tuple[str, int], self._listener.address)
         self.variable = f"{host}:{port}:{key.hex()}"
+        self._is_closed = False
         self._loops: dict[int, asyncio.Future[Connection]] = {}
         self._events = asyncio.get_running_loop()
         threading.Thread(target=self._accept, name="accept loops", daemon=True).start()
 
     def loop(self, number: int) -> asyncio.Future[Connection]:
-        """Return a future with the connection of this loop."""
         return self._loops.setdefault(number, self._events.create_future())
 
     def _accept(self) -> None:
-        while True:
+        while not self._is_closed:
             try:
                 connection = self._listener.accept()
                 entered = receive(connection)
-            except (OSError, EOFError, ValueError):
-                if self._is_closed:
-                    return
-                continue
-            except Exception:  # another program of this machine has connected without the key
+            except (
+                Exception
+            ):  # the listener is closed, or another program of this machine has connected without the key
                 continue
             if isinstance(entered, Enter):
                 send_at_once(connection)
@@ -69,8 +67,6 @@ class Door:
         waiting = self.loop(number)
         if not waiting.done():
             waiting.set_result(connection)
-
-    _is_closed = False
 
     def close(self) -> None:
         self._is_closed = True

@@ -152,7 +152,6 @@ class ClusterMonitor:
         return self._coordination.members.held if self._coordination is not None else {}
 
     def edges(self) -> Sequence[tuple[int, int]]:
-        """Return the edges of the current graph: the pairs of peers that are neighbours."""
         return self._schedule.control_graph(self._coordination.round if self._coordination is not None else 0).edges
 
     def membership(self, peer: int) -> str:
@@ -277,7 +276,6 @@ def _shown(monitor: ClusterMonitor, edges: Sequence[tuple[int, int]]) -> dict[in
 
 
 def _unknown_row(monitor: ClusterMonitor, peer: int) -> dict[str, Any]:
-    """Return the entry of a peer that has not published a record."""
     return {"peer": peer, "age": None, "membership": monitor.membership(peer)}
 
 

@@ -71,7 +71,9 @@ class Connection(web.RequestHandler):
         if not isinstance(exc, HttpProcessingError):
             return super().handle_error(request, status, exc, message)
         log.debug("not HTTP, from %s: %s", request.remote, type(exc).__name__)
-        response = text_response(400, _explain(exc))
+        # The explanation repeats no part of the request.
+        too_long = "a line or a header of this request is too long"
+        response = text_response(400, too_long if isinstance(exc, LineTooLong) else "this request is not valid HTTP")
         response.force_close()
         response.headers.update(HEADERS)  # the hooks of the application do not run for this response
         self._count(response.status)
@@ -79,15 +81,7 @@ class Connection(web.RequestHandler):
 
 
 def text_response(status: int, text: str) -> web.Response:
-    """Return a response with one line of text."""
     return web.Response(status=status, text=text + "\n")
-
-
-def _explain(error: HttpProcessingError) -> str:
-    """Return an explanation of the error for the client. It repeats no part of the request."""
-    if isinstance(error, LineTooLong):
-        return "a line or a header of this request is too long"
-    return "this request is not valid HTTP"
 
 
 class Access:
@@ -131,7 +125,6 @@ class Access:
         return any(hmac.compare_digest(given, valid.encode()) for valid in self._tokens)
 
     def _redirect_with_cookie(self, request: web.Request) -> web.Response:
-        """Return a response that stores the token in a cookie, and redirects the browser to the same address without the token."""
         without = request.rel_url.with_query([(name, value) for name, value in request.query.items() if name != TOKEN])
         response = web.Response(status=303, headers={"Location": str(without)})
         response.set_cookie(self._cookie, self._tokens[0], httponly=True, samesite="Lax")

@@ -7,19 +7,17 @@ from __future__ import annotations
 import base64
 import hashlib
 import json
-from dataclasses import dataclass, fields
+from dataclasses import fields
 from functools import cache
 from importlib import resources
+from typing import NamedTuple
 
 from grapevine.gossip.digest import ALONE_ROUNDS, MAX_SHARES, Digest
 from grapevine.statistics.figures import CLOSE_REASONS, PeerSummary
 
 
-@dataclass(frozen=True, slots=True)
-class Page:
-    """The web page of a peer. html: the whole page, with its style and its script.
-
-    policy: the Content-Security-Policy of the page. It allows only the page's own script and style, and requests only to the peer."""
+class Page(NamedTuple):
+    """policy: the Content-Security-Policy. It allows only the page's own script and style, and requests only to the peer."""
 
     html: bytes
     policy: str
@@ -27,7 +25,6 @@ class Page:
 
 @cache
 def load_page() -> Page:
-    """Return the web page. Only the first call reads its files."""
     folder = resources.files("grapevine.web")
     html, style, script = (folder.joinpath(f"page.{kind}").read_text("utf-8") for kind in ("html", "css", "js"))
     script = script.replace("/*constants*/null", json.dumps(_constants()))

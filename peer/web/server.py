@@ -7,9 +7,7 @@ connections and event streams, the data that waits for a slow client, the time f
 from __future__ import annotations
 
 import asyncio
-import errno
 import logging
-import os
 import socket
 from collections.abc import Sequence
 from contextlib import suppress
@@ -69,13 +67,7 @@ class Metrics(Protocol):
 
 
 class WebServer:
-    """The HTTP server of one peer: for its web page, the data of the page, and the metrics.
-
-    tokens: the read tokens, one of which a client must send. A server that listens only on this machine has no tokens. Then all programs of
-    the machine may read.
-
-    Create, start and stop the server on the same event loop.
-    """
+    """The HTTP server of one peer. Create, start and stop it on the same event loop. tokens: as in `Access`."""
 
     def __init__(self, monitor: ClusterMonitor, metrics: Metrics, tokens: Sequence[str] = ()) -> None:
         self._monitor = monitor
@@ -94,7 +86,7 @@ class WebServer:
         self._next_scrape = 0.0  # the time before which the next request of Prometheus is expected
 
     async def start(self, host: str, port: int) -> int:
-        """Listen on this port, or on any free port if it is 0. Return the port. Raises OSError with the reason in `strerror`."""
+        """Listen on this port, or on any free port if it is 0. Return the port. Raises OSError."""
         listener = _listen(host, port)
         await self._runner.setup()
         self._listener = await self._loop.create_server(self._accept, sock=listener)
@@ -166,7 +158,6 @@ class WebServer:
             self._publish(server_sent("update", state_update(self._monitor)))
 
     def _publish(self, update: bytes) -> None:
-        """Send an event to all open pages."""
         self._update.set_result(update)
         self._update = self._loop.create_future()
 
@@ -192,13 +183,11 @@ class WebServer:
         return web.AppRunner(app, handler_cancellation=True, shutdown_timeout=GRACE_SECONDS)
 
     async def _on_response(self, request: web.Request, response: web.StreamResponse) -> None:
-        """Add the common headers to a response, and count it."""
         response.headers.update(HEADERS)
         self._metrics.http_response(response.status)
 
     @web.middleware
     async def _respond(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """Respond to a request: call its handler if the client may read, otherwise return the refusal."""
         with cast(Connection, request.protocol).responding():
             refusal = None if request.path == "/healthz" else self._access.refusal(request)
             return await handler(request) if refusal is None else refusal
@@ -278,18 +267,8 @@ class _TooManyConnections(asyncio.Protocol):
 
 def _listen(host: str, port: int) -> socket.socket:
     """Return a socket that listens at this address. Raises OSError."""
-    addresses = socket.getaddrinfo(host.strip("[]"), port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-    if not addresses:
-        raise OSError(errno.EADDRNOTAVAIL, "no such address")
-    family, _, _, _, address = addresses[0]
-    listener = socket.socket(family, socket.SOCK_STREAM)
-    try:
-        if os.name != "nt":  # on Windows, this option lets two programs use the same port
-            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        listener.bind(address)
-        listener.listen(MAX_CONNECTIONS)
-        listener.setblocking(False)
-    except OSError:
-        listener.close()
-        raise
-    return listener
+    family, _, _, _, address = socket.getaddrinfo(
+        host.strip("[]"), port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+    )[0]
+    is_dual = family == socket.AF_INET6 and socket.has_dualstack_ipv6()
+    return socket.create_server(address, family=family, backlog=MAX_CONNECTIONS, dualstack_ipv6=is_dual)

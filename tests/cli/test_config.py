@@ -6,6 +6,7 @@ the option."""
 from __future__ import annotations
 
 import re
+import runpy
 import tomllib
 from pathlib import Path
 
@@ -13,7 +14,7 @@ import pytest
 
 from grapevine.assembly import make_schedule
 from grapevine.cli.options import PANELS
-from grapevine.cli.reference import PAGE, reference, template, write_template
+from grapevine.cli.template import template, write_template
 from grapevine.config import OPTIONS, Config, ConfigError, alike, declared, validated
 from grapevine.gossip.algorithms import ALGORITHMS
 from grapevine.methods import DiLoCoOptions
@@ -193,7 +194,8 @@ def test_one_changed_line_of_the_template_does_not_make_the_other_lines_invalid(
 
 
 def test_the_reference_page_is_current() -> None:
-    assert PAGE.read_text() == reference(), "run `make options`"
+    page = runpy.run_path(str(Path(__file__).parents[2] / "bench" / "options_page.py"))
+    assert page["PAGE"].read_text() == page["reference"](), "run `make options`"
 
 
 def test_every_option_has_a_group_and_a_description() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from torch import nn
 
-from grapevine.cluster.checks import check
+from grapevine.cluster.up import check
 from grapevine.config import validated
 from grapevine.training.tasks.digits import DigitsMLP
 

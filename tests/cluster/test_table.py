@@ -9,17 +9,15 @@ import pytest
 from rich.console import Console
 from rich.text import Text
 
-from grapevine.cluster.live import Screen
 from grapevine.cluster.table import (
+    COLUMNS,
     HEADER_LINES,
-    HEADERS,
-    LAYOUTS,
     MIN_MARKED_WIDTH,
     SECONDS,
     SERVER_MARK,
     SHARES,
-    PeersTable,
     Row,
+    Screen,
     format_bytes,
     format_loss,
     update_rows,
@@ -42,10 +40,10 @@ def status(peer: int = 0, seconds: float = 10.0, **values: object) -> StatusRepl
 
 def lines_of(rows: dict[int, Row], width: int, height: int = 0, encoding: str = "utf-8") -> list[str]:
     file = io.TextIOWrapper(io.BytesIO(), encoding=encoding)
-    console = Console(width=width, file=file, force_terminal=True, color_system=None)
-    console.print(PeersTable(rows.values(), height))
+    console = Console(width=width, height=height + 1, file=file, force_terminal=True, color_system=None)
+    console.print(Screen(Text("header"), rows.values(), spare=0 if height else None))
     file.seek(0)
-    return file.read().splitlines()
+    return file.read().splitlines()[1:]
 
 
 def test_shares_and_rates_are_those_of_the_last_seconds() -> None:
@@ -123,9 +121,8 @@ def test_the_table_fits_the_terminal(width: int, head: int | None) -> None:
     assert all(len(text.rstrip()) <= width for text in lines)
     assert "…" not in "".join(lines[:-1]), "no cell may be shortened"
     room = width - len(SERVER_MARK) * (head is not None and width >= MIN_MARKED_WIDTH)
-    columns = next(layout.columns for least, layout in LAYOUTS.items() if room >= least)
-    for name in columns:
-        assert all(line in "".join(lines[:HEADER_LINES]) for line in HEADERS.get(name, name).split("\n"))
+    for header, min_width in COLUMNS.values():
+        assert room < min_width or all(line in "".join(lines[:HEADER_LINES]) for line in header.split("\n"))
     assert ("server 101" in lines[HEADER_LINES + 1]) == (head is not None and width >= MIN_MARKED_WIDTH)
     assert ("neighbours" in lines[HEADER_LINES - 1]) == (room >= 80)
 

@@ -1,4 +1,4 @@
-"""Write all options with their descriptions: `grapevine init` creates a config file, and `make options` docs/reference/options.md."""
+"""`grapevine init`: write a config file with all options and their descriptions."""
 
 from __future__ import annotations
 
@@ -7,26 +7,10 @@ import json
 import textwrap
 from pathlib import Path
 
-from grapevine.cli.options import ALIKE, PANELS, default_of, described
-from grapevine.config import CHOICE_OPTIONS, ConfigError, declared, flag, is_alike
+from grapevine.cli.options import ALIKE, PANELS, described
+from grapevine.config import CHOICE_OPTIONS, ConfigError, declared, is_alike
 from grapevine.methods import METHODS
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "reference" / "options.md"
-HEADER = """\
-# Options
-
-<!-- Written by `make options` from peer/config.py and peer/methods.py. Change the descriptions there. -->
-
-Set an option in one of these places. The first one wins:
-
-1. on the command line: `--batch-size 32`
-2. in the environment: `GRAPEVINE_BATCH_SIZE=32`
-3. in the file of `--config FILE`: `batch_size = 32`. `grapevine init` writes such a file with all options
-4. in the `defaults` of the [task](../guides/own-task.md)
-
-Options with a star (*) must be equal on all peers. Peers that differ in one refuse each other.
-`grapevine COMMAND --help-all` shows the options of a command.
-"""
 #: Options for which a task or an algorithm may have other defaults. The template does not set them.
 VARIABLE_DEFAULTS = {
     *("batch_size", "chunks", "lr", "optimizer", "listen"),
@@ -44,26 +28,7 @@ FILE_HEADER = """\
 """
 
 
-def reference() -> str:
-    """Return the text of docs/reference/options.md."""
-    lines = [HEADER]
-    for title, names in PANELS.items():
-        lines += [f"## {title}\n", "| option | default | what it does |", "|---|---|---|"]
-        lines += [_row(name) for name in names]
-        lines.append("")
-    return "\n".join(lines)
-
-
-def _row(name: str) -> str:
-    spelled = f"`{flag(name)}`"
-    if declared(name).annotation is bool:
-        spelled += f", `--no-{flag(name).removeprefix('--')}`"
-    default = default_of(name) or ("off" if declared(name).annotation is bool else "")
-    return f"| {spelled}{' *' if is_alike(name) else ''} | {default} | {described(name)} |"
-
-
 def template() -> str:
-    """Return the text of the config file, with every option."""
     lines = [FILE_HEADER]
     for title, names in PANELS.items():
         lines.append(f"# --- {title.lower()} ---\n")
@@ -93,7 +58,3 @@ def _toml(value: object) -> str:
     if isinstance(value, bool | str):
         return json.dumps(value)
     return str(value)
-
-
-if __name__ == "__main__":
-    PAGE.write_text(reference())
