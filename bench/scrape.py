@@ -38,7 +38,7 @@ async def trained(neighbors: int) -> Peer:
         }
     )
     network, addresses, complete = MemoryNetwork(), dict[int, str](), asyncio.Event()
-    peers = [Peer(config, i) for i in range(config.peers)]
+    peers = [Peer(config, i, network.transport_of) for i in range(config.peers)]
 
     async def exchange_addresses(bound: BoundPorts) -> dict[int, str]:
         addresses[bound.peer] = bound.address
@@ -47,7 +47,7 @@ async def trained(neighbors: int) -> Peer:
         await complete.wait()
         return addresses
 
-    await asyncio.gather(*(peer.run(network.transport(peer.parts.identity), exchange_addresses) for peer in peers))
+    await asyncio.gather(*(peer.run(exchange_addresses) for peer in peers))
     return peers[0]
 
 

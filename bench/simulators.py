@@ -28,11 +28,8 @@ def run_daemon(config: Config) -> None:
 
     async def run_all(_: VirtualLoop) -> None:
         network = MemoryNetwork()
-        peers = [Peer(config, slot) for slot in range(config.peers)]
-        transports = [network.transport(peer.parts.identity, service=peer) for peer in peers]
-        await asyncio.gather(
-            *(peer.run(transport, addresses) for peer, transport in zip(peers, transports, strict=True))
-        )
+        peers = [Peer(config, slot, network.transport_of) for slot in range(config.peers)]
+        await asyncio.gather(*(peer.run(addresses) for peer in peers))
 
     run_peers(run_all)
 

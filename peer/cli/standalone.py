@@ -74,14 +74,14 @@ async def _run(slot: Slot, reporter: Reporter, results: Results, on_listening: C
     # The peer first loads its data on this thread. Only an exception can interrupt the loading, so ctrl-C must raise one.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     with ExitStack() as signals:
-        async with open_peer(slot) as (host, transport):
+        async with open_peer(slot) as host:
             results.prepare(host.task, slot.number)
             results.explain_missing_model()
             signals.enter_context(Signals(host.request_stop, lambda: exit_at_once(ExitCode.INTERRUPTED)))
             host.on_start.append(lambda: _announce_training(host, reporter))
             watching = asyncio.gather(_track(host, results), _watch_loss(host, results))
             try:
-                summary = await host.run(transport, announce)
+                summary = await host.run(announce)
             except Fatal as fatal:
                 if not host.seconds():
                     raise

@@ -70,7 +70,7 @@ async def _run(slot: Slot, end: socket.socket) -> ExitCode:
     """Run the peer until it stops, and send its summary to the launcher. Return the exit code."""
     channel, code = await Channel.open(end), ExitCode.OK
     try:
-        async with open_peer(slot) as (host, transport):
+        async with open_peer(slot) as host:
             addresses: asyncio.Future[Sequence[str]] = asyncio.get_running_loop().create_future()
             reading = asyncio.create_task(_obey(host, channel, addresses), name="launcher")
 
@@ -84,7 +84,7 @@ async def _run(slot: Slot, end: socket.socket) -> ExitCode:
                 channel.send("ready_at", time.monotonic())
 
             host.on_start.append(training)
-            summary = await host.run(transport, address_book, linger=True)
+            summary = await host.run(address_book, linger=True)
             reading.cancel()
         _, integers = host.final_model()
         counters = {name: value.tolist() for name, value in integers.items() if value.numel() <= MAX_INTEGERS}

@@ -18,7 +18,6 @@ from grapevine.cluster.start import Slot
 from grapevine.config import Config, ConfigError
 from grapevine.daemon.peer import BoundPorts, MakeParts, Peer
 from grapevine.daemon.peer_parts import assemble, warm_up
-from grapevine.daemon.tracing import open_tracing
 from grapevine.exit_codes import ExitCode, Fatal
 from grapevine.gossip.delivery import PRESETS
 from grapevine.keyring import Keyring, is_local
@@ -71,17 +70,28 @@ def check_open_files(links: int, children: int = 0) -> None:
 
 
 @asynccontextmanager
-async def open_peer(slot: Slot, make_parts: MakeParts = assemble) -> AsyncIterator[tuple[Peer, GrpcTransport]]:
+async def open_peer(slot: Slot, make_parts: MakeParts = assemble) -> AsyncIterator[Peer]:
     """Build a peer and its network, and serve its web page and its metrics inside a `with` block. The block calls `Peer.run`.
 
     All errors are raised as Fatal."""
     config, peer, keyring = slot.config, slot.number, slot.keyring
+
+    def make_transport(host: Peer) -> GrpcTransport:
+        return GrpcTransport(
+            host.parts.identity,
+            config.listen,
+            service=host,
+            credentials=keyring.credentials(peer),
+            timeout=PRESETS[config.preset].least,
+            network=_slow_network(host.parts.scenario, config.seed + peer),
+        )
+
     configure_logs_from(config)
     raise_file_limit()
     torch.set_num_threads(1)
     async with AsyncExitStack() as opened:
         try:
-            host = Peer(config, peer, make_parts, begins=slot.begins)
+            host = Peer(config, peer, make_transport, make_parts, begins=slot.begins)
             opened.push_async_callback(host.close)
             check_open_files(len(host.parts.schedule.links(0, peer)))
             warm_up(config, host.parts)
@@ -89,26 +99,14 @@ async def open_peer(slot: Slot, make_parts: MakeParts = assemble) -> AsyncIterat
             raise Fatal(ExitCode.CONFIG, str(error)) from None
         if host.parts.trainer_kind == "process" and config.algorithm != "shared-batch":
             lower_priority()  # with shared-batch, the trainers wait for this process
-        timeout = PRESETS[config.preset].least
-        transport = GrpcTransport(
-            host.parts.identity,
-            config.listen,
-            service=host,
-            credentials=keyring.credentials(peer),
-            timeout=timeout,
-            network=_slow_network(host.parts.scenario, config.seed + peer),
-        )
         kill = getattr(signal, "SIGKILL", signal.SIGTERM)  # on Windows, SIGTERM has the same effect
         for crash in host.parts.scenario.crash:
             if crash.peer == peer:
                 events = asyncio.get_running_loop()
                 host.on_start.append(partial(events.call_later, crash.at, os.kill, os.getpid(), kill))
-        host.spans = open_tracing(config, peer)
-        if host.spans is not None:
-            opened.push_async_callback(host.spans.close)
         if config.metrics_port >= 0:
             opened.push_async_callback((await _serve_web(config, host, keyring)).stop)
-        yield host, transport
+        yield host
 
 
 def _slow_network(scenario: Scenario, seed: int) -> SlowNetwork | None:

@@ -39,7 +39,7 @@ from grapevine.cluster.single_machine import SingleMachine
 from grapevine.config import Config
 from grapevine.daemon.checkpointing import check_checkpoints
 from grapevine.daemon.evaluation import pause_after
-from grapevine.daemon.round_runner import STOP_REQUESTED
+from grapevine.daemon.peer import STOP_REQUESTED
 from grapevine.daemon.tracing import check_tracing
 from grapevine.event_loop import Background, Interrupted, IsCancelled, Signals, first_of, unless_stopped
 from grapevine.exit_codes import ExitCode, Fatal

@@ -22,8 +22,7 @@ from grapevine.state.snapshot import Snapshot, read
 
 log = logging.getLogger("grapevine.checkpoint")
 
-#: How long a peer trains before its first checkpoint. This is also the shortest time between two checkpoints, unless `--checkpoint-every`
-#: is shorter.
+#: The time until the first checkpoint. It is also the shortest time between two checkpoints, unless `--checkpoint-every` is shorter.
 FIRST_SECONDS: Final = 1.0
 
 
@@ -40,8 +39,7 @@ def is_due(round: int, round_seconds: float, training_seconds: float, every: flo
 class Checkpointing:
     """Finds, reads and writes the checkpoints of one peer. The constructor raises ConfigError.
 
-    are_used: whether the run continues from checkpoints, if there are any. found: those from which this peer can continue, at most the
-    newest MAX_CHECKPOINTS."""
+    are_used: whether the run continues from checkpoints, if there are any. found: the newest ones from which this peer can continue."""
 
     def __init__(self, config: Config, peer: int, fingerprint: str) -> None:
         self._config = config
@@ -61,11 +59,9 @@ class Checkpointing:
         return await asyncio.to_thread(read, self._paths[round])
 
     def begin(self, samples_clock: int, *, is_late: bool) -> None:
-        """Prepare the folder for new checkpoints when the training starts. If it has checkpoints of a later state, move them to another
-        folder.
+        """Prepare the folder when the training starts. If it has checkpoints of a later state, move them to another folder.
 
-        samples_clock: the number of samples in all updates of the cluster before the start. is_late: whether the others have started
-        without the checkpoints of this peer, which may then be newer than the state of the run."""
+        is_late: whether the others have started without the checkpoints of this peer, which may then be newer than the state of the run."""
         if self._folder is None:
             return
         continues = bool(self.found) and not is_late and self._config.resume == "auto"
@@ -109,19 +105,13 @@ class Checkpointing:
         self._writing = asyncio.create_task(write(), name="checkpoint")
 
     def failed(self, round: int, why: str) -> None:
-        """Log that the checkpoint of this round was not written, unless the last one failed for the same reason. why: the end of the log
-        message."""
+        """Log that a checkpoint was not written, unless the last one failed for the same reason. why: the end of the log message."""
         if why == self._failure:
             return
         self._failure = why
         failure = event("checkpoint-failed", round=round, reason=why.lstrip(": "))
-        log.warning(
-            "peer %d: no checkpoint of round %d was written%s; training continues",
-            self._peer,
-            round,
-            why,
-            extra=failure,
-        )
+        message = "peer %d: no checkpoint of round %d was written%s; training continues"
+        log.warning(message, self._peer, round, why, extra=failure)
 
     async def finish(self) -> None:
         """If a checkpoint is being written, wait until it is complete."""
@@ -145,8 +135,7 @@ def check_checkpoints(config: Config, fingerprint: str) -> None:
 
 
 def _source(config: Config) -> tuple[Path | None, str | None]:
-    """Return the folder or file with the checkpoints from which this run continues, or None. Also return the name of the run that must have
-    written them, or None for any run. Raises ConfigError."""
+    """Return (where the checkpoints are from which this run continues, or None; the run that must have written them, or None)."""
     if config.resume == "never":
         return None, None
     if config.resume == "auto":

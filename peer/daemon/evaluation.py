@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from torch import Tensor
 
+from grapevine.config import Config
 from grapevine.training.evaluate import EvaluationResult, Evaluator
 from grapevine.training.task import Task
 
@@ -25,31 +26,21 @@ log = logging.getLogger("grapevine.evaluation")
 SHARE_OF_A_CORE: Final = 0.1
 #: How long an evaluation waits for a copy of the parameters. After that, this evaluation is skipped.
 SNAPSHOT_SECONDS: Final = 30.0
-#: How long a peer waits at the end of the training until the evaluation has finished its batch. After that, the peer no longer waits for
-#: the thread.
+#: How long a peer waits at the end of the training until the evaluation has finished its batch.
 STOP_SECONDS: Final = 2.0
 
 
 class Evaluation:
-    """Evaluates the model of one peer at regular intervals while the peer trains.
+    """Evaluates the model of one peer while it trains. Without `--metrics-eval-every`, it does nothing.
 
-    every: seconds between two evaluations.
-    snapshot: returns (number of finished rounds, copy [d] of the parameters). It runs on the event loop.
-    max_samples: how many samples of the test set to use at most; 0 for all.
-    """
+    snapshot: returns (number of finished rounds, copy [d] of the parameters). It runs on the event loop."""
 
     def __init__(
-        self,
-        task: Task,
-        seed: int,
-        every: float,
-        snapshot: Callable[[], Coroutine[Any, Any, tuple[int, Tensor]]],
-        max_samples: int = 0,
+        self, task: Task | None, config: Config, snapshot: Callable[[], Coroutine[Any, Any, tuple[int, Tensor]]]
     ) -> None:
         self._task = task
-        self._seed = seed
-        self._max_samples = max_samples
-        self._every = every
+        self._config = config
+        self._every = config.metrics_eval_every
         self._snapshot = snapshot
         self._loop = asyncio.get_running_loop()
         self._evaluator: Evaluator | None = None
@@ -62,13 +53,14 @@ class Evaluation:
         """Create the model for the evaluations. Call this before the training starts.
 
         The creation of a model seeds the global random generator of torch, which the trainer may use too."""
+        config = self._config
         try:
-            self._evaluator = await asyncio.to_thread(Evaluator, self._task, self._seed, self._max_samples)
+            if self._every and self._task is not None:
+                self._evaluator = await asyncio.to_thread(Evaluator, self._task, config.seed, config.eval_samples)
         except Exception as error:
             self._log_failure(error)
 
     def start(self) -> None:
-        """Start the thread that evaluates the model. Do nothing if `prepare` failed."""
         if self._evaluator is not None:
             self._thread.start()
 
@@ -79,9 +71,7 @@ class Evaluation:
             await self._loop.run_in_executor(None, self._thread.join, STOP_SECONDS)
 
     def latest(self) -> dict[str, float]:
-        """Return the results of the latest evaluation by name: the loss, the accuracy, and the metrics that the task defines.
-
-        Return an empty dict before the first evaluation."""
+        """Return the loss, the accuracy and the task's metrics of the latest evaluation, by name. Empty before the first one."""
         if self.newest is None:
             return {}
         _, result = self.newest

@@ -14,7 +14,7 @@ from torch import Tensor
 from grapevine.daemon.control_links import ControlLinks
 from grapevine.gossip.effects import Exchange
 from grapevine.statistics.totals import Exchanges
-from grapevine.transport.base import ExchangeHandle, ExchangeKey, LossReason, Outcome, Transport
+from grapevine.transport.base import ExchangeHandle, ExchangeKey, LossReason, Outcome
 
 
 @dataclass(slots=True, eq=False)
@@ -45,12 +45,12 @@ class LinkCarrier:
     totals: the statistics of the finished exchanges. inboxes: the buffers for the vectors of an `Exchange`.
     """
 
-    def __init__(self, transport: Transport, control: ControlLinks, on_change: Callable[[LinkExchange], None]) -> None:
+    def __init__(self, control: ControlLinks, on_change: Callable[[LinkExchange], None]) -> None:
         self.totals = Exchanges()
         self.inboxes: dict[int, Tensor] = {}
         self.report_loss = control.report_loss
-        self._transport = transport
-        self._control = control
+        self._transport = control.transport
+        self._spans = control.spans
         self._on_change = on_change
         self._requests: dict[int, Tensor] = {}
 
@@ -93,8 +93,8 @@ class LinkCarrier:
             self._on_change(exchange)
 
         handle.outcome.add_done_callback(on_outcome)
-        if self._control.spans is not None:
-            self._control.spans.exchange(peer, handle.key, effect, handle)
+        if self._spans is not None and (traceparent := self._spans.exchange(peer, effect, handle)):
+            self._transport.send_trace(peer, handle.key, traceparent)
         return exchange
 
 

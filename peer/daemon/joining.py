@@ -1,9 +1,7 @@
 """Brings a peer from its start to its first round: it connects to the other peers, and gets the state with which it starts to train.
 
 If the other peers train already, the peer copies the state of one of them. Otherwise all start together, with a new model or from their
-checkpoints (peer/gossip/start_state.py), as soon as enough peers are ready with the same state.
-
-Each peer needs its own place in the run (slot). Two processes with the same id must decide which of them keeps the slot."""
+checkpoints (`choose_start`), as soon as enough peers are ready with the same state."""
 
 from __future__ import annotations
 
@@ -14,18 +12,15 @@ from typing import Final
 
 from grapevine.assembly import parameter_server_of
 from grapevine.config import Config
-from grapevine.daemon.broadcast_links import BroadcastLinks
 from grapevine.daemon.checkpointing import Checkpointing
 from grapevine.daemon.control_links import ControlLinks
-from grapevine.daemon.neighbors import Neighbors
+from grapevine.daemon.peer_parts import Parts
 from grapevine.daemon.snapshots import Snapshots
 from grapevine.exit_codes import ExitCode, Fatal, SlotTaken
-from grapevine.gossip.algorithm import Algorithm
 from grapevine.gossip.members import MAX_CHECKPOINTS, Checkpoint, Member, State
 from grapevine.gossip.start_state import choose_start
 from grapevine.logs import event
 from grapevine.state.snapshot import BadSnapshot, Snapshot
-from grapevine.transport.base import Identity, Transport
 from grapevine.transport.client import PeerUnreachable
 
 log = logging.getLogger("grapevine.peer")
@@ -34,12 +29,10 @@ log = logging.getLogger("grapevine.peer")
 LINK_SECONDS: Final = 1.0
 #: The pause between two checks whether the peer can start to train, and between two attempts to copy a state.
 RETRY_SECONDS: Final = 0.2
-#: A peer without links regularly sends its own record to other peers, so that they get its address: the pause, and the number of peers that
-#: receive the record each time.
+#: A peer without links regularly sends its record to others, so that they get its address: the pause, and the number of receivers.
 INTRODUCE_SECONDS: Final = 1.0
 INTRODUCE_TO: Final = 4
-#: If an earlier process with the same id is about to exit, a new process waits for its exit. It waits until this many seconds after its own
-#: start.
+#: How long a new process waits after its start for the exit of an earlier process with the same id.
 LEAVE_SECONDS: Final = 10.0
 #: How long the refusal of a connection counts. A neighbour that still refuses the connection repeats its refusal sooner.
 REFUSAL_SECONDS: Final = 3.0
@@ -56,58 +49,43 @@ class Joining:
     def __init__(
         self,
         config: Config,
-        identity: Identity,
-        algorithm: Algorithm,
+        parts: Parts,
         control: ControlLinks,
-        transport: Transport,
-        neighbors: Neighbors,
         checkpoints: Checkpointing,
         snapshots: Snapshots,
         *,
-        begins: bool = True,
+        begins: bool,
     ) -> None:
         self.resumed = ""
         self.is_late = False
         self._config = config
-        self._identity = identity
-        self._algorithm = algorithm
+        self._algorithm = parts.algorithm
         self._control = control
         self._coordination = control.coordination
-        self._transport = transport
-        self._neighbors = neighbors
+        self._transport = control.transport
+        self._neighbors = control.neighbors
         self._checkpoints = checkpoints
         self._snapshots = snapshots
         self._begins = begins
         self._peer = control.peer
         self._loop = asyncio.get_running_loop()
-        self._started_at = self._loop.time()
+        self._started_at = 0.0
         self._linked_at: float | None = None
         self._refusal = ""  # why the latest attempt to copy the state of a neighbour failed
         self._state_lost = False
-        self._change_of_algorithm = ""  # a text for the user, if the checkpoint comes from another algorithm
         self._own_state = Checkpoint(0, 0)  # identifies the present state of this peer
-        self._introducing: asyncio.Task[None] | None = None
         self._is_alone = False  # whether no neighbour responds at any known address
 
     async def run(self) -> None:
         """Connect to the other peers and get the start state. Return when the training of this peer can start. Raises Fatal."""
-        self._introducing = asyncio.create_task(self._introduce(), name="introduce")
+        self._started_at = self._loop.time()
         while not await self._may_begin():
             with suppress(TimeoutError):
                 async with asyncio.timeout(RETRY_SECONDS):
                     await self._control.state_changed.wait()
         if self._state_lost and not self.resumed:
-            fields = event("state-lost")
-            log.error(
-                "peer %d starts again at round 0: all peers have restarted, and none has the model",
-                self._peer,
-                extra=fields,
-            )
-
-    def close(self) -> None:
-        """Stop sending the record of this peer to other peers. Call this when the peer leaves the run."""
-        if self._introducing is not None:
-            self._introducing.cancel()
+            message = "peer %d starts again at round 0: all peers have restarted, and none has the model"
+            log.error(message, self._peer, extra=event("state-lost"))
 
     async def _may_begin(self) -> bool:
         """Take the next steps that are possible towards the first round. Return whether the training can start now."""
@@ -194,14 +172,13 @@ class Joining:
         raise Fatal(ExitCode.ABSENT, f"peer {self._peer}: {names}{others} did not appear within {waited}")
 
     def _check_refusals(self) -> None:
-        """Raise Fatal if all neighbours have refused to connect because the options of this peer differ from theirs. If only some have
-        refused, their own options may be wrong."""
+        """Raise Fatal if all neighbours refuse the options of this peer. If only some do, their own options may be wrong."""
         refusals, wanted = self._control.refusals, self._neighbors.wanted
         reasons = [refusals[j] for j in sorted(wanted) if j in refusals and refusals[j].field not in TEMPORARY]
         if reasons and len(reasons) == len(wanted):
             raise Fatal(ExitCode.REFUSED, f"peer {self._peer}: {reasons[0].sentence}")
 
-    async def _introduce(self) -> None:
+    async def keep_introducing(self) -> None:
         """Regularly send the record of this peer to peers without a link to it, because they may not have its address. Never returns.
 
         During the training, a peer does this only if it has lost all links, because another process may have taken over its id. If the
@@ -227,13 +204,11 @@ class Joining:
         """Send the record of this peer to the address of another one. Return whether a running neighbour answers there."""
         if slot not in self._neighbors.addresses:
             return False
-        donor = self._transport.donor(self._neighbors.addresses[slot])
         try:
-            members = await donor.introduce(self._identity, self._coordination.members.own)
+            async with self._transport.donor(self._neighbors.addresses[slot]) as donor:
+                members = await donor.introduce(self._transport.identity, self._coordination.members.own)
         except PeerUnreachable:
             return False
-        finally:
-            await donor.close()
         self._control.on_members(slot, members)
         return any(member.slot in self._neighbors.wanted and member.state < State.DRAINING for member in members[:1])
 
@@ -272,13 +247,11 @@ class Joining:
 
     async def _state_of(self, rival: Member) -> int | None:
         """Return the state of another process that has the same peer id. Return None if it does not answer."""
-        donor = self._transport.donor(rival.address)
         try:
-            status = await donor.status()
+            async with self._transport.donor(rival.address) as donor:
+                status = await donor.status()
         except PeerUnreachable:
             return None
-        finally:
-            await donor.close()
         is_rival = status.peer == self._peer and status.process == rival.process
         return status.state if is_rival else None
 
@@ -302,40 +275,27 @@ class Joining:
         if start[:2] != self._own_state:
             has_own = self._algorithm.has_rounds and Checkpoint(*start[:2]) in self._checkpoints.found
             owner = None if has_own or start.owner == self._peer else start.owner
-            if not await self._restore(start.round, owner):
-                return
+            try:
+                snapshot = await (self._checkpoints.read(start.round) if owner is None else self._receive(owner))
+                if snapshot is None or (owner is not None and snapshot.round != start.round):
+                    return  # the owner has not loaded it yet
+                await self._snapshots.restore(snapshot)
+            except BadSnapshot as error:
+                message = f"peer {self._peer}: the checkpoint of round {start.round} {error}"
+                raise Fatal(ExitCode.CONFIG, message) from None
             self._own_state = Checkpoint(*start[:2])
             message = "its own checkpoint" if owner is None else f"the checkpoint of peer {owner}"
-            self.resumed = f"round {start.round}, from {message}{self._change_of_algorithm}"
+            self.resumed = f"round {start.round}, from {message}"
+            if (before := snapshot.settings.get("algorithm")) != self._config.algorithm:
+                self.resumed += f"; {before} has trained it, and {self._config.algorithm} continues"
             log.info("peer %d continues in %s", self._peer, self.resumed, extra=event("resumed", round=start.round))
-        offer = (
-            tuple(dict.fromkeys((*self._checkpoints.found, self._own_state)))[-MAX_CHECKPOINTS:] if self.resumed else ()
-        )
-        self._control.announce(State.READY, start_clock=start.samples_clock, checkpoints=offer)
-
-    async def _restore(self, round: int, owner: int | None) -> bool:
-        """Load the checkpoint of that round. owner: the peer that has it, None for this one. Return False if the owner has not sent it yet.
-        Raises Fatal if it is invalid."""
-        try:
-            if owner is None:
-                snapshot = await self._checkpoints.read(round)
-            else:
-                received = await self._receive(owner)
-                if received is None or received.round != round:
-                    return False
-                snapshot = received
-            await self._snapshots.restore(snapshot)
-            before, now = snapshot.settings.get("algorithm"), self._config.algorithm
-            self._change_of_algorithm = "" if before == now else f"; {before} has trained it, and {now} continues"
-        except BadSnapshot as error:
-            message = f"peer {self._peer}: the checkpoint of round {round} {error}"
-            raise Fatal(ExitCode.CONFIG, message) from None
-        return True
+        offer = tuple(dict.fromkeys((*self._checkpoints.found, self._own_state))) if self.resumed else ()
+        self._control.announce(State.READY, start_clock=start.samples_clock, checkpoints=offer[-MAX_CHECKPOINTS:])
 
     async def _receive(self, peer: int) -> Snapshot | None:
         """Copy the training state of another peer and return it. Return None if it sends none. Raises BadSnapshot if it is invalid."""
         try:
-            return await self._snapshots.fetch(self._transport.donor(self._neighbors.addresses[peer]))
+            return await self._snapshots.fetch(peer)
         except PeerUnreachable as missing:
             self._refusal = f"peer {peer} did not send its model: {missing}"
             return None
@@ -360,27 +320,3 @@ class Joining:
             log.warning("peer %d continues in %s", self._peer, self.resumed, extra=resumed)
             return True
         return False
-
-    async def rejoin(self, broadcast_links: BroadcastLinks) -> None:
-        """If this peer was disconnected for so long that it has missed broadcast messages, copy the model of a neighbour. Call this between
-        two rounds."""
-        neighbor = broadcast_links.copy_from
-        if neighbor is None:
-            return
-        try:
-            snapshot = await self._receive(neighbor)
-            if snapshot is not None:
-                self._snapshots.copy_model(snapshot)
-        except BadSnapshot as error:
-            invalid = event("model-invalid", neighbor=neighbor)
-            log.warning("the state of peer %d %s", neighbor, error, extra=invalid)
-            snapshot = None
-        if snapshot is None:
-            broadcast_links.broadcast.copy_from = None  # the broadcast sets it again if necessary
-            return
-        broadcast_links.flush()
-        log.warning(
-            "peer %d was disconnected for too long and has copied the model of peer %d",
-            *(self._peer, neighbor),
-            extra=event("model-copied", neighbor=neighbor),
-        )

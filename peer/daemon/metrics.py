@@ -20,8 +20,8 @@ import torch
 from grapevine import __version__
 from grapevine.assembly import in_effect
 from grapevine.config import SCRIPT, Config
-from grapevine.daemon.broadcast_links import BroadcastLinks
 from grapevine.daemon.evaluation import Evaluation
+from grapevine.gossip.broadcast import Broadcast
 from grapevine.gossip.coordination import Coordination, Status
 from grapevine.gossip.members import State
 from grapevine.statistics.figures import CLOSE_REASONS, Measured, PeerSummary
@@ -47,7 +47,7 @@ class MeteredPeer:
     schedule: Schedule
     trainer: str
     coordination: Coordination
-    broadcast: BroadcastLinks | None
+    broadcast: Broadcast | None
     totals: Totals
     exchanges: Exchanges
     state: Callable[[], str]

@@ -34,11 +34,10 @@ from grapevine.gossip.closing import ClosingPolicy
 from grapevine.scenario import Scenario
 from grapevine.topology import Schedule
 from grapevine.training.chunk import LocalGradientWorker
-from grapevine.training.data import SampleStream
 from grapevine.training.flat import FlatModel
 from grapevine.training.optimizer import MasterOptimizer
 from grapevine.training.task import Task, build_model, check_task, load_task
-from grapevine.training.trainer import ChunkEvent, GradientWorker, Trainer
+from grapevine.training.trainer import ChunkEvent, Trainer
 from grapevine.transport.base import Identity
 
 
@@ -78,7 +77,7 @@ def identity(config: Config, peer: int, schedule: Schedule, fingerprint: str) ->
 
 
 def assemble(config: Config, peer: int, notify: Callable[[ChunkEvent], None]) -> Parts:
-    """Build the parts of a peer. notify: a function that the trainer calls after each chunk (a part of a batch).
+    """Build the parts of a peer. notify: a function that the trainer calls after each chunk.
 
     Raises ConfigError, TopologyError, TaskError, PartitionError or StragglerError. Each message is one sentence."""
     if peer >= config.peers:
@@ -96,13 +95,16 @@ def assemble(config: Config, peer: int, notify: Callable[[ChunkEvent], None]) ->
     try:
         master = make_model(config, task)
         fingerprint = master.layout.fingerprint()
+        algorithm = make_algorithm(config, peer, master.vector, make_optimizer(config, task, master, master.vector))
+        accumulator = make_accumulator(config, master.vector, partial(make_optimizer, config, task, master))
+        stragglers, chunk_seconds = make_stragglers(config, scenario)[peer], nominal_chunk_seconds(config, scenario)
         return Parts(
             task=task,
             schedule=schedule,
             scenario=scenario,
-            algorithm=make_algorithm(config, peer, master.vector, make_optimizer(config, task, master, master.vector)),
+            algorithm=algorithm,
             closing=make_policy(config, peer),
-            trainer=_trainer(config, peer, order(), task, gradient_worker, master, scenario, notify),
+            trainer=Trainer(gradient_worker, order(), accumulator, stragglers, chunk_seconds, notify),
             trainer_kind=trainer_kind,
             fingerprint=fingerprint,
             identity=identity(config, peer, schedule, fingerprint),
@@ -128,30 +130,9 @@ def warm_up(config: Config, parts: Parts) -> None:
         if parts.data is None:
             gradient = torch.zeros_like(model.vector)
         else:
-            gradient = (
-                LocalGradientWorker(parts.task, model, parts.data).compute(first_chunk(config, parts.data)).gradient
-            )
+            worker = LocalGradientWorker(parts.task, model, parts.data)
+            gradient = worker.compute(first_chunk(config, parts.data)).gradient
         MasterOptimizer(parts.task, model.layout, model.vector.cpu(), config.optimizer, config.lr).step(gradient, 0)
-
-
-def _trainer(
-    config: Config,
-    peer: int,
-    order: SampleStream,
-    task: Task,
-    gradient_worker: GradientWorker,
-    master: FlatModel,
-    scenario: Scenario,
-    notify: Callable[[ChunkEvent], None],
-) -> Trainer:
-    return Trainer(
-        gradient_worker,
-        order,
-        make_accumulator(config, master.vector, partial(make_optimizer, config, task, master)),
-        make_stragglers(config, scenario)[peer],
-        nominal_chunk_seconds(config, scenario),
-        notify,
-    )
 
 
 def _check_device(config: Config) -> None:

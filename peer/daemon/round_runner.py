@@ -1,27 +1,25 @@
 """Runs the rounds of a real peer. It carries out the actions of the `Host` (peer/gossip/host.py) with the trainer and the transport.
 
-Operations on large vectors run on the math thread (math_thread.py), so that they do not block the event loop. The clock of the rounds is
-`time.monotonic`. That of uvloop is not suitable: it does not advance during a callback, and its unit is a millisecond.
-"""
+The clock of the rounds is `time.monotonic`. That of uvloop does not advance during a callback, and its unit is a millisecond."""
 
 from __future__ import annotations
 
 import asyncio
-import math
+import logging
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import torch
 from torch import Tensor
 
-from grapevine.daemon.broadcast_links import BroadcastLinks
-from grapevine.daemon.control_links import ControlLinks
+from grapevine.daemon.control_links import Change, ControlLinks
 from grapevine.daemon.exchanging import LinkCarrier, LinkExchange
-from grapevine.daemon.math_thread import MathThread
-from grapevine.gossip.algorithm import Algorithm, RoundBroken, Update, zeros
+from grapevine.daemon.peer_parts import Parts
+from grapevine.gossip.algorithm import RoundBroken, Update, zeros
 from grapevine.gossip.closing import CloseReason
 from grapevine.gossip.digest import MAX_SHARES
 from grapevine.gossip.effects import Accumulated, AddUp, ComputePart, Effect, Inbox, MakeSteps, Publish
@@ -40,19 +38,19 @@ from grapevine.gossip.host import (
     WaitForExchanges,
 )
 from grapevine.gossip.round import RoundReport, advance
+from grapevine.logs import event
 from grapevine.statistics.totals import Totals
-from grapevine.topology import Schedule
-from grapevine.training.trainer import Trainer
-from grapevine.transport.base import ExchangeKey, Transport
+from grapevine.transport.base import ExchangeKey
 
 if TYPE_CHECKING:
-    from grapevine.daemon.ring_membership import RingMembership
     from grapevine.daemon.task_steps import TaskSteps
+
+log = logging.getLogger("grapevine.peer")
 
 T = TypeVar("T")
 
-#: If a peer ended its training after a request to stop, and not because of a limit, its `stop_reason` starts with this text.
-STOP_REQUESTED = "asked: "
+#: An operation runs on the event loop if it reads at most this many elements. That takes less time than passing it to another thread.
+INLINE: Final = 1 << 18
 #: Steps of a training loop in another process are reported together, so that short steps cost no time.
 REPORT_SECONDS: Final = 0.1
 #: Shorter waits for other peers are not shown on the web page, because every round has some.
@@ -63,10 +61,8 @@ SHOWN_WAIT_SECONDS: Final = 1.0
 class Master:
     """The main copy of the model, which the updates of the algorithm change.
 
-    params: the model as one vector [d].
-    lock: hold it to change the other two fields, or to read them from another thread.
-    rounds: the number of rounds whose updates the model contains.
-    """
+    lock: hold it to use the algorithm, or to read the model from another thread. rounds: how many rounds the model `params` [d]
+    contains."""
 
     params: Tensor
     lock: threading.Lock
@@ -76,64 +72,59 @@ class Master:
 class RoundRunner:
     """Runs the rounds of one peer, one after the other. It is the `Driver` of its host.
 
-    totals, exchanges: statistics of the finished rounds and exchanges.
-    exchanges_changed: ends the wait for exchanges, so that the host checks them.
-    master: the main copy of the model.
-    off_loop: runs a function on the math thread.
-    ring_membership: copies the state of other members of a ring; None for algorithms without a ring.
-    task_steps: makes the steps together with the other peers if they share their batches; otherwise None.
-    """
+    catch_up: carries out the action of this name. totals, exchanges: statistics of the finished rounds and exchanges.
+    task_steps: makes the steps together with the other peers if they share the batches of a task; otherwise None."""
 
     def __init__(
         self,
-        algorithm: Algorithm,
-        schedule: Schedule,
-        trainer: Trainer,
-        transport: Transport,
+        parts: Parts,
         control: ControlLinks,
         settings: RoundSettings,
+        catch_up: Callable[[CatchUp], Awaitable[bool]],
     ) -> None:
-        self._carrier = LinkCarrier(transport, control, self._on_exchange_changed)
-        self.host = Host(algorithm, schedule, control.coordination, self, self._carrier, settings)
-        self.totals = Totals(trainer.quota_chunks)
-        self.exchanges = self._carrier.totals
+        algorithm, state = parts.algorithm, parts.algorithm.state
+        self.carrier = LinkCarrier(control, self._on_exchange_changed)
+        self.host = Host(algorithm, parts.schedule, control.coordination, self, self.carrier, settings)
+        self.totals = Totals(parts.trainer.quota_chunks)
+        self.exchanges = self.carrier.totals
         self.exchanges.waited = self.host.waited
-        self.exchanges_changed = asyncio.Event()
-        self.master = Master(algorithm.state.params, threading.Lock())
-        self.off_loop = MathThread(algorithm.state.params.numel(), algorithm.state.wire.work)
-        self.ring_membership: RingMembership | None = None
+        self.master = Master(state.params, threading.Lock())
+        self.num_parameters = state.num_parameters
         self.task_steps: TaskSteps | None = None
         self._algorithm = algorithm
-        self._schedule = schedule
-        self._trainer = trainer
-        self._transport = transport
+        self._schedule = parts.schedule
+        self._trainer = parts.trainer
         self._control = control
+        self._catch_up = catch_up
         self._loop = asyncio.get_running_loop()
+        self._exchanges_changed = Change()
+        self._is_small = state.params.numel() <= INLINE // state.wire.work
+        self._math_thread = ThreadPoolExecutor(1, thread_name_prefix="grapevine-math")
+        self._view_timer: asyncio.TimerHandle | None = None
         self._has_span = False  # whether the span of the current round has begun
-        if algorithm.broadcast is not None:
-            control.broadcast_links = BroadcastLinks(algorithm.broadcast, transport, algorithm.free_memory)
 
     def request_stop(self) -> None:
         """Cancel the current round as soon as possible. `run_round` then raises Stopped."""
         self.host.is_stopping = True
-        self.exchanges_changed.set()
+        self._exchanges_changed.set()
         self._control.state_changed.set()
 
-    @property
-    def num_inboxes(self) -> int:
-        """The number of buffers for received vectors. This is the greatest number of neighbours in a round so far."""
-        return len(self._carrier.inboxes)
-
-    @property
-    def num_parameters(self) -> int:
-        """The number of elements of the model that are parameters. Float buffers follow them."""
-        return self._algorithm.state.num_parameters
-
     def close(self) -> None:
-        """Stop the math thread, and the timer of the broadcast if there is one."""
-        self.off_loop.close()
-        if self._control.broadcast_links is not None:
-            self._control.broadcast_links.close()
+        self._math_thread.shutdown()
+        if self._view_timer is not None:
+            self._view_timer.cancel()
+
+    async def off_loop(self, work: Callable[[], T]) -> T:
+        """Run a function on the math thread, so that it does not block the event loop. With small vectors, run it directly."""
+        return work() if self._is_small else await self._loop.run_in_executor(self._math_thread, work)
+
+    def free_memory(self) -> None:
+        """Let the algorithm free the memory of received broadcast messages, unless another thread uses the algorithm."""
+        if self.master.lock.acquire(blocking=False):
+            try:
+                self._algorithm.free_memory()
+            finally:
+                self.master.lock.release()
 
     async def snapshot(self) -> tuple[int, Tensor]:
         """Return the number of finished rounds, and a copy [d] of the model after them."""
@@ -169,10 +160,6 @@ class RoundRunner:
             self._control.round = round
         self.totals.first_round = round - self.totals.rounds
 
-    def start(self) -> None:
-        """Record that the training starts now. The times in the reports of rounds are relative to this moment."""
-        self.host.origin = time.monotonic()
-
     def awaited_peers(self) -> dict[str, Any]:
         """Return the fields of `Digest` that say for whom and how long this peer waits at the moment, or none after only a short wait."""
         peers, seconds = self.host.awaited(time.monotonic())
@@ -203,24 +190,11 @@ class RoundRunner:
             spans.round_ends(action)
         return action
 
-    async def with_algorithm(self, work: Callable[[], T]) -> T:
-        """Run `work` on the math thread, and return its result. The function `work` may use the state of the algorithm.
-
-        Meanwhile, received broadcast messages do not free memory of the algorithm."""
-        broadcast_links = self._control.broadcast_links
-        if broadcast_links is None:
-            return await self.off_loop(work)
-        broadcast_links.num_users += 1
-        try:
-            return await self.off_loop(work)
-        finally:
-            broadcast_links.num_users -= 1
-
     # `Driver`
 
     def round_begins(self, round: int) -> None:
         if self._algorithm.has_rounds:
-            self._transport.advance(ExchangeKey(round, 0))
+            self._control.transport.advance(ExchangeKey(round, 0))
         if self._control.spans is not None:
             self._control.spans.round_begins(round)
             self._has_span = True
@@ -235,7 +209,22 @@ class RoundRunner:
         return self.totals.typical_round_seconds
 
     def update_view(self) -> None:
-        self._control.on_membership()
+        """Continue the agreement on the members of a ring. A peer does this even while it computes, so the others need not wait for it."""
+        views, control, now = self.host.views, self._control, time.monotonic()
+        if views is None:
+            return
+        if self._view_timer is not None:
+            self._view_timer.cancel()
+        before = views.view
+        if (again_at := self.host.update_view(now)) is not None:
+            self._view_timer = self._loop.call_later(again_at - now, self.update_view)
+        if self.host.is_sum_broken:
+            self._exchanges_changed.set()
+        if (view := views.view) is not None and view is not before:
+            members = ", ".join(map(str, view.members))
+            fields = event("view", epoch=view.epoch, members=list(view.members), round=control.round)
+            log.info("peer %d: the members of the ring are now peers %s", control.peer, members, extra=fields)
+        control.state_changed.set()
 
     # actions
 
@@ -247,10 +236,10 @@ class RoundRunner:
                 return await self._advance(action)
             case WaitForExchanges():
                 if self.host.exchanger.pending:
-                    await self._wait(self.exchanges_changed, action.until)
+                    await self._exchanges_changed.next(action.until - time.monotonic())
                 return not self.host.exchanger.pending
             case WaitForChange():
-                await self._wait(control.state_changed, action.until)
+                await control.state_changed.next(action.until - time.monotonic())
             case OpenBatch():
                 x, samples_clock = self.master, self._algorithm.state.samples_clock
                 await self.off_loop(lambda: trainer.open(round, x.params, x.lock, samples_clock))
@@ -260,11 +249,10 @@ class RoundRunner:
                 was_in_flight = trainer.hold()
                 while trainer.in_flight:
                     self.host.check_stop()
-                    await self._wait(control.state_changed, math.inf)
+                    await control.state_changed.next()
                 return was_in_flight
             case CatchUp():
-                assert self.ring_membership is not None
-                return await self.ring_membership.catch_up(action)
+                return await self._catch_up(action)
             case Publish(message):
                 assert control.broadcast_links is not None
                 control.broadcast_links.publish(message)
@@ -288,26 +276,16 @@ class RoundRunner:
 
         spans = self._control.spans
         began = spans.now() if spans is not None else 0
-        step = await self.with_algorithm(work)
+        step = await self.off_loop(work)
         if spans is not None:
             spans.mixed(began)
         return step
-
-    async def _wait(self, change: asyncio.Event, until: float) -> None:
-        """Wait until the event is set again, but at most until that time."""
-        change.clear()
-        timer = self._loop.call_later(until - time.monotonic(), change.set) if until < math.inf else None
-        try:
-            await change.wait()
-        finally:
-            if timer is not None:
-                timer.cancel()
 
     def _on_exchange_changed(self, exchange: LinkExchange) -> None:
         if self.host.exchanger.update(exchange, time.monotonic()):
             self._control.state_changed.set()
         elif not self.host.exchanger.pending:
-            self.exchanges_changed.set()
+            self._exchanges_changed.set()
 
     def _take_part(self, effect: ComputePart) -> Accumulated | None:
         """Give the trainer this peer's part of a shared batch. If the part is empty, return its result instead."""
@@ -325,7 +303,7 @@ class RoundRunner:
         while not (stepping.num_new_steps and time.monotonic() >= self.host.began + REPORT_SECONDS):
             control.round = stepping.steps.num_steps
             self.host.check_stop()
-            await self._wait(control.state_changed, time.monotonic() + REPORT_SECONDS)
+            await control.state_changed.next(REPORT_SECONDS)
         control.round = stepping.steps.num_steps - 1
         self.totals.first_round = control.round - self.totals.rounds  # one report can describe several steps
         return stepping.take_report()

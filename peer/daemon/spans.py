@@ -2,7 +2,7 @@
 
     round        a round of this peer; each round is a trace of its own
       mix        a computation of the algorithm, for instance the averaging of models
-      chunk      the gradient of one chunk (a part of a batch). Its parent is the round whose parameters it uses, even if it ends later
+      chunk      the gradient of one chunk. Its parent is the round whose parameters it uses, even if it ends later
       exchange   the exchange of vectors with one neighbour, in one phase
 
 The span of an exchange has an OpenTelemetry link to the span that the neighbour records for the same exchange. For this purpose, each peer
@@ -18,7 +18,6 @@ import asyncio
 import secrets
 import threading
 import time
-from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -70,12 +69,9 @@ class _Ids(RandomIdGenerator):
 
 
 class PeerSpans:
-    """Records the OpenTelemetry spans of one peer.
-
-    send: a function that sends a neighbour the id of this peer's span for an exchange with it."""
+    """Records the OpenTelemetry spans of one peer."""
 
     def __init__(self, provider: TracerProvider) -> None:
-        self.send: Callable[[int, ExchangeKey, str], object] = lambda peer, key, traceparent: None
         self._provider = provider
         provider.id_generator = _Ids()
         self._tracer = provider.get_tracer("grapevine", __version__)
@@ -133,7 +129,7 @@ class PeerSpans:
     # chunks
 
     def chunk(self, event: ChunkEvent) -> None:
-        """Record a span for the gradient of a chunk (a part of a batch). This method runs on the thread of the trainer."""
+        """Record a span for the gradient of a chunk, on the thread of the trainer."""
         span = self._tracer.start_span(
             "chunk",
             self._round_contexts.get(event.round, Context()),
@@ -152,9 +148,9 @@ class PeerSpans:
 
     # exchanges
 
-    def exchange(self, peer: int, key: ExchangeKey, effect: Exchange, handle: ExchangeHandle) -> None:
-        """Start the span of an exchange with a neighbour that was just opened. Send the id of the span to the neighbour."""
-        sent, num_received = effect.send.get(peer), effect.receive.get(peer, 0)
+    def exchange(self, peer: int, effect: Exchange, handle: ExchangeHandle) -> str:
+        """Start the span of an exchange that was just opened. Return its id for the neighbour, or "" if it is not sampled."""
+        key, sent, num_received = handle.key, effect.send.get(peer), effect.receive.get(peer, 0)
         span = self._tracer.start_span(
             "exchange",
             self._round_context,
@@ -169,18 +165,16 @@ class PeerSpans:
         )
         edge = (peer, key)
         self._exchanges[edge] = _Exchange(span, handle.outcome)
-        if span.get_span_context().trace_flags.sampled:
-            headers: dict[str, str] = {}
-            _W3C.inject(headers, trace.set_span_in_context(span, Context()))
-            self.send(peer, key, headers["traceparent"])
         if (remote := self._early.pop(edge, None)) is not None:
             span.add_link(remote, {"grapevine.peer": peer})
         handle.outcome.add_done_callback(partial(self._on_outcome, edge))
+        headers: dict[str, str] = {}
+        if span.get_span_context().trace_flags.sampled:
+            _W3C.inject(headers, trace.set_span_in_context(span, Context()))
+        return headers.get("traceparent", "")
 
     def received(self, peer: int, key: ExchangeKey, traceparent: str) -> None:
-        """Handle the id of the span that a neighbour has recorded for an exchange with this peer. Ignore an invalid id.
-
-        traceparent: the id in W3C format."""
+        """Handle the id of the span that a neighbour has recorded for an exchange with this peer. Ignore an invalid id."""
         remote = trace.get_current_span(_W3C.extract({"traceparent": traceparent}, Context())).get_span_context()
         if not remote.is_valid:
             return
@@ -208,8 +202,7 @@ class PeerSpans:
         exchange.span.end(exchange.ended or self.now())
 
     async def close(self) -> None:
-        """End all spans and export them. Wait for that at most FLUSH_SECONDS, because the server that collects the spans may not
-        respond."""
+        """End and export all spans. Wait at most FLUSH_SECONDS, because the server that collects them may not respond."""
         for edge, exchange in list(self._exchanges.items()):
             self._end(edge, exchange)
         loop, flushed = asyncio.get_running_loop(), asyncio.Event()

@@ -1,7 +1,4 @@
-"""Sets up the option `--tracing`: checks that OpenTelemetry is installed, and prepares the export of spans.
-
-OpenTelemetry is an optional package. So the functions below import it only if the option is set.
-"""
+"""Sets up the option `--tracing`. OpenTelemetry is an optional package, so the functions import it only if the option is set."""
 
 from __future__ import annotations
 
@@ -55,21 +52,19 @@ def open_tracing(config: Config, peer: int) -> PeerSpans | None:
         resource["service.name"] = "grapevine"
     try:
         provider = TracerProvider(resource=Resource.create(resource), shutdown_on_exit=False)
-        for exporter in _load_exporters():
-            provider.add_span_processor(BatchSpanProcessor(exporter))
+        for name in map(str.strip, os.environ.get("OTEL_TRACES_EXPORTER", "otlp").split(",")):
+            if name not in ("", "none"):
+                provider.add_span_processor(BatchSpanProcessor(_load_exporter(name)))
     except ValueError as error:
         raise Fatal(ExitCode.CONFIG, f"--tracing: an OTEL_* variable is invalid: {error}") from None
     return PeerSpans(provider)
 
 
-def _load_exporters() -> list[SpanExporter]:
-    """Return the OpenTelemetry exporters that the variable OTEL_TRACES_EXPORTER names. The default is OTLP over HTTP. Raises Fatal."""
-    names = [name.strip() for name in os.environ.get("OTEL_TRACES_EXPORTER", "otlp").split(",")]
-    return [_load_exporter(name) for name in names if name not in ("", "none")]
-
-
 def _load_exporter(name: str) -> SpanExporter:
-    wanted = _otlp_entry_point() if name == "otlp" else name
+    wanted = name
+    if name == "otlp":
+        protocol = os.environ.get("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL") or os.environ.get("OTEL_EXPORTER_OTLP_PROTOCOL")
+        wanted = "otlp_proto_grpc" if protocol == "grpc" else "otlp_proto_http"
     entry_point = next(iter(entry_points(group=_EXPORTERS, name=wanted)), None)
     if entry_point is None:
         installed = ", ".join(sorted({point.name for point in entry_points(group=_EXPORTERS)}))
@@ -79,8 +74,3 @@ def _load_exporter(name: str) -> SpanExporter:
         )
     exporter: SpanExporter = entry_point.load()()
     return exporter
-
-
-def _otlp_entry_point() -> str:
-    protocol = os.environ.get("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL") or os.environ.get("OTEL_EXPORTER_OTLP_PROTOCOL")
-    return "otlp_proto_grpc" if protocol == "grpc" else "otlp_proto_http"

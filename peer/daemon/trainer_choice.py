@@ -52,17 +52,11 @@ STALLED_SECONDS: Final = 5.0
 
 
 def make_gradient_worker(
-    config: Config,
-    peer: int,
-    task: Task,
-    data: Dataset[Any],
-    order: SampleStream | None = None,
+    config: Config, peer: int, task: Task, data: Dataset[Any], order: SampleStream | None = None
 ) -> tuple[LocalGradientWorker | GradientProcess, TrainerKind]:
-    """Create the object that computes the gradients of a peer. Return (this object, "thread" or "process").
+    """Return (the object that computes the gradients of a peer, its kind). Raises ConfigError if `--trainer process` is not possible.
 
-    Call this before the current process starts threads, and before it allocates the vectors of the peer. A forked process would keep a copy
-    of them.
-    order: the order in which the peer uses its samples. Raises ConfigError if `--trainer process` is not possible."""
+    Call this before the process starts threads, and before it allocates the vectors of the peer, of which a fork would keep a copy."""
     model = FlatModel(build_model(task, config.seed))
     has_workers = bool(task.loader.get("num_workers"))
     if trainer_kind(config, peer, model.layout.dim, has_workers=has_workers) == "process":
@@ -83,8 +77,7 @@ def make_gradient_worker(
 
 
 def num_cores(config: Config, peer: int) -> int:
-    """Return how many processor cores a peer uses for its gradients: its part of the cores of this machine. OMP_NUM_THREADS has
-    precedence."""
+    """Return how many cores a peer uses for its gradients: its part of the cores of this machine, or OMP_NUM_THREADS."""
     if (given := os.environ.get("OMP_NUM_THREADS", "")).isdecimal():
         return max(int(given), 1)
     hosts = [address.rpartition(":")[0] for address in config.addresses]

@@ -1,51 +1,133 @@
-"""Reliable broadcast: every message of a process reaches every other process once, over any connected graph. This module does no I/O.
+"""Reliable broadcast: every message of a process reaches every other process once, over any connected graph.
 
 The relay algorithm sends its messages in this way. The protocol follows Plumtree (Leitao, Pereira, Rodrigues 2007).
 
 Each process chooses a random id, its origin, and numbers its messages 1, 2, 3, ... All processes apply the messages of an origin in this
 order. So one number for each origin describes which messages a process has received (`counts`).
 
-- For each origin, a process chooses one neighbour as its parent, and sends it a Graft frame. The parent then sends it the messages of that
-  origin. The other neighbours send only the numbers of their newest messages. So the messages of an origin travel along a tree.
-- If a neighbour has announced a message and the parent does not deliver it in time, the neighbour becomes the new parent. The process sends
-  the old parent a Prune frame. This replaces a parent that is silent or has a slow link.
-- If the link to the parent is lost, the process chooses another neighbour. But its own children, which receive the messages from this
-  process, can't be its parent. If only children are left, the process stops sending them the messages, so that they choose other parents
-  too. Later one of them announces new messages, and becomes the parent.
-- New neighbours compare their counts, and each sends the missing messages from its log, which contains the recent messages.
-- If a log does not contain the missing messages any more, one of the two processes copies the whole state of the other one (`copy_from`,
-  `restore`). It is the process that has applied fewer messages, which has the smaller rank.
+- For each origin, a process chooses one neighbour as its parent, which sends it the messages of that origin. The other neighbours only
+  announce the numbers of their newest messages. So the messages of an origin travel along a tree.
+- If a neighbour has announced a message and the parent does not deliver it in time, the neighbour becomes the new parent.
+- If the link to the parent is lost, the process chooses another neighbour, but none of its own children. If only children are left, it
+  stops sending them the messages, so that they choose other parents too. Later one of them announces new messages, and becomes the parent.
+- New neighbours compare their counts, and each sends the missing messages from its log of recent messages.
+- If a log does not contain them any more, the process that has applied fewer messages copies the whole state of the other one.
 
 A link has no queue of its own. For each origin, it only stores which message of the log is the next one to send. The number of bytes that
-are sent but not acknowledged is limited, so that messages wait at most about QUEUE_SECONDS in the network. `log_bytes` and MAX_ORIGINS
-limit the memory.
+are sent but not acknowledged is limited, so that messages wait at most about QUEUE_SECONDS in the network.
 
-The host passes in each event with the time, and sends the frames that `take_frames` returns. The frames of a link must arrive in order. A
-frame must not arrive after its link is down.
-"""
+**Frames** are the messages between two neighbours. They must arrive in order, and not after their link is down. An origin has 16 bytes. A
+number has 8 bytes, big-endian.
+
+    Data      [1 | origin | number | body]    a message of this origin; peers forward these bytes unchanged
+    Received  [2 | (origin | number)...]      the sender has applied the messages of each origin up to this number
+    Graft     [3 | origin | number]           request: send all messages of this origin after this number, also future ones
+    Prune     [4 | origin]                    request: send no more messages of this origin on this link
+    Ack       [5 | number]                    the number of Data frames that have arrived on this link
+    Gap       [6 | origin | number | rank]    the sender does not store this message any more; number 0: the receiver must copy its state"""
 
 from __future__ import annotations
 
 import math
+import struct
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Final
+from functools import partial
+from typing import Final, NamedTuple, TypeAlias
 
-from grapevine.gossip.frames import MAX_ORIGINS, Ack, Data, Frame, Gap, Graft, Prune, Rank, Received
-
-#: After this number of seconds, a process announces its new messages to a neighbour.
+#: After this time, a process announces its new messages to a neighbour.
 ANNOUNCE_SECONDS: Final = 0.1
-#: When a neighbour has announced a message, the parent (the neighbour that must send it) has this number of seconds to deliver it: at
-#: first, and at most. The time doubles with every change of the parent.
+#: The seconds in which a parent must deliver an announced message: at first, and at most. The time doubles with every change of the parent.
 PATIENCE: Final = (0.3, 10.0)
 #: If messages wait longer than this number of seconds behind others in the network, the sender slows down.
 QUEUE_SECONDS: Final = 0.25
-#: The number of bytes that may be on the way to a neighbour without an acknowledgement is limited. This is the smallest and the largest
-#: limit.
+#: The smallest and the largest limit for the bytes that are on the way to a neighbour without an acknowledgement.
 WINDOW: Final = (1 << 16, 1 << 23)
 #: The shortest delay of a link is measured again after this number of seconds, because its route may have changed.
 DELAY_SECONDS: Final = 30.0
+
+
+ORIGIN_BYTES: Final = 16
+#: The maximum number of origins in a run, which bounds the memory of a peer. Each process that starts uses a new origin.
+MAX_ORIGINS: Final = 1 << 16
+
+
+class Data(NamedTuple):
+    origin: bytes
+    number: int
+    body: bytes
+
+
+class Received(NamedTuple):
+    counts: Mapping[bytes, int]
+
+
+class Graft(NamedTuple):
+    origin: bytes
+    after: int
+
+
+class Prune(NamedTuple):
+    origin: bytes
+
+
+class Ack(NamedTuple):
+    received: int
+
+
+class Rank(NamedTuple):
+    """After a gap, the process with the smaller rank copies the state of the other one. total: how many messages it has applied."""
+
+    total: int
+    origin: bytes
+
+
+class Gap(NamedTuple):
+    origin: bytes
+    number: int
+    rank: Rank
+
+
+Frame: TypeAlias = Data | Received | Graft | Prune | Ack | Gap
+
+_ENTRY: Final = struct.Struct(f">{ORIGIN_BYTES}sQ")
+_GAP: Final = struct.Struct(f">{ORIGIN_BYTES}sQQ{ORIGIN_BYTES}s")
+
+
+def encode(frame: Frame) -> bytes:
+    match frame:
+        case Data(origin, number, body):
+            return b"\x01" + _ENTRY.pack(origin, number) + body
+        case Received(counts):
+            return b"\x02" + b"".join(_ENTRY.pack(*entry) for entry in counts.items())
+        case Graft(origin, after):
+            return b"\x03" + _ENTRY.pack(origin, after)
+        case Prune(origin):
+            return b"\x04" + origin
+        case Ack(received):
+            return b"\x05" + received.to_bytes(8)
+        case Gap(origin, number, rank):
+            return b"\x06" + _GAP.pack(origin, number, *rank)
+
+
+def decode(data: bytes) -> Frame | None:
+    """Return the frame that these bytes encode, or None if they are invalid."""
+    kind, rest = data[:1], data[1:]
+    if kind == b"\x01" and len(rest) > _ENTRY.size:
+        return Data(rest[:ORIGIN_BYTES], int.from_bytes(rest[ORIGIN_BYTES : _ENTRY.size]), rest[_ENTRY.size :])
+    if kind == b"\x02" and len(rest) % _ENTRY.size == 0 and len(rest) <= MAX_ORIGINS * _ENTRY.size:
+        return Received(dict(_ENTRY.iter_unpack(rest)))
+    if kind == b"\x03" and len(rest) == _ENTRY.size:
+        return Graft(*_ENTRY.unpack(rest))
+    if kind == b"\x04" and len(rest) == ORIGIN_BYTES:
+        return Prune(rest)
+    if kind == b"\x05" and len(rest) == 8:
+        return Ack(int.from_bytes(rest))
+    if kind == b"\x06" and len(rest) == _GAP.size:
+        origin, number, *rank = _GAP.unpack(rest)
+        return Gap(origin, number, Rank(*rank))
+    return None
 
 
 class InvalidFrame(Exception):
@@ -54,19 +136,14 @@ class InvalidFrame(Exception):
 
 @dataclass(slots=True)
 class NeighborState:
-    """The state of the broadcast for the connection to one neighbour. An origin is the id of a process that sends messages to all others.
+    """The state of the broadcast for the link to one neighbour.
 
     counts: for each origin, the number of the newest message that the neighbour is known to have.
-    grafted: the origins whose messages the neighbour has requested from this process, each with the number of the last message sent.
-    due: those of them that have messages to send.
-    to_announce: the origins with new messages that must still be announced to the neighbour, because it receives them from another process.
-    in_flight: the messages that the neighbour has not acknowledged yet: the time of sending, and the size in bytes.
-    window: the limit of `bytes_in_flight`. It adapts to the speed of the connection.
-    delay: the mean time in seconds until the neighbour acknowledges a message.
-    least_delays: the shortest such time in the last period of DELAY_SECONDS, and the shortest one in the present period, which began at
-    `measured_at`.
-    received, acknowledged: how many messages have arrived from the neighbour, and how many messages the neighbour has acknowledged.
-    """
+    grafted: the origins that the neighbour has requested, each with the number of the last message sent. due: those with messages to send.
+    to_announce: the other origins that have new messages.
+    in_flight: (time of sending, bytes) of the messages without an acknowledgement. window: the limit of `bytes_in_flight`.
+    least_delays: the shortest time until an acknowledgement in the last period of DELAY_SECONDS, and in the one since `measured_at`.
+    received, acknowledged: how many messages have arrived from the neighbour, and how many it has acknowledged."""
 
     peer: int
     counts: dict[bytes, int] = field(default_factory=dict)
@@ -76,7 +153,6 @@ class NeighborState:
     in_flight: deque[tuple[float, int]] = field(default_factory=deque)
     bytes_in_flight: int = 0
     window: int = 2 * WINDOW[0]
-    delay: float = math.nan
     least_delays: tuple[float, float] = (math.inf, math.inf)
     measured_at: float = 0.0
     received: int = 0
@@ -85,10 +161,7 @@ class NeighborState:
 
 @dataclass(frozen=True, slots=True)
 class _LateMessage:
-    """A message that a neighbour has announced, but that has not arrived yet from the neighbour that must send it (the parent).
-
-    number: its number. since: the time of the announcement. peer: the neighbour that announced it.
-    """
+    """A message that neighbour `peer` has announced at the time `since`, but that the parent has not delivered yet."""
 
     number: int
     since: float
@@ -96,15 +169,12 @@ class _LateMessage:
 
 
 class Broadcast:
-    """One process of a broadcast, in which every message of a process reaches every other process once.
+    """The protocol of one process. `BroadcastLinks` passes in the events, and sends the frames that `take_frames` returns.
 
-    origin: the random id of this process.
-    apply: a function that applies a new message. It gets the messages of each process in order, and returns False if the message is
-    invalid. The result may depend only on the bytes of the message and on settings that are equal on all peers.
-    log_bytes: how many bytes of recent messages this process stores, so that it can send them to neighbours that lack them.
-    copy_from: the neighbour whose whole state this process must copy, because the neighbour does not store the missing messages any more.
-    None: this is not necessary.
-    """
+    apply: applies a new message, and returns False if it is invalid. The result may depend only on the bytes of the message and on settings
+    that are equal on all peers.
+    log_bytes: how many bytes of recent messages this process stores for neighbours that lack them.
+    copy_from: the neighbour whose whole state this process must copy (`restore`), or None."""
 
     def __init__(self, origin: bytes, apply: Callable[[Data], bool], log_bytes: int) -> None:
         self.origin = origin
@@ -123,19 +193,18 @@ class Broadcast:
         self._frames: list[tuple[int, Frame]] = []
 
     def take_frames(self) -> list[tuple[int, Frame]]:
-        """Return the messages (frames) that must be sent now, each with the neighbour that must receive it, and remove them from this
-        object."""
+        """Remove and return the frames that must be sent now, each with its receiver."""
         frames, self._frames = self._frames, []
         return frames
 
     @property
     def next_at(self) -> float:
-        """The time at which the host must call `tick`, because something is due then."""
+        """The time at which `tick` is due."""
         return min([self._announce_at, *(late.since + self._patience_with(o) for o, late in self._late.items())])
 
     def messages_behind(self, peer: int) -> int:
-        """Return how many messages that neighbour has not received or not acknowledged yet."""
-        link = self.links[peer]
+        """Return how many messages that neighbour has not received or not acknowledged yet. 0 without a link to it."""
+        link = self.links.get(peer) or NeighborState(peer)
         waiting = (self.counts[o] - max(link.grafted[o], link.counts.get(o, 0)) for o in link.due)
         return len(link.in_flight) + sum(max(n, 0) for n in waiting)
 
@@ -146,12 +215,10 @@ class Broadcast:
         self._add(Data(self.origin, self.counts[self.origin] + 1, body), None, now)
 
     def link_up(self, peer: int) -> None:
-        """Handle a new connection to this neighbour: send it the numbers of the newest known messages."""
         self.links[peer] = NeighborState(peer)
         self._frames.append((peer, Received(dict(self.counts))))
 
     def link_down(self, peer: int) -> None:
-        """Handle the end of the connection to a neighbour. All data that was on the way is lost."""
         if self.links.pop(peer, None) is None:
             return
         if self.copy_from == peer:
@@ -160,7 +227,7 @@ class Broadcast:
             self._find_parent(origin)
 
     def receive(self, peer: int, frame: Frame, now: float) -> None:
-        """Handle a message (frame) from a neighbour. Raises InvalidFrame if no correct peer sends such a message."""
+        """Handle a frame from a neighbour. Raises InvalidFrame."""
         link = self.links[peer]
         match frame:
             case Data():
@@ -202,12 +269,10 @@ class Broadcast:
                 self._replace_parent(origin, late, now)
 
     def restore(self, counts: Mapping[bytes, int], new_origin: bytes) -> bool:
-        """Continue after this process has copied the state of another one. That state contains the messages of each process up to `counts`.
+        """Continue after this process has copied a state that contains the messages of each origin up to `counts`.
 
-        This process may have messages that the copied state does not contain. They are applied again. Return whether this process still
-        stores all of them. If some of its own messages are missing, other processes can't receive them any more either, and would wait for
-        them. So this process sends its following messages under a new id, `new_origin`.
-        """
+        Apply the messages again that only this process has, and return whether the log has all of them. If some of its own messages are
+        missing, other processes would wait for them. So this process then continues under `new_origin`."""
         had, log = self.counts, self._log
         self.copy_from = None
         self.counts = {origin: counts.get(origin, 0) for origin in {**had, **counts}}
@@ -260,11 +325,7 @@ class Broadcast:
         self._add(message, link.peer, now)
 
     def _add(self, message: Data, source: int | None, now: float) -> None:
-        """Store a new message, and send it to the neighbours that receive such messages from this process. Announce it to the other
-        neighbours.
-
-        source: the neighbour from which it came. None: it is a message of this process.
-        """
+        """Store a new message, send it to the children, and announce it to the other neighbours. source: None for an own message."""
         origin, number, _ = message
         self.counts[origin] = number
         self._store(message)
@@ -285,8 +346,7 @@ class Broadcast:
             self._log_bytes -= len(self._log.pop(next(iter(self._log))))
 
     def _send_due(self, link: NeighborState, now: float) -> None:
-        """Send a neighbour the messages that it has requested, until too many bytes are on the way. The messages of different processes
-        take turns."""
+        """Send a neighbour the messages that it has requested, until its window is full. The origins take turns."""
         while link.due and (not link.in_flight or link.bytes_in_flight < link.window):
             origin = next(iter(link.due))
             del link.due[origin]
@@ -310,12 +370,10 @@ class Broadcast:
             link.acknowledged += 1
             link.bytes_in_flight -= size
             delay = now - sent_at
-            link.delay = delay if math.isnan(link.delay) else link.delay + 0.1 * (delay - link.delay)
             before, least = link.least_delays
             if now > link.measured_at + DELAY_SECONDS:
                 before, least, link.measured_at = least, math.inf, now
-                # Send less while the shortest delay is measured. Otherwise it would contain the time that messages wait in the queue of
-                # this link.
+                # Send less while the shortest delay is measured. Otherwise it would contain the time in the queue of this link.
                 link.window = max(link.window // 2, WINDOW[0])
             link.least_delays = before, min(least, delay)
             if delay > min(link.least_delays) + QUEUE_SECONDS:
@@ -325,11 +383,7 @@ class Broadcast:
         self._send_due(link, now)
 
     def _on_gap(self, peer: int, gap: Gap) -> None:
-        """Handle the report of a neighbour that it does not store the next message of an origin any more. So the missing messages can't be
-        sent.
-
-        Then the end that has applied fewer messages (with the smaller rank) must copy the state of the other end.
-        """
+        """Handle a neighbour that can't send the next message of an origin. The end with the smaller rank must copy a state."""
         origin, number, rank = gap
         if number not in (0, self.counts.get(origin, 0) + 1):
             return  # this process has copied a state since the request
@@ -350,11 +404,7 @@ class Broadcast:
         return self._patience.get(origin, PATIENCE[0])
 
     def _on_announcement(self, origin: bytes, link: NeighborState, now: float) -> None:
-        """Handle a neighbour's announcement that it has new messages of an origin (the id of a process).
-
-        If no neighbour sends this process the messages of this origin yet, the announcing one is asked to do so and becomes the parent.
-        Otherwise the parent must deliver the announced message in time.
-        """
+        """Choose the announcing neighbour as the parent if there is none. Otherwise the parent must deliver the message in time."""
         announced, have = link.counts[origin], self.counts.get(origin, 0)
         if origin == self.origin or announced < have:
             return
@@ -369,12 +419,7 @@ class Broadcast:
         self._frames.append((link.peer, Graft(origin, self.counts.setdefault(origin, 0))))
 
     def _find_parent(self, origin: bytes) -> None:
-        """Choose the neighbour that must send this process the messages of this origin (the parent). It is the one that has the most of
-        them.
-
-        A neighbour that receives these messages from this process (a child) can't be the parent. If there are only such neighbours, stop
-        sending them the messages, so that each of them chooses another parent.
-        """
+        """Choose the neighbour with the most messages of this origin as the parent. If there are only children, release them."""
         self._parents.pop(origin, None)
         self._late.pop(origin, None)
         if origin == self.origin:
@@ -392,11 +437,7 @@ class Broadcast:
                 self._frames.append((peer, Prune(origin)))
 
     def _replace_parent(self, origin: bytes, late: _LateMessage, now: float) -> None:
-        """A message of this origin is late. Request it from the neighbour that announced it, and receive all messages of the origin from
-        there from now on.
-
-        The neighbour must still be connected and able to send the message. Otherwise nothing changes.
-        """
+        """Choose the neighbour that announced a late message as the parent, if it is still connected and has the message."""
         del self._late[origin]
         old, link = self._parents.get(origin), self.links.get(late.peer)
         if link is None or link.counts.get(origin, 0) < late.number:
@@ -406,3 +447,62 @@ class Broadcast:
         self._patience[origin] = min(2 * self._patience_with(origin), PATIENCE[1])
         self._graft(origin, link)
         self._late[origin] = _LateMessage(late.number, now, late.peer)
+
+
+class BroadcastLinks:
+    """Connects a `Broadcast` to the links and the clock of a real or a simulated peer.
+
+    send: sends bytes to a neighbour. call_at: calls a function at a time of the clock `now`."""
+
+    def __init__(
+        self,
+        broadcast: Broadcast,
+        send: Callable[[int, bytes], None],
+        now: Callable[[], float],
+        call_at: Callable[[float, Callable[[], None]], object],
+    ) -> None:
+        self.broadcast = broadcast
+        self._send = send
+        self._now = now
+        self._call_at = call_at
+        self._tick_at = math.inf
+
+    def publish(self, message: bytes) -> None:
+        self.broadcast.publish(message, self._now())
+        self.flush()
+
+    def link_up(self, peer: int) -> None:
+        self.broadcast.link_up(peer)
+        self.flush()
+
+    def link_down(self, peer: int) -> None:
+        self.broadcast.link_down(peer)
+        self.flush()
+
+    def receive(self, peer: int, data: bytes) -> str:
+        """Handle the bytes of a frame. Return "" if it is valid, otherwise what is wrong with it."""
+        if peer not in self.broadcast.links:
+            return ""  # the link has just been closed
+        frame = decode(data)
+        if frame is None:
+            return "it sent an invalid message"
+        try:
+            self.broadcast.receive(peer, frame, self._now())
+        except InvalidFrame as invalid:
+            return str(invalid)
+        self.flush()
+        return ""
+
+    def flush(self) -> None:
+        """Send the prepared frames, and schedule the next tick unless an earlier one is scheduled."""
+        for peer, frame in self.broadcast.take_frames():
+            self._send(peer, encode(frame))
+        if (when := self.broadcast.next_at) < self._tick_at:
+            self._tick_at = max(when, self._now())
+            self._call_at(self._tick_at, partial(self._tick, self._tick_at))
+
+    def _tick(self, when: float) -> None:
+        if when == self._tick_at:
+            self._tick_at = math.inf
+            self.broadcast.tick(max(when, self._now()))
+            self.flush()

@@ -124,10 +124,10 @@ class Session:
             loop.run()
             _report_others(host, loop, num_others)
 
-        async with open_peer(slot, partial(make_parts, loop)) as (host, transport):
+        async with open_peer(slot, partial(make_parts, loop)) as host:
             host.on_start.append(joined)
-            host.make_stepping = make_stepping
-            await host.run(transport, listening)
+            host.control.stepping = make_stepping(host.transport)
+            await host.run(listening)
 
 
 def _report_others(host: Peer, loop: LoopLink, before: int) -> None:

@@ -9,11 +9,10 @@ from typing import TYPE_CHECKING, Any, cast
 
 from grapevine.exit_codes import Fatal
 from grapevine.gossip.algorithm import Algorithm, RoundBroken
-from grapevine.gossip.broadcast import Broadcast
+from grapevine.gossip.broadcast import BroadcastLinks
 from grapevine.gossip.closing import ClosingPolicy
 from grapevine.gossip.coordination import MAY_END_ROUND, Closed, Coordination
 from grapevine.gossip.effects import AddUp, ComputePart, Inbox, Publish
-from grapevine.gossip.frames import Frame, encode
 from grapevine.gossip.host import (
     Action,
     Advance,
@@ -79,7 +78,6 @@ class SimPeer:
         if self.host.views is not None:
             self.host.views.assume_all()
         self._simulation = simulation
-        self._broadcast = cast(Broadcast, algorithm.broadcast)  # used only if the algorithm has one
         self._events = simulation.event_queue
         self._linked = simulation.linked_peers(peer)
         self._params = algorithm.state.params  # [d], at which the gradients of the round are computed
@@ -87,7 +85,12 @@ class SimPeer:
         self._wait: WaitForChange | WaitForExchanges | None = None  # the action that an event can end
         self._timers: list[float] = []  # the times of the scheduled calls of `_on_timer`, the earliest one last
         self._exchanges_end_at = 0.0  # the latest end of an exchange
-        self._next_tick_at = self._next_view_at = math.inf
+        self._next_view_at = math.inf
+        self._broadcast: BroadcastLinks | None = None
+        if algorithm.broadcast is not None:
+            self._broadcast = BroadcastLinks(
+                algorithm.broadcast, self._send_frame, lambda: self._events.now, self._schedule_tick
+            )
 
     @property
     def round(self) -> int:
@@ -149,8 +152,8 @@ class SimPeer:
             ends_at = self.device.hold(now)
             self._events.call_at(ends_at, self.resume_round, ends_at > now)
         elif isinstance(action, Publish):
-            self._broadcast.publish(action.message, now)
-            self._send_frames()
+            assert self._broadcast is not None
+            self._broadcast.publish(action.message)
             return Inbox({})
         elif isinstance(action, CatchUp):
             self._catch_up(action)
@@ -302,29 +305,21 @@ class SimPeer:
 
     # the broadcast of the algorithm
 
-    def _send_frames(self) -> None:
-        broadcast, now = self._broadcast, self._events.now
-        for j, frame in broadcast.take_frames():
-            num_bytes = len(encode(frame))
-            self.bytes_sent += num_bytes
-            arrives_at = self._simulation.network.vector_arrival(self.peer, j, num_bytes, now)
-            self._events.call_at(arrives_at, self._simulation.peers[j].receive_frame, self.peer, frame, num_bytes)
-        if broadcast.next_at < self._next_tick_at:
-            self._next_tick_at = max(broadcast.next_at, now)
-            self._events.call_at(self._next_tick_at, self._tick, self._next_tick_at)
+    def _send_frame(self, peer: int, data: bytes) -> None:
+        if not self.has_stopped:
+            self.bytes_sent += len(data)
+            arrives_at = self._simulation.network.vector_arrival(self.peer, peer, len(data), self._events.now)
+            self._events.call_at(arrives_at, self._simulation.peers[peer].receive_frame, self.peer, data)
 
-    def _tick(self, when: float) -> None:
-        if when == self._next_tick_at and not self.has_stopped:
-            self._next_tick_at = math.inf
-            self._broadcast.tick(when)
-            self._send_frames()
+    def _schedule_tick(self, when: float, tick: Callable[[], None]) -> None:
+        if not self.has_stopped:
+            self._events.call_at(when, tick)
 
-    def receive_frame(self, sender: int, frame: Frame, num_bytes: int) -> None:
-        if self.has_stopped or sender not in self._linked:
-            return
-        self.bytes_received += num_bytes
-        self._broadcast.receive(sender, frame, self._events.now)
-        self._send_frames()
+    def receive_frame(self, sender: int, data: bytes) -> None:
+        if self._broadcast is not None and not self.has_stopped and sender in self._linked:
+            self.bytes_received += len(data)
+            fault = self._broadcast.receive(sender, data)
+            assert not fault, fault
 
     # control messages and links
 
@@ -370,11 +365,8 @@ class SimPeer:
         if self.has_stopped:
             return
         self.coordination.link_up(other, 0, self._events.now)
-        if self.sharing is not None:
-            self.sharing.link_up(other)
-        if self.algorithm.broadcast is not None:
-            self._broadcast.link_up(other)
-            self._send_frames()
+        if (protocol := self.sharing or self._broadcast) is not None:
+            protocol.link_up(other)
         if self.host.views is not None:
             self._members_changed()
 
@@ -382,11 +374,8 @@ class SimPeer:
         if self.has_stopped:
             return
         self.coordination.link_down(other, self._events.now)
-        if self.sharing is not None:
-            self.sharing.link_down(other)
-        if self.algorithm.broadcast is not None:
-            self._broadcast.link_down(other)
-            self._send_frames()
+        if (protocol := self.sharing or self._broadcast) is not None:
+            protocol.link_down(other)
         if self.host.views is not None:
             self.host.views.is_assumed = False
         self.carrier.link_down(other)

@@ -6,7 +6,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Self, TypeVar
 
 import grpc
 import grpc.aio
@@ -123,6 +123,12 @@ class PeerClient:
         channel, self._channel = self._channel, None
         if channel is not None:
             await channel.close()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
 
     async def _call(self, method: str, request: Message, reply: type[Reply], timeout: float) -> Reply:
         """Send a request to the peer and return its answer. Only for requests with a single answer message. Raises PeerUnreachable."""

@@ -737,7 +737,7 @@ Global___Trace: _TypeAlias = Trace  # noqa: Y015
 
 @_typing.final
 class Part(_message.Message):
-    """A part of a message that an algorithm sends to one neighbour (peer/gossip/frames.py). The parts of a message follow each other."""
+    """A part of a message that an algorithm sends to one neighbour (peer/gossip/broadcast.py). The parts of a message follow each other."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

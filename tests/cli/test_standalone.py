@@ -69,8 +69,8 @@ class Host:
 
 async def test_a_failed_evaluation_of_the_target_ends_the_peer_with_a_report(monkeypatch: pytest.MonkeyPatch) -> None:
     @asynccontextmanager
-    async def open_peer(*_: object) -> AsyncIterator[tuple[Host, None]]:
-        yield Host(), None
+    async def open_peer(*_: object) -> AsyncIterator[Host]:
+        yield Host()
 
     monkeypatch.setattr(standalone, "open_peer", open_peer)
     config = validated({"target_loss": 0.1, "eval_every": 0.001, "save": "none"})

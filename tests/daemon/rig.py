@@ -52,19 +52,17 @@ class Rig:
     over: str = "memory"
     network: MemoryNetwork = field(default_factory=MemoryNetwork)
     peers: list[Peer] = field(default_factory=list)
-    transports: list[Transport] = field(default_factory=list)
     configs: dict[int, Config] = field(default_factory=dict)
     _addresses: dict[int, str] = field(default_factory=dict)
 
+    @property
+    def transports(self) -> list[Transport]:
+        return [peer.transport for peer in self.peers]
+
     def build(self) -> Rig:
         torch.set_num_threads(1)  # as in the process of a peer
-        for i in range(self.config.peers):
-            peer = Peer(self.configs.get(i, self.config), i)
-            self.peers.append(peer)
-            if self.over == "memory":
-                self.transports.append(self.network.transport(peer.parts.identity, service=peer))
-            else:
-                self.transports.append(grpc_transport(peer))
+        make_transport = self.network.transport_of if self.over == "memory" else grpc_transport
+        self.peers += [Peer(self.configs.get(i, self.config), i, make_transport) for i in range(self.config.peers)]
         return self
 
     async def run(self, *, delays: Sequence[float] | None = None) -> list[PeerSummary]:
@@ -90,7 +88,7 @@ class Rig:
 
     async def _run(self, i: int, delay: float) -> PeerSummary:
         await asyncio.sleep(delay)
-        return await self.peers[i].run(self.transports[i], self.address_book)
+        return await self.peers[i].run(self.address_book)
 
     @property
     def address_book(self) -> Callable[[BoundPorts], Awaitable[Mapping[int, str]]]:

@@ -199,7 +199,7 @@ async def test_peers_without_a_link_to_a_lost_peer_also_see_that_it_is_lost() ->
     async with running(rig):
         await until(lambda: all(peer.state == "training" for peer in rig.peers))
         for i in (1, 3):
-            control = rig.peers[i]._control
+            control = rig.peers[i].control
             assert control is not None
             # As after a missed deadline; the next control message of peer 2 would make it alive again.
             control.coordination.mark_timed_out(2)

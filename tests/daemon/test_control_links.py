@@ -9,11 +9,9 @@ from typing import Any
 
 import pytest
 
-from grapevine.assembly import make_policy, make_schedule
 from grapevine.daemon.control_links import ControlLinks
-from grapevine.gossip.digest import Digest
+from grapevine.daemon.peer import Peer
 from grapevine.gossip.members import Member, State
-from grapevine.web.cluster_monitor import ClusterMonitor
 from tests.daemon.rig import config
 
 
@@ -29,18 +27,7 @@ class Links:
 
 
 def control_links(links: Any) -> ControlLinks:
-    nothing: Any = None
-    chosen = config(topology="ring")
-    return ControlLinks(
-        0,
-        make_schedule(chosen),
-        make_policy(chosen, 0),
-        links,
-        nothing,
-        ClusterMonitor(0, chosen, make_schedule(chosen), Digest),
-        payload_means_closed=False,
-        round_timeout=1.0,
-    )
+    return Peer(config(topology="ring"), 0, lambda _: links).control
 
 
 def linked(links: Links) -> ControlLinks:

@@ -29,9 +29,7 @@ async def fails(rig: Rig) -> Fatal:
 async def test_peers_that_train_another_model_refuse_each_other() -> None:
     rig = Rig(config(start_timeout=10.0))
     rig.build()
-    other = Peer(config(task="tests.daemon.tasks:Wider"), 3)
-    rig.peers[3] = other
-    rig.transports[3] = rig.network.transport(other.parts.identity)
+    rig.peers[3] = Peer(config(task="tests.daemon.tasks:Wider"), 3, rig.network.transport_of)
     fatal = await fails(rig)
     assert fatal.code is ExitCode.REFUSED
     assert "fingerprint" in fatal.sentence or "--task" in fatal.sentence
@@ -40,7 +38,7 @@ async def test_peers_that_train_another_model_refuse_each_other() -> None:
 @pytest.mark.skipif(torch.cuda.is_available(), reason="this machine has a GPU")
 async def test_a_missing_gpu_is_not_replaced_by_the_cpu() -> None:
     with pytest.raises(ConfigError, match=r"--device: torch .+ finds no CUDA device here"):
-        Peer(config(device="cuda"), 0)
+        Peer(config(device="cuda"), 0, grpc_transport)
 
 
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="this machine has no GPU")
@@ -64,7 +62,7 @@ async def test_peers_with_different_options_refuse_each_other_and_name_the_optio
 async def test_a_peer_that_never_appears_is_named() -> None:
     rig = Rig(config(start_timeout=0.3))
     rig.build()
-    del rig.peers[2], rig.transports[2]
+    del rig.peers[2]
     rig._addresses[2] = "memory:2"
     rig.peers = [peer for peer in rig.peers if peer.peer != 2]
     fatal = await fails(rig)
@@ -84,10 +82,9 @@ async def test_an_occupied_port_is_named() -> None:
         taken.listen()
         address = f"127.0.0.1:{taken.getsockname()[1]}"
         rig = Rig(config(peers=2), "grpc")
-        rig.build()
-        rig.transports[0] = grpc_transport(rig.peers[0], address)
+        peer = Peer(rig.config, 0, lambda peer: grpc_transport(peer, address))
         with pytest.raises(Fatal) as fatal:
-            await rig.peers[0].run(rig.transports[0], rig.address_book)
+            await peer.run(rig.address_book)
     assert fatal.value.code is ExitCode.PORT
     assert address in fatal.value.sentence
 
@@ -101,10 +98,9 @@ async def test_an_occupied_port_is_named() -> None:
 )
 async def test_an_address_of_another_machine_is_reported_as_such(listen: str, why: str) -> None:
     rig = Rig(config(peers=2), "grpc")
-    rig.build()
-    rig.transports[0] = grpc_transport(rig.peers[0], listen)
+    peer = Peer(rig.config, 0, lambda peer: grpc_transport(peer, listen))
     with pytest.raises(Fatal, match=why):
-        await rig.peers[0].run(rig.transports[0], rig.address_book)
+        await peer.run(rig.address_book)
 
 
 async def test_too_many_nan_chunks_in_a_row_end_the_peer_with_the_reason() -> None:
@@ -339,6 +335,6 @@ def test_invalid_options_are_refused() -> None:
 
 async def test_an_unknown_task_or_optimizer_is_refused_when_the_peer_is_built() -> None:
     with pytest.raises(TaskError, match="did you mean"):
-        Peer(validated({"task": "digitz"}), 0)
+        Peer(validated({"task": "digitz"}), 0, grpc_transport)
     with pytest.raises(TaskError, match="adam"):
-        Peer(config(optimizer="adaam"), 0)
+        Peer(config(optimizer="adaam"), 0, grpc_transport)

@@ -4,22 +4,20 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from typing import Any, cast
+from typing import cast
 from unittest.mock import Mock
 
 import pytest
 import torch
 
-from grapevine.assembly import make_policy, make_schedule
 from grapevine.daemon.control_links import ControlLinks
 from grapevine.daemon.exchanging import LinkCarrier, LinkExchange
-from grapevine.gossip.digest import Digest
+from grapevine.daemon.peer import Peer
 from grapevine.gossip.effects import Gather, Reply
 from grapevine.gossip.exchanges import Exchanger
 from grapevine.gossip.members import Member as Record
 from grapevine.gossip.members import State
 from grapevine.transport.base import ExchangeHandle, ExchangeKey, LossReason
-from grapevine.web.cluster_monitor import ClusterMonitor
 from tests.daemon.rig import config
 from tests.transport.rig import Member, Rig, loss_reasons
 
@@ -38,19 +36,9 @@ RECORD = Record(0, version=1, process=1, state=State.TRAINING)
 
 
 def control_links(member: Member, algorithm: str = "ad-psgd") -> ControlLinks:
-    """Return the `ControlLinks` of peer 1, which use the transport of `member`. No other parts of peer 1 exist."""
+    """Return the `ControlLinks` of peer 1, which use the transport of `member`. Peer 1 does not run."""
     chosen = config(algorithm=algorithm, peers=2, **({"head": 1} if algorithm == "sync-sgd" else {}))
-    nothing: Any = None
-    return ControlLinks(
-        1,
-        make_schedule(chosen),
-        make_policy(chosen, 1),
-        member.transport,
-        nothing,
-        ClusterMonitor(1, chosen, make_schedule(chosen), Digest),
-        payload_means_closed=False,
-        round_timeout=1.0,
-    )
+    return Peer(chosen, 1, lambda _: member.transport).control
 
 
 def make_exchanger(member: Member, algorithm: str = "ad-psgd") -> tuple[ControlLinks, Exchanger, asyncio.Event]:
@@ -64,7 +52,7 @@ def make_exchanger(member: Member, algorithm: str = "ad-psgd") -> tuple[ControlL
         if exchanger.update(exchange, 0.0):
             state_changed.set()
 
-    exchanger = Exchanger(Mock(), control.coordination, LinkCarrier(member.transport, control, on_change))
+    exchanger = Exchanger(Mock(), control.coordination, LinkCarrier(control, on_change))
     return control, exchanger, state_changed
 
 

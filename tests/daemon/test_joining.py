@@ -42,15 +42,15 @@ class Machines:
         """Start the peer with the number `slot`.
 
         listen: its address, if it is not the default one. values: options that get other values."""
-        peer = Peer(self.config.model_copy(update=values), slot)
-        transport = self.network.transport(peer.parts.identity, service=peer, listen=listen)
+        peer = Peer(self.config.model_copy(update=values), slot, lambda peer: self.network.transport_of(peer, listen))
 
         async def addresses(bound: BoundPorts) -> Mapping[int, str]:
             return {i: MemoryNetwork.address(i) for i in range(self.config.peers)} | {slot: bound.address}
 
         self.peers.append(peer)
-        self.transports.append(transport)
-        self.running.append(asyncio.create_task(peer.run(transport, addresses)))
+        assert isinstance(peer.transport, MemoryTransport)
+        self.transports.append(peer.transport)
+        self.running.append(asyncio.create_task(peer.run(addresses)))
         return peer
 
     async def until_rounds(self, number: int = 5) -> None:
@@ -90,8 +90,7 @@ def test_a_run_begins_without_a_machine_that_is_off_and_it_joins_later() -> None
         await machines.until_rounds()
         assert "with the model of peer" in late.resumed
         for peer in machines.peers:
-            assert peer._control is not None
-            assert all(peer._control.coordination.status(slot) is Status.ALIVE for slot in range(5))
+            assert all(peer.control.coordination.status(slot) is Status.ALIVE for slot in range(5))
         await machines.stop()
 
     run_in_virtual_time(scene())
@@ -174,8 +173,8 @@ def test_a_restarted_peer_may_have_another_address(slot: int) -> None:
         await machines.until_rounds()
         for peer in machines.peers:
             if peer.state == "training":
-                assert peer._neighbors.addresses[slot] == "memory:elsewhere"
-        assert set(moved._neighbors.wanted) == set(machines.transports[-1].linked())
+                assert peer.control.neighbors.addresses[slot] == "memory:elsewhere"
+        assert set(moved.control.neighbors.wanted) == set(machines.transports[-1].linked())
         await machines.stop()
 
     run_in_virtual_time(scene())
@@ -195,8 +194,7 @@ def test_a_second_process_for_a_slot_stops_and_the_run_continues(slot: int, capl
         assert ended.value.code is ExitCode.REFUSED
         await machines.until_rounds()
         for peer in machines.peers[:5]:
-            assert peer._control is not None
-            assert peer._control.coordination.members.own.incarnation == 0
+            assert peer.control.coordination.members.own.incarnation == 0
             assert not peer.runner.totals.edges_lost
             assert not peer.invitation().empty_slots
         await machines.stop()
@@ -283,8 +281,7 @@ def test_a_peer_waits_for_its_only_neighbor_if_another_machine_has_the_address()
         machines = Machines(peers=2)
         first = machines.start(0)
         await asyncio.sleep(1)
-        assert first._control is not None
-        first._control.on_refused(1, "peer", "another peer than the expected one answers at memory:1")
+        first.control.on_refused(1, "peer", "another peer than the expected one answers at memory:1")
         await asyncio.sleep(1)
         machines.start(1, listen="memory:elsewhere")
         await machines.until_rounds()
@@ -305,13 +302,12 @@ def test_a_new_process_waits_until_the_earlier_one_has_left() -> None:
         await machines.until_rounds()
         new = machines.start(0, listen="memory:elsewhere")
         await asyncio.sleep(0.8)
-        assert new._control is not None
-        assert {refused.field for refused in new._control.refusals.values()} == {"duplicate"}
+        assert {refused.field for refused in new.control.refusals.values()} == {"duplicate"}
         machines.peers[0].request_stop("a test")
         await machines.running[0]
         await machines.until_rounds()
         assert "with the model of peer" in new.resumed
-        assert new._control.coordination.members.own.incarnation == 1
+        assert new.control.coordination.members.own.incarnation == 1
         await machines.stop()
 
     run_in_virtual_time(scene())

@@ -286,7 +286,9 @@ async def evaluated(task: Task) -> tuple[float, dict[str, object]]:
     async def snapshot() -> tuple[int, torch.Tensor]:
         return 7, torch.zeros(evaluator._model.vector.numel())
 
-    evaluation = Evaluation(task, 0, 0.001, snapshot)
+    evaluation = Evaluation(
+        task, config(seed=0, eval_samples=0).model_copy(update={"metrics_eval_every": 0.001}), snapshot
+    )
     pause = await asyncio.to_thread(evaluation._evaluate, evaluator)
     peer: Any = SimpleNamespace(evaluation=evaluation, evaluated=evaluation.newest)
     return pause, {metric.name: metric.read(peer) for metric in METRICS if metric.read and "_eval" in metric.name}
@@ -321,7 +323,9 @@ async def test_a_model_that_is_not_available_in_time_is_evaluated_later(monkeypa
             raise
         return 7, torch.zeros(size)
 
-    evaluation = Evaluation(task, 0, 0.01, snapshot)
+    evaluation = Evaluation(
+        task, config(seed=0, eval_samples=0).model_copy(update={"metrics_eval_every": 0.01}), snapshot
+    )
     await evaluation.prepare()
     evaluation.start()
     async with asyncio.timeout(10):

@@ -14,7 +14,7 @@ import torch
 from grapevine.daemon.peer import Peer
 from grapevine.daemon.snapshots import Snapshots
 from grapevine.state.checkpoints import files_of
-from grapevine.state.snapshot import BadSnapshot, Snapshot
+from grapevine.state.snapshot import Snapshot, unpack
 from tests.daemon.rig import Rig, config, grpc_transport
 from tests.virtual.trainer import SwitchableTask
 
@@ -43,11 +43,10 @@ class Restarts:
         await asyncio.wait([task for task in asyncio.all_tasks() if task.get_name() == f"peer-{peer}"])
 
     def start(self, peer: int) -> tuple[Peer, asyncio.Task[object]]:
-        new = Peer(self.rig.config, peer)
         address = self.rig._addresses[peer]
-        transport = grpc_transport(new, address)
+        new = Peer(self.rig.config, peer, lambda new: grpc_transport(new, address))
         self.rig.peers[peer] = new
-        return new, asyncio.create_task(new.run(transport, self.rig.address_book))
+        return new, asyncio.create_task(new.run(self.rig.address_book))
 
     async def wait_for_others(self, peer: int) -> None:
         """Wait until each of the other peers has finished 10 more rounds."""
@@ -87,9 +86,9 @@ async def test_a_restarted_peer_continues_with_the_state_of_a_neighbour(
     assert new.status().samples_clock >= clock // 2
     assert new.status().round >= rounds - 2
     await asyncio.gather(*(_until_round(peer, peer.runner.totals.round + 15) for peer in run.rig.peers))
-    assert all(peer.runner._control.coordination.is_alive(RESTARTED) for peer in others)
+    assert all(peer.control.coordination.is_alive(RESTARTED) for peer in others)
     for peer, before in zip(others, exchanged, strict=True):
-        if RESTARTED in peer._neighbors.wanted:
+        if RESTARTED in peer.control.neighbors.wanted:
             assert peer.runner.exchanges.number[RESTARTED] > before + 5, (
                 "the restarted peer mixes with its neighbours again"
             )
@@ -122,7 +121,7 @@ async def test_a_joining_peer_has_the_optimizer_and_the_algorithm_state_of_a_nei
 
     async def restored(self: Snapshots, snapshot: Snapshot) -> None:
         await restore(self, snapshot)
-        live = self._live()
+        live = unpack((await self.take()).numpy().tobytes())
         received.append((snapshot, copy.deepcopy((live.optimizer, live.algorithm))))
 
     monkeypatch.setattr(Snapshots, "restore", restored)
@@ -166,8 +165,7 @@ async def test_a_peer_that_has_ended_its_training_refuses_a_snapshot_at_once() -
     rig = Rig(config(peers=2, max_rounds=1))
     await rig.run()
     async with asyncio.timeout(5):
-        with pytest.raises(BadSnapshot, match="training has ended"):
-            await rig.peers[0].snapshots.next()
+        assert await rig.peers[0].snapshots.next() is None
 
 
 async def test_a_joining_peer_keeps_its_checkpoints_of_a_later_state(tmp_path: Path) -> None:

@@ -18,7 +18,7 @@ from grapevine.transport.base import ExchangeKey, LossReason, Transport
 from grapevine.transport.exchange import byte_view
 from grapevine.transport.records import to_wire
 from grapevine.wire import gossip_pb2 as wire
-from tests.daemon.rig import Rig, config, grpc_transport
+from tests.daemon.rig import Rig, config
 from tests.daemon.tasks import Wide
 from tests.daemon.test_metrics import scrape
 from tests.transport.raw_client import RawClient
@@ -144,10 +144,8 @@ def build_rig() -> Rig:
     settings = config(
         peers=3, topology="complete", task="tests.daemon.test_slow_sender:Long", max_rounds=None, chunk_seconds=0.002
     )
-    created = Rig(settings, "grpc")
-    created.peers = [Peer(created.config, i) for i in range(3)]
-    created.transports = [grpc_transport(peer) for peer in created.peers[1:]]
-    created._addresses[0] = "127.0.0.1:9"
+    created = Rig(settings, "grpc").build()
+    created._addresses[0] = ""  # the others need not connect to it
     return created
 
 

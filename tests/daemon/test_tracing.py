@@ -16,6 +16,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
+from unittest import mock
 
 import pytest
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
@@ -47,16 +48,21 @@ def provider(exporter: SpanExporter, **options: Any) -> TracerProvider:
     return tracer_provider
 
 
+def build_traced(rig: Rig, providers: dict[int, TracerProvider]) -> Rig:
+    """Build the peers of a cluster. Those with a provider record their spans with it."""
+    spans = {peer: PeerSpans(one) for peer, one in providers.items()}
+    with mock.patch("grapevine.daemon.peer.open_tracing", lambda config, peer: spans.get(peer)):
+        return rig.build()
+
+
 async def run_traced(over: str = "grpc", **values: object) -> tuple[Rig, list[tuple[ReadableSpan, ...]]]:
     """Run three peers with tracing for ROUNDS rounds. Return the cluster, and the spans of each peer."""
-    rig = Rig(config(peers=3, max_rounds=ROUNDS, **values), over=over).build()
-    exporters = [InMemorySpanExporter() for _ in rig.peers]
-    for peer, exporter in zip(rig.peers, exporters, strict=True):
-        peer.spans = PeerSpans(provider(exporter))
+    exporters = [InMemorySpanExporter() for _ in range(3)]
+    rig = Rig(config(peers=3, max_rounds=ROUNDS, **values), over=over)
+    build_traced(rig, {peer: provider(exporter) for peer, exporter in enumerate(exporters)})
     await rig.run()
     for peer in rig.peers:
-        assert peer.spans is not None
-        await peer.spans.close()
+        await peer.close()
     return rig, [exporter.get_finished_spans() for exporter in exporters]
 
 
@@ -129,32 +135,23 @@ def test_span_ids_do_not_depend_on_the_seed_of_python() -> None:
 
 
 async def test_a_peer_with_tracing_trains_with_one_without() -> None:
-    rig = Rig(config(peers=2, max_rounds=ROUNDS), over="grpc").build()
     exporter = InMemorySpanExporter()
-    rig.peers[0].spans = PeerSpans(provider(exporter))
+    rig = build_traced(Rig(config(peers=2, max_rounds=ROUNDS), over="grpc"), {0: provider(exporter)})
     await rig.run()
     assert [peer.runner.totals.rounds for peer in rig.peers] == [ROUNDS] * 2
-    await rig.peers[0].spans.close()
+    await rig.peers[0].close()
     exchanges = with_name(exporter.get_finished_spans(), "exchange")
     assert len(exchanges) == ROUNDS
     assert not any(span.links for span in exchanges)
 
 
 async def test_the_id_of_a_span_that_is_not_sampled_is_not_sent() -> None:
-    rig = Rig(config(peers=2, max_rounds=2), over="memory").build()
-    exporter, sent = InMemorySpanExporter(), []
-    rig.peers[0].spans = PeerSpans(provider(exporter, sampler=ALWAYS_OFF))
-    opened = PeerSpans.exchange
-
-    def exchange(self: PeerSpans, *arguments: Any) -> None:
-        self.send = lambda *message: sent.append(message)
-        opened(self, *arguments)
-
-    with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(PeerSpans, "exchange", exchange)
+    exporter = InMemorySpanExporter()
+    rig = build_traced(Rig(config(peers=2, max_rounds=2)), {0: provider(exporter, sampler=ALWAYS_OFF)})
+    with mock.patch.object(rig.transports[0], "send_trace") as send_trace:
         await rig.run()
     assert not exporter.get_finished_spans()
-    assert not sent
+    send_trace.assert_not_called()
 
 
 async def test_span_ids_of_neighbours_are_checked_and_their_number_is_limited() -> None:

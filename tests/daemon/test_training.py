@@ -163,4 +163,4 @@ async def test_a_peer_has_one_receive_buffer_for_each_neighbor_in_all_rounds() -
     rig = Rig(config(algorithm="dpsgd", max_rounds=5))
     await rig.run()
     for peer in rig.peers:
-        assert peer.runner.num_inboxes == 2
+        assert len(peer.runner.carrier.inboxes) == 2

@@ -162,7 +162,7 @@ async def test_no_edge_is_lost_if_rounds_are_cut_short_and_vectors_compressed(al
             summary.samples + summary.samples_redone + summary.samples_nonfinite + summary.samples_abandoned
         )
     for peer in rig.peers:
-        assert peer.runner.num_inboxes <= 2
+        assert len(peer.runner.carrier.inboxes) <= 2
 
 
 @pytest.mark.parametrize(("algorithm", "wire"), [("dpsgd", "fp16"), ("ring-all-reduce", "bf16")])

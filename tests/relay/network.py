@@ -8,8 +8,7 @@ import random
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
-from grapevine.gossip.broadcast import Broadcast
-from grapevine.gossip.frames import Data, Frame, decode, encode
+from grapevine.gossip.broadcast import Broadcast, Data, Frame, decode, encode
 
 MODULUS = 1 << 64
 

@@ -8,8 +8,20 @@ from collections import deque
 
 import pytest
 
-from grapevine.gossip.broadcast import WINDOW, Broadcast, InvalidFrame
-from grapevine.gossip.frames import Ack, Data, Gap, Graft, Prune, Rank, Received, decode, encode
+from grapevine.gossip.broadcast import (
+    WINDOW,
+    Ack,
+    Broadcast,
+    Data,
+    Gap,
+    Graft,
+    InvalidFrame,
+    Prune,
+    Rank,
+    Received,
+    decode,
+    encode,
+)
 from tests.relay.network import Network
 
 ORIGIN = bytes(range(16))

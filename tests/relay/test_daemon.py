@@ -11,8 +11,8 @@ import torch
 from grapevine.daemon.peer import Peer
 from grapevine.exit_codes import Fatal
 from grapevine.gossip.algorithms.relay import RelaySGD
+from grapevine.gossip.broadcast import Data, encode
 from grapevine.gossip.digest import ALONE_ROUNDS
-from grapevine.gossip.frames import Data, encode
 from tests.daemon.rig import Rig, config
 from tests.daemon.test_joining import Machines, run_in_virtual_time
 from tests.daemon.test_metrics import scrape

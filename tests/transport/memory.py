@@ -10,6 +10,7 @@ import secrets
 from collections import deque
 from typing import Final, Protocol
 
+from grapevine.daemon.peer import Peer
 from grapevine.gossip.members import Member
 from grapevine.transport.base import Listener, Transport
 from grapevine.transport.client import PeerClient, PeerUnreachable
@@ -154,6 +155,10 @@ class MemoryNetwork:
         service: answers requests for the status and the training state of the peer.
         listen: the address of the peer. None: the default address."""
         return MemoryTransport(self, identity, service=service, listen=listen)
+
+    def transport_of(self, peer: Peer, listen: str | None = None) -> MemoryTransport:
+        """Return the transport for a new `Peer`."""
+        return self.transport(peer.parts.identity, service=peer, listen=listen)
 
     @staticmethod
     def address(peer: int) -> str:

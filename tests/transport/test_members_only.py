@@ -185,14 +185,15 @@ async def test_members_can_connect_while_the_cluster_changes_its_secret(grpc_rig
 
 
 async def test_a_client_distinguishes_a_wrong_secret_from_an_absent_peer(server: Member) -> None:
-    for address, keyring, error, sentence in (
-        (server.address, new_keyring(), NotAdmitted, "has another secret"),
-        ("127.0.0.1:1", KEYRING, PeerUnreachable, "no peer answers"),
-    ):
-        client = PeerClient(address, keyring.credentials())
-        with pytest.raises(error, match=sentence):
-            await client.status()
-        await client.close()
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))  # it does not listen
+        for address, keyring, error, sentence in (
+            (server.address, new_keyring(), NotAdmitted, "has another secret"),
+            (f"127.0.0.1:{closed.getsockname()[1]}", KEYRING, PeerUnreachable, "no peer answers"),
+        ):
+            async with PeerClient(address, keyring.credentials()) as client:
+                with pytest.raises(error, match=sentence):
+                    await client.status()
 
 
 async def test_the_client_reports_a_server_that_is_not_a_peer() -> None:

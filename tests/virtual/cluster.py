@@ -130,8 +130,9 @@ class VirtualCluster:
         return daemon
 
     def _make(self, i: int, process: Process) -> Daemon:
-        peer = Peer(self.schedule.config, i)
-        transport = Transport(self.network, peer.parts.identity, service=peer)
+        peer = Peer(self.schedule.config, i, lambda peer: Transport(self.network, peer.parts.identity, service=peer))
+        transport = peer.transport
+        assert isinstance(transport, Transport)
         transport.process = process
         daemon = Daemon(peer, transport, process, started_at=self.loop.time())
         count = peer.monitor.round
@@ -150,7 +151,7 @@ class VirtualCluster:
 
     async def _live(self, daemon: Daemon) -> PeerSummary:
         try:
-            return await daemon.peer.run(daemon.transport, self._addresses)
+            return await daemon.peer.run(self._addresses)
         finally:
             await daemon.peer.close()
 
@@ -399,7 +400,7 @@ class VirtualCluster:
         A peer can detect that another one is running only if a path of connections leads to it."""
         is_connected = self._is_connected()
         for i, daemon in self.current.items():
-            view = daemon.peer.runner._control.coordination
+            view = daemon.peer.control.coordination
             if is_connected and (away := {j: str(view.status(j)) for j in self.current if not view.is_alive(j)}):
                 raise InvariantViolated(f"peer {i} has a wrong status of running peers: {away}")
             if alive := [j for j in range(self.num_peers) if j not in self.current and view.is_alive(j)]:

@@ -40,14 +40,14 @@ def checkpoints(tmp_path_factory: pytest.TempPathFactory) -> Path:
 async def begin(config: Config, delays: list[float], rounds: int = 4) -> list[Peer]:
     """Start each peer after its delay. When all have trained for this number of rounds, stop them. Return the peers."""
     network = MemoryNetwork()
-    peers = [Peer(config, i) for i in range(PEERS)]
+    peers = [Peer(config, i, network.transport_of) for i in range(PEERS)]
 
     async def addresses(bound: BoundPorts) -> Mapping[int, str]:
         return {i: network.address(i) for i in range(PEERS)}
 
     async def live(peer: Peer) -> None:
         await asyncio.sleep(delays[peer.peer])
-        await peer.run(network.transport(peer.parts.identity, service=peer), addresses)
+        await peer.run(addresses)
 
     running = [asyncio.create_task(live(peer)) for peer in peers]
     async with asyncio.timeout(60):
@@ -81,7 +81,7 @@ def test_all_members_begin_with_the_same_state(seed: int, checkpoints: Path, tmp
         delays[rng.randrange(PEERS)] = TIMEOUT + rng.uniform(-0.2, 1.2)
     values = settings(folder, peers=PEERS, max_rounds=None, start_timeout=TIMEOUT, chunk_seconds=0.05)
     peers = run_peers(lambda loop: begin(config(**values), delays), seed)
-    clocks = {peer._control.coordination.members.own.start_clock for peer in peers if peer._control is not None}
+    clocks = {peer.control.coordination.members.own.start_clock for peer in peers}
     assert len(clocks) == 1, "there is one run"
     if not late:
         assert clocks == {choose_start(offers, common=True, parameter_server=None).samples_clock}

@@ -12,7 +12,7 @@ from unittest import mock
 import torch
 from torch import Tensor
 
-from grapevine.daemon import math_thread
+from grapevine.daemon import round_runner
 from grapevine.gossip.effects import Accumulated
 from grapevine.training.trainer import Trainer, _Work
 from tests.daemon.tasks import Linear
@@ -97,10 +97,10 @@ def run_peers(main: Callable[[VirtualLoop], Coroutine[Any, Any, T]], seed: int =
     off_loop: compute with vectors in another thread, as the daemon does with large models. In virtual time, this takes some milliseconds.
     """
     torch.set_num_threads(1)
-    inline = 0 if off_loop else math_thread.INLINE
+    inline = 0 if off_loop else round_runner.INLINE
     with (
         mock.patch("grapevine.daemon.peer_parts.Trainer", LoopTrainer),
-        mock.patch.object(math_thread, "INLINE", inline),
+        mock.patch.object(round_runner, "INLINE", inline),
         # The random numbers must be the same if a run is repeated.
         mock.patch("grapevine.gossip.algorithms.relay.token_bytes", random.Random(seed).randbytes),
     ):

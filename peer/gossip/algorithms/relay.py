@@ -20,10 +20,9 @@ from torch import Tensor
 
 from grapevine.gossip import relay_message
 from grapevine.gossip.algorithm import Algorithm, PeerState, RoundGenerator, Update
-from grapevine.gossip.broadcast import Broadcast
+from grapevine.gossip.broadcast import ORIGIN_BYTES, Broadcast, Data
 from grapevine.gossip.delivery import Delivery
 from grapevine.gossip.effects import Accumulate, Accumulated, Publish
-from grapevine.gossip.frames import ORIGIN_BYTES, Data
 from grapevine.gossip.relay_message import ModelChange
 from grapevine.gossip.relay_rule import Arrived, Relay, VectorSizes
 from grapevine.topology import RoundPlan
