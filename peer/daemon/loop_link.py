@@ -16,9 +16,8 @@ from torch import Tensor
 from grapevine.daemon.stepping import Stepping
 from grapevine.exit_codes import ExitCode
 from grapevine.loop import channel
-from grapevine.sharing.events import Begin, Donate, Ended, Event, Failed, Load, Result
-from grapevine.sharing.messages import Gradient, Origin, Plan
-from grapevine.sharing.parts import Part
+from grapevine.sharing.events import Begin, Donate, Ended, Event, Failed, Load, Pause, Result
+from grapevine.sharing.messages import Gradient, Origin
 from grapevine.training.accumulator import Samples
 
 #: Vectors with more elements are copied in a thread, so that they do not block the event loop.
@@ -49,7 +48,6 @@ class LoopLink:
         self._vectors: dict[int, Tensor] = {}
         self._state: Path | None = None  # the file with the state of another machine
         self._waiting: Tensor | None = None  # the vector for whose sum the loop waits
-        self._step = 0  # the number of the loop's next step
         self._copying: set[asyncio.Task[None]] = set()
 
     def run(self) -> None:
@@ -76,8 +74,8 @@ class LoopLink:
             self._on_finished(False)
             return
         match message:
-            case channel.Ready(after, whole_seconds, digest):
-                self.stepping.begin(after, None if digest is None else Origin(0, digest), whole_seconds)
+            case channel.Ready(after, whole_seconds, digest, num_elements):
+                self.stepping.begin(after, None if digest is None else Origin(0, digest), whole_seconds, num_elements)
             case channel.Memory(number, path, num_elements):
                 self._vectors[number] = _take(Path(path), num_elements, torch.float32)
             case channel.Step():
@@ -93,12 +91,12 @@ class LoopLink:
 
     def _add(self, step: channel.Step) -> None:
         self._waiting = vector = self._vectors[step.memory]
-        self._step += step.num_alone
-        self._num_samples += step.samples
-        self._seconds += step.seconds
-        gradient = Gradient(
-            self._step, step.about, step.seconds, step.samples, step.num_fetched, vector.numel(), vector=None
-        )
+        alone, steps = step.alone, self.stepping.steps
+        self._num_samples += step.samples + alone.samples
+        self._seconds += step.seconds + alone.seconds
+        self.stepping.count(*alone, step.loss)
+        number = steps.next_step + alone.num_steps
+        gradient = Gradient(number, step.about, step.seconds, step.samples, step.num_fetched, vector.numel(), None)
         self.stepping.add(gradient, vector, step.loss)
 
     # what the peer reads of its trainer
@@ -150,20 +148,20 @@ class LoopLink:
             channel.remove(self._state)
 
     def handle(self, event: Event) -> None:
+        steps = self.stepping.steps
         match event:
-            case Begin(plan, donates_to):
-                self.send(channel.Start(self._share(plan), bool(donates_to)))
-            case Result(done, num_behind):
-                self._step = done.after.step
-                alone_seconds = ALONE_SECONDS if self.stepping.steps.may_train_alone() else 0.0
-                share = self._share(done.plan)
-                self._answer(
-                    done.vector, channel.Summed(done.sum, share, num_behind, bool(done.donates_to), alone_seconds)
-                )
-            case Load(plan, step):
-                self._step = step
-                self.send(channel.Restore(str(self._state), self._share(plan)))
+            case Begin(donates_to):
+                self.send(channel.Start(steps.share, bool(donates_to)))
+            case Result(done):
+                alone_seconds = ALONE_SECONDS if steps.may_train_alone() else 0.0
+                share = None if done.plan is None else done.plan.share_of(steps.slot)
+                summed = channel.Summed(done.sum, share, steps.num_behind, bool(done.donates_to), alone_seconds)
+                self._answer(done.vector, summed)
+            case Load():
+                self.send(channel.Restore(str(self._state), steps.share))
                 self._state = None
+            case Pause(link_seconds):
+                self.send(channel.Resting(link_seconds))
             case Donate():
                 self.send(channel.Save())
             case Ended(has_model):
@@ -188,14 +186,6 @@ class LoopLink:
     async def _copy(self, vector: Tensor, waiting: Tensor, message: channel.Message) -> None:
         await asyncio.to_thread(waiting.copy_, vector)
         self.send(message)
-
-    def _share(self, plan: Plan | None) -> channel.Share | None:
-        """Return the part of this machine. It is empty if the machine has joined so late that the plan does not contain it yet."""
-        if plan is None:
-            return None
-        part = plan.parts.get(self._slot, Part(0.0, 0.0))
-        largest = max((each.stop - each.start for each in plan.parts.values()), default=1.0)
-        return channel.Share(part, plan.first, largest, len(plan.parts))
 
 
 def _take(path: Path, num_elements: int, dtype: torch.dtype) -> Tensor:

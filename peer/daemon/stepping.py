@@ -17,18 +17,17 @@ from torch import Tensor
 from grapevine.daemon.vector_sum import VectorSum, time_limit, wait_for
 from grapevine.gossip.closing import CloseReason
 from grapevine.gossip.effects import Accumulated
-from grapevine.sharing.events import Begin, Copy, Donate, Event, Failed, Load, Result, Transfer
+from grapevine.sharing.events import Begin, Copy, Donate, Event, Failed, Result, Transfer
 from grapevine.sharing.lead import OTHER_MODEL, SMALL_BYTES, weighted_mean
-from grapevine.sharing.messages import Close, Gradient, Message, Offer, Origin, Plan, decode, encode
+from grapevine.sharing.messages import Close, Done, Gradient, Message, Offer, Origin, decode, encode
 from grapevine.sharing.pace import Pace
-from grapevine.sharing.parts import Part
 from grapevine.sharing.steps import Steps
 from grapevine.transport.base import ExchangeKey, Transport
 
 log = logging.getLogger("grapevine.peer")
 
 #: States use the last phase of a step, after all exchanges of gradients.
-STATE_PHASE: Final = 1 << 20
+STATE_PHASE: Final = 1 << 30
 SEND_STATE: Final = "send the state"
 #: After the end of the training, a peer waits so many seconds for others that need its final state. It checks this after each pause.
 FINAL_SECONDS: Final = 60.0
@@ -63,7 +62,7 @@ class Stepping:
         self.pace = Pace()
         self.small_bytes = SMALL_BYTES
         self.num_new_steps = 0
-        self._asked_at, self._own_samples = 0.0, 0.0  # of the last gradient of the loop
+        self._asked: tuple[float, Gradient, int] | None = None  # when, with what, and after how many steps alone
         self._new_samples = self._new_losses = self._new_seconds = 0.0
         self._transport = transport
         self._loop = loop
@@ -105,9 +104,11 @@ class Stepping:
 
     # events of the loop
 
-    def begin(self, after: str, origin: Origin | None = None, whole_seconds: float = 0.0) -> None:
+    def begin(
+        self, after: str, origin: Origin | None = None, whole_seconds: float = 0.0, num_elements: int = 0
+    ) -> None:
         """The loop has a model and wants to begin. For the parameters, see `Steps.begin`."""
-        self.steps.begin(self.now, after, origin, whole_seconds)
+        self.steps.begin(self.now, after, origin, whole_seconds, num_elements)
         if whole_seconds:
             self.pace.whole_seconds.append(whole_seconds)
         self._handle()
@@ -116,13 +117,18 @@ class Stepping:
         """The loop has computed a gradient, and waits for the sum. vector: must not change before the event `Result`. loss: that of its
         part."""
         self._vector = vector
-        self._asked_at, self._own_samples = self.now, gradient.samples
-        self._new_samples += gradient.samples
-        self._new_seconds += gradient.seconds
-        self._new_losses += (loss or 0.0) * gradient.samples
+        self._asked = self.now, gradient, gradient.step - self.steps.next_step
+        self.count(0, gradient.samples, gradient.seconds, loss)
         is_small = vector.nbytes <= self.small_bytes
         self.steps.add(gradient._replace(vector=vector) if is_small else gradient, self.now)
         self._handle()
+
+    def count(self, num_steps: int, samples: float, seconds: float, loss: float | None) -> None:
+        """Add what the loop has computed to the next report."""
+        self.num_new_steps += num_steps
+        self._new_samples += samples
+        self._new_seconds += seconds
+        self._new_losses += (loss or 0.0) * samples
 
     def saved(self, state: Tensor) -> None:
         """Send the state of the loop, as bytes, to the machines that need it."""
@@ -184,17 +190,10 @@ class Stepping:
         """Send the messages of the protocol, and do what it demands."""
         if self._is_closed:
             return
-        steps = self.steps
-        while steps.outbox or steps.events:
-            messages, steps.outbox = steps.outbox, []
-            for peer, message in messages:
-                self._send(peer, message)
-            events, steps.events = steps.events, []
-            for event in events:
-                self._carry_out(event)
+        self.steps.drain(self._send, self._carry_out)
         if self._timer is not None:
             self._timer.cancel()
-        when = steps.next_at()
+        when = self.steps.next_at()
         self._timer = None if when is None else self._events.call_at(when, self._tick)
 
     def _send(self, peer: int, message: Message) -> None:
@@ -215,31 +214,31 @@ class Stepping:
                     self._copying.cancel()  # the state that it waits for is too old now
                 self._copying = self._spawn(self._copy(event), "copy the state")
                 return
-            case Begin(plan, donates_to):
+            case Begin(donates_to):
                 self._donates_to, self._state_of = donates_to, Origin()
-                self._use(plan)
-            case Load(plan):
-                self._use(plan)
             case Result(done) if not self._fits(done.vector):
                 event = Failed(OTHER_MODEL)
             case Result(done):
                 self._donates_to, self._state_of = done.donates_to, done.after
                 self.num_new_steps += 1
-                num_bytes = 0 if done.vector is None else done.vector.nbytes
-                self.pace.add(self.now - self._asked_at, self._own_samples, done.sum.weight, num_bytes)
-                self._use(done.plan)
+                self._measure(done)
                 self._on_change()
             case Donate(to):
                 self._donates_to = (*self._donates_to, to)
+        if not isinstance(event, Result) or event.done.plan is not None:
+            self.pace.use(self.steps.share)
         self._loop.handle(event)
 
     def _fits(self, mean: Tensor | None) -> bool:
         return mean is None or self._vector is None or mean.numel() == self._vector.numel()
 
-    def _use(self, plan: Plan | None) -> None:
-        if plan is not None:
-            largest = max(part.stop - part.start for part in plan.parts.values())
-            self.pace.use(plan.parts.get(self.steps.slot, Part(0.0, 0.0)), largest, len(plan.parts))
+    def _measure(self, done: Done) -> None:
+        assert self._asked is not None
+        asked_at, own, num_alone = self._asked
+        num_bytes = 0 if done.vector is None else done.vector.nbytes
+        self.pace.add(
+            (self.now - asked_at) / (1 + max(num_alone, 0)), own.samples, done.sum.weight, num_bytes, own.seconds
+        )
 
     def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
         task = asyncio.create_task(work, name=name)

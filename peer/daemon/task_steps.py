@@ -20,19 +20,16 @@ from grapevine.daemon.stepping import Stepping
 from grapevine.exit_codes import ExitCode, Fatal
 from grapevine.gossip.effects import Accumulated, AddUp, BatchGradient
 from grapevine.gossip.host import Stopped, Superseded
-from grapevine.sharing.contribution import Contribution
 from grapevine.sharing.events import Begin, Donate, Ended, Event, Failed, Load, Result
 from grapevine.sharing.lead import LOCAL_BYTES
-from grapevine.sharing.messages import Done, Gradient, Origin, Plan
-from grapevine.sharing.parts import WHOLE, Part
+from grapevine.sharing.messages import Done, Origin
 from grapevine.sharing.steps import Steps
+from grapevine.sharing.tasks import batch_gradient, gradient_of
 from grapevine.state.snapshot import BadSnapshot, unpack
 from grapevine.transport.base import Transport
 
 #: The state of all peers that begin the training together. They have the same model, so none of them has to copy it.
 START: Final = Origin()
-#: The kind of all gradients of a task, because it has only one optimizer.
-KIND: Final = "task"
 
 
 class TaskSteps:
@@ -61,9 +58,6 @@ class TaskSteps:
         self._stepping = control.stepping = Stepping(self._steps, transport, self, {}, control.state_changed.set)
         if is_local:
             self._stepping.small_bytes = LOCAL_BYTES
-        self._step = 0  # the number of the next step since the beginning of the training
-        self._num_behind = 0
-        self._part = WHOLE
         self._min_samples = min_samples
         self._done: Done | None = None  # the result of the step for which the round waits
         self._memory: Tensor | None = None  # for the state of another peer
@@ -88,23 +82,18 @@ class TaskSteps:
         await self.round_ended()
 
     def part(self, num_samples: int) -> slice:
-        """Return which samples of the next batch this peer computes. The result is empty if it is late, so that it catches up."""
-        if self._num_behind or self._steps.has_ended:
-            return slice(0, 0)
-        part = self._part.of(num_samples)
+        """Return which samples of the next batch this peer computes."""
+        part = self._steps.part(num_samples)
         return part if part.stop - part.start >= self._min_samples else slice(0, 0)
 
     async def add_up(self, effect: AddUp, part: Accumulated, seconds: float) -> BatchGradient:
         """Add up the gradients of all peers for this step. part, seconds: what this peer has computed, and how long that took.
 
-        Each peer sets its own bit in `Contribution.present`. So the sum says whose gradients it contains.
         Raises Superseded if this peer has copied the state of another one instead, and Stopped at the end of the training."""
-        vector, own = effect.gradient, 1 << self._control.peer
+        vector, self._done = effect.gradient, None
         num_exact = vector.numel() - min(self._runner.num_parameters, vector.numel())
-        about = Contribution(KIND, effect.weight, own, True, "", num_exact)
-        self._done = None
         self._stepping.add(
-            Gradient(self._step, about, seconds, part.num_samples, self._step + 1, vector.numel(), None), vector
+            gradient_of(self._steps, effect, part.num_samples, seconds, vector.numel(), num_exact), vector
         )
         while self._done is None:
             await self._wait()
@@ -114,7 +103,7 @@ class TaskSteps:
         done: Done = self._done
         if done.vector is not None:  # other peers may still receive this vector, and the optimizer may change it
             await self._runner.off_loop(partial(vector.copy_, done.vector))
-        return BatchGradient(vector, done.sum.weight, has_own=bool(done.sum.present & own))
+        return batch_gradient(self._steps, vector, done)
 
     async def round_ended(self) -> None:
         """Send the state of this peer to others that join after this step."""
@@ -163,17 +152,12 @@ class TaskSteps:
 
     def handle(self, event: Event) -> None:
         match event:
-            case Begin(plan, donates_to):
-                self._must_save = bool(donates_to)
-                self._follow(plan)
-            case Result(done, num_behind):
-                self._done, self._step, self._num_behind = done, done.after.step, num_behind
-                self._must_save = bool(done.donates_to)
-                self._follow(self._steps.plan)
-            case Load(plan, step):
-                self._state, self._memory = self._memory, None
-                self._step, self._num_behind = step, 0
-                self._follow(plan)
+            case Begin(donates_to):
+                self._has_begun, self._must_save = True, bool(donates_to)
+            case Result(done):
+                self._done, self._must_save = done, bool(done.donates_to)
+            case Load():
+                self._has_begun, self._state, self._memory = True, self._memory, None
             case Donate():
                 self._saving = asyncio.create_task(self._save(), name="save the final state")
             case Ended():
@@ -181,9 +165,3 @@ class TaskSteps:
             case Failed(sentence):
                 self._fatal = Fatal(ExitCode.REFUSED, f"peer {self._control.peer}: {sentence}")
         self._control.state_changed.set()
-
-    def _follow(self, plan: Plan | None) -> None:
-        """Compute the part that this plan contains for this peer."""
-        self._has_begun = True
-        if plan is not None:
-            self._part = plan.parts.get(self._control.peer, Part(0.0, 0.0))

@@ -3,24 +3,24 @@
 Each machine adds up one part of the vector: it receives this part from all others, and sends them the mean. So every machine sends and
 receives about two vectors, no matter how many machines there are, and needs only two exchanges with each of them.
 
-On slow links, the vectors are sent with 8 bits for each value. What the rounding loses is added to the next vector (error feedback), both
-where a gradient is sent and where the mean is sent. The last elements of the vector, which are no gradients, are never rounded.
+On slow links, both the gradients and the means are rounded. This takes about as long as the link needs. So the vector is cut into
+segments, and one of them travels while the next one is rounded.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Collection, Mapping
-from typing import Final
+from collections.abc import Callable, Collection, Mapping
+from itertools import pairwise
+from typing import Final, NamedTuple
 
 import torch
 from torch import Tensor
 
-from grapevine.gossip.compression import WireFormat, pieces, wire_format
-from grapevine.gossip.wire_dtype import WireDtype
 from grapevine.sharing.lead import weighted_mean
 from grapevine.sharing.messages import Close
+from grapevine.sharing.rounding import Rounded
 from grapevine.transport.base import ExchangeHandle, ExchangeKey, LossReason, Transport
 
 #: An exchange fails after so many seconds, and one more for each of so many bytes.
@@ -33,44 +33,46 @@ MIN_SECONDS: Final = 1.0
 NUM_LAST: Final = 10
 #: So long a sum waits until late machines have received the last one.
 LATE_SECONDS: Final = 0.5
+#: A rounded vector has a segment for each of so many elements, but not more than the limit.
+SEGMENT_ELEMENTS: Final = 1 << 21
+MAX_SEGMENTS: Final = 8
+#: The errors of the rounding are kept for so many sizes of vectors, for instance those of several optimizers.
+MAX_SIZES: Final = 4
 
 
-class Rounded:
-    """One part of a vector, as it is sent with fewer bits. exact: how many elements at its end are not rounded.
+class _Segment:
+    """A range of the vector, with one part for each owner. exact_from: the elements from this index on are never rounded."""
 
-    error: what the last rounding has lost."""
+    def __init__(self, whole: slice, owners: list[int], exact_from: int, *, is_rounded: bool) -> None:
+        self.is_rounded = is_rounded
+        self.parts = dict(zip(owners, _split(whole, len(owners)), strict=True))
+        self.rounded = {
+            owner: Rounded(part.stop - part.start, max(part.stop - max(exact_from, part.start), 0))
+            for owner, part in self.parts.items()
+            if is_rounded
+        }
 
-    def __init__(self, wire: WireFormat, size: int, exact: int) -> None:
-        self._wire = wire
-        self._num_rounded = size - exact
-        self.num_bytes = wire.num_bytes(self._num_rounded) + 4 * exact
-        self.error = torch.zeros(self._num_rounded)
+    def encode(self, owner: int, vector: Tensor, *, reads_back: bool = False) -> Tensor:
+        part = vector[self.parts[owner]]
+        return self.rounded[owner].encode(part, reads_back=reads_back) if self.rounded else part
 
-    def encode(self, part: Tensor, *, reads_back: bool) -> Tensor:
-        """Return the bytes to send. reads_back: replace the part by the values that the receivers get."""
-        payload = torch.empty(self.num_bytes, dtype=torch.uint8)
-        code = payload[: self._wire.num_bytes(self._num_rounded)]
-        wanted = self.error.add_(part[: self._num_rounded])
-        self._wire.encode(wanted, code)
-        sent = torch.empty_like(wanted)
-        self._decode(code, sent)
-        wanted.sub_(sent)
-        if reads_back:
-            part[: self._num_rounded] = sent
-        payload[code.numel() :] = part[self._num_rounded :].contiguous().view(torch.uint8)
-        return payload
+    def payload_for(self, owner: int, part: Tensor) -> Tensor:
+        """Return memory in which a part is received. part: where its values belong."""
+        return torch.empty(self.rounded[owner].num_bytes, dtype=torch.uint8) if self.rounded else part
 
-    def decode(self, payload: Tensor, part: Tensor) -> None:
-        """Write the values of a received payload into `part`. Raises ValueError if they are invalid."""
-        code, exact = payload.split([self._wire.num_bytes(self._num_rounded), 4 * (part.numel() - self._num_rounded)])  # type: ignore[no-untyped-call]
-        if not self._wire.is_valid(code, self._num_rounded):
-            raise ValueError("invalid vector")
-        self._decode(code, part[: self._num_rounded])
-        part[self._num_rounded :] = exact.clone().view(torch.float32)
+    def decode(self, owner: int, payload: Tensor, part: Tensor) -> Tensor:
+        return self.rounded[owner].decode(payload, part) if self.rounded else payload
 
-    def _decode(self, code: Tensor, out: Tensor) -> None:
-        for start, stop in pieces(out.numel()):
-            self._wire.decode_piece(code, start, out[start:stop])
+
+class _Exchanges(NamedTuple):
+    """The exchanges for one segment in which this machine receives something, and the memory for it."""
+
+    handles: Mapping[int, ExchangeHandle]
+    payloads: Mapping[int, Tensor]
+
+
+class _Lost(Exception):
+    """The exchange with the machine in `args` has failed."""
 
 
 class VectorSum:
@@ -80,121 +82,118 @@ class VectorSum:
         self._slot = slot
         self._transport = transport
         self._total = torch.zeros(0)
-        self._sending: Mapping[int, ExchangeHandle] = {}  # exchanges with machines that only receive the sum
-        self._rounded: dict[tuple[int, int, int], Rounded] = {}  # for each part that is sent
-        self._kind: object = None  # of the last exchanges
-        self._seconds: deque[float] = deque(maxlen=NUM_LAST)  # how long they have taken
+        self._opened: list[tuple[ExchangeHandle, bool]] = []  # in the last sum, each with whether it receives
+        self._working: asyncio.Future[Tensor] | None = None  # in a thread
+        self._kind: object = None  # of the last sums
+        self._segments: dict[tuple[int, int], list[_Segment]] = {}  # for each size of the vector
+        self._waits: deque[float] = deque(maxlen=NUM_LAST)  # the longest one in each of the last sums
 
     async def add_up(self, close: Close, vector: Tensor | None) -> tuple[Tensor | None, int | None]:
         """Return (the mean of the vectors of all machines, None), or (None, a machine with which an exchange failed).
 
         vector: that of this machine; None if it only receives the mean. The result is valid until the next call."""
-        if self._sending:  # a late machine may still receive the last sum from this memory
-            await wait_for(self._sending, LATE_SECONDS)
-        size, owners = close.size[0], close.owners
-        if self._total.numel() < size:
-            self._total = torch.empty(size)
-        total = self._total[:size]
-        parts = dict(zip(owners, total.tensor_split(len(owners)), strict=True))
+        await self._end_last_sum()
+        if self._total.numel() < close.size[0]:
+            self._total = torch.empty(close.size[0])
+        total = self._total[: close.size[0]]
         try:
-            lost = None
-            if self._slot in parts:
-                assert vector is not None
-                lost = await self._reduce(close, vector, parts)
-            if lost is None:
-                lost = await self._distribute(close, parts)
+            await self._add_up(close, vector, total)
+        except _Lost as lost:
+            return None, lost.args[0]
         except ValueError:  # a vector was invalid, or an exchange of a later step has begun
-            lost = self._slot
-        return (total, None) if lost is None else (None, lost)
+            return None, self._slot
+        return total, None
 
-    async def _reduce(self, close: Close, vector: Tensor, parts: Mapping[int, Tensor]) -> int | None:
-        """Compute the mean of this machine's part."""
-        own = dict(zip(parts, vector.tensor_split(len(parts)), strict=True))
-        others = [owner for owner in parts if owner != self._slot]
-        send = {j: await self._encode(close, 0, j, own[j]) for j in others}
-        payloads = {j: self._buffer(close, self._slot, parts[self._slot]) for j in others}
-        lost = await self._exchange(close, 0, send, payloads)
-        if lost is None:
-            vectors = {
-                j: await self._decode(close, self._slot, payload, torch.empty_like(own[self._slot]))
-                for j, payload in payloads.items()
-            }
-            weights = {owner: close.weights[owner] for owner in parts}
-            vectors[self._slot] = own[self._slot]
-            await asyncio.to_thread(weighted_mean, vectors, weights, parts[self._slot])
-        return lost
+    async def _end_last_sum(self) -> None:
+        """Wait until nothing uses the memory of the last sum. Late machines may still receive it.
 
-    async def _distribute(self, close: Close, parts: Mapping[int, Tensor]) -> int | None:
-        """Send the mean of this machine's part to all others, and receive the other parts."""
-        send: dict[int, Tensor] = {}
-        if self._slot in parts:
-            payload = await self._encode(close, 1, self._slot, parts[self._slot])
-            send = {j: payload for j in (*close.weights, *close.receivers) if j != self._slot}
-        payloads = {j: self._buffer(close, j, part) for j, part in parts.items() if j != self._slot}
-        lost = await self._exchange(close, 1, send, payloads)
-        if lost is None:
-            for j, payload in payloads.items():
-                await self._decode(close, j, payload, parts[j])
-        return lost
+        If it has failed, its other exchanges end only now. Otherwise the other machines would report this one as lost."""
+        if self._working is not None and not self._working.done():
+            await asyncio.wait([self._working])
+        for receives, seconds in ((True, 0.0), (False, LATE_SECONDS)):
+            handles = [handle for handle, kind in self._opened if kind == receives and not handle.outcome.done()]
+            await wait_for(dict(enumerate(handles)), seconds)
+        self._opened.clear()
 
-    # formats
+    async def _add_up(self, close: Close, vector: Tensor | None, total: Tensor) -> None:
+        slot, segments = self._slot, self._segments_of(close)
+        is_owner, others = slot in close.owners, [j for j in close.owners if j != slot]
+        limit, waits = time_limit(4 * close.size[0]), [0.0]
+        if (
+            is_owner and self._waits
+        ):  # any other machine waits for both exchanges of the owners, and nobody waits for it
+            limit = min(max(PATIENCE * max(self._waits), MIN_SECONDS), limit)
 
-    def _format(self, close: Close, phase: int, owner: int, size: int) -> Rounded | None:
-        """Return how the part of this owner is sent; None: as it is."""
-        if close.wire == "fp32":
-            return None
-        is_last = owner == close.owners[-1]
-        exact = min(close.size[1], size) if is_last else 0
-        key = phase, owner, size
-        if key not in self._rounded:
-            if len(self._rounded) > 2 * len(close.owners) + 2:
-                self._rounded.clear()  # the machines have changed
-            self._rounded[key] = Rounded(wire_format(WireDtype.parse(close.wire)), size, exact)
-        return self._rounded[key]
+        async def received(exchanges: _Exchanges) -> Mapping[int, Tensor]:
+            clock = asyncio.get_running_loop().time
+            began = clock()
+            lost = await wait_for(exchanges.handles, limit)
+            waits.append(clock() - began)
+            if lost is not None:
+                raise _Lost(lost)
+            return exchanges.payloads
 
-    async def _encode(self, close: Close, phase: int, owner: int, part: Tensor) -> Tensor:
-        rounded = self._format(close, phase, owner, part.numel())
-        return part if rounded is None else await asyncio.to_thread(rounded.encode, part, reads_back=phase == 1)
+        gradients, means = deque[_Exchanges](), deque[_Exchanges]()
+        for number, segment in enumerate(segments if is_owner else ()):
+            assert vector is not None
+            send = {j: await self._work(segment.encode, j, vector, is_long=segment.is_rounded) for j in others}
+            receive = {j: segment.payload_for(slot, torch.empty_like(total[segment.parts[slot]])) for j in others}
+            gradients.append(self._exchange(close, number, send, receive))
+        for number, segment in enumerate(segments):
+            send = {}
+            if is_owner:
+                mean = await self._work(self._mean, close, segment, await received(gradients.popleft()), vector, total)
+                send = {j: mean for j in (*close.weights, *close.receivers) if j != slot}
+            receive = {j: segment.payload_for(j, total[segment.parts[j]]) for j in others}
+            means.append(self._exchange(close, MAX_SEGMENTS + number, send, receive))
+        for segment in segments:
+            for j, payload in (await received(means.popleft())).items():
+                await self._work(segment.decode, j, payload, total[segment.parts[j]], is_long=segment.is_rounded)
+        if is_owner:
+            self._waits.append(max(waits))
 
-    def _buffer(self, close: Close, owner: int, part: Tensor) -> Tensor:
-        """Return memory for the payload of a part. The mean can be received directly into the result."""
-        rounded = self._format(close, 1, owner, part.numel())
-        if rounded is not None:
-            return torch.empty(rounded.num_bytes, dtype=torch.uint8)
-        return torch.empty_like(part) if owner == self._slot else part
+    def _mean(
+        self, close: Close, segment: _Segment, payloads: Mapping[int, Tensor], vector: Tensor, total: Tensor
+    ) -> Tensor:
+        """Write the mean of this machine's part of a segment into `total`, and return what the others get."""
+        slot, part = self._slot, segment.parts[self._slot]
+        vectors = {j: segment.decode(slot, payload, torch.empty_like(total[part])) for j, payload in payloads.items()}
+        weighted_mean({**vectors, slot: vector[part]}, {j: close.weights[j] for j in close.owners}, total[part])
+        return segment.encode(slot, total, reads_back=True)
 
-    async def _decode(self, close: Close, owner: int, payload: Tensor, part: Tensor) -> Tensor:
-        """Return the vector in a payload. `part` is memory for it, which is used if the payload has another format."""
-        rounded = self._format(close, 1, owner, part.numel())
-        if rounded is None:
-            return payload
-        await asyncio.to_thread(rounded.decode, payload, part)
-        return part
-
-    # exchanges
-
-    async def _exchange(
-        self, close: Close, phase: int, send: Mapping[int, Tensor], receive: Mapping[int, Tensor]
-    ) -> int | None:
-        key = ExchangeKey(close.step + 1, 2 * close.attempt + phase)
-        handles = {
-            j: self._transport.exchange(j, key, send.get(j), receive.get(j), atomic=False)
-            for j in sorted({*send, *receive})
-        }
-        self._sending = {j: handle for j, handle in handles.items() if j not in receive}
-        awaited, limit = {j: handles[j] for j in receive}, time_limit(4 * close.size[0])
-        if self._slot not in close.owners:  # it waits for both exchanges of the others, and nobody waits for it
-            return await wait_for(awaited, limit)
-        if (kind := (close.size, close.wire, close.owners)) != self._kind:
+    def _segments_of(self, close: Close) -> list[_Segment]:
+        if (kind := (close.wire, close.owners)) != self._kind or len(self._segments) > MAX_SIZES:
             self._kind = kind
-            self._seconds.clear()
-        if len(self._seconds) > phase:
-            limit = min(max(PATIENCE * max(self._seconds), MIN_SECONDS), limit)
-        clock = asyncio.get_running_loop().time
-        began = clock()
-        lost = await wait_for(awaited, limit)
-        self._seconds.append(clock() - began)
-        return lost
+            self._segments.clear()
+        if close.size not in self._segments:
+            self._waits.clear()
+            (size, num_exact), is_rounded = close.size, close.wire != "fp32"
+            count = min(size // SEGMENT_ELEMENTS + 1, MAX_SEGMENTS) if is_rounded else 1
+            self._segments[close.size] = [
+                _Segment(part, close.owners, size - num_exact, is_rounded=is_rounded)
+                for part in _split(slice(0, size), count)
+            ]
+        return self._segments[close.size]
+
+    async def _work(self, function: Callable[..., Tensor], *args: object, is_long: bool = True) -> Tensor:
+        if not is_long:
+            return function(*args)
+        self._working = asyncio.ensure_future(asyncio.to_thread(function, *args))
+        return await asyncio.shield(self._working)
+
+    def _exchange(
+        self, close: Close, phase: int, send: Mapping[int, Tensor], receive: Mapping[int, Tensor]
+    ) -> _Exchanges:
+        key, handles = ExchangeKey(close.step + 1, 2 * MAX_SEGMENTS * close.attempt + phase), {}
+        for j in sorted({*send, *receive}):
+            handles[j] = self._transport.exchange(j, key, send.get(j), receive.get(j), atomic=False)
+            self._opened.append((handles[j], j in receive))
+        return _Exchanges({j: handles[j] for j in receive}, receive)
+
+
+def _split(whole: slice, count: int) -> list[slice]:
+    bounds = [whole.start + (whole.stop - whole.start) * i // count for i in range(count + 1)]
+    return [slice(*pair) for pair in pairwise(bounds)]
 
 
 def time_limit(num_bytes: int) -> float:

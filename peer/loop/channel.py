@@ -8,17 +8,19 @@ Messages are JSON. Vectors lie in memory that both processes use: in a file that
 from __future__ import annotations
 
 import contextlib
-import json
+import errno
 import mmap
 import os
+import shutil
 import socket
 import tempfile
 from multiprocessing.connection import Client, Connection
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, get_args
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
-from grapevine.sharing.contribution import Contribution, Sum, with_text
-from grapevine.sharing.parts import Part
+from grapevine.sharing.contribution import Contribution, Sum
+from grapevine.sharing.encoding import Encoding
+from grapevine.sharing.parts import Share
 
 if TYPE_CHECKING:
     import torch
@@ -46,11 +48,13 @@ class Enter(NamedTuple):
 class Ready(NamedTuple):
     """The loop has its model, and reads its first batch now. It waits for `Start` or `Restore`. after: the kind of its last gradient.
 
-    whole_seconds: the duration of a step with a whole batch. digest: identifies the state of the loop; None: unknown."""
+    whole_seconds: the duration of a step with a whole batch. digest: identifies the state of the loop; None: unknown.
+    num_elements: the size of its gradient; 0: the machine must not rest."""
 
     after: str
     whole_seconds: float
     digest: int | None
+    num_elements: int = 0
 
 
 class Memory(NamedTuple):
@@ -61,19 +65,26 @@ class Memory(NamedTuple):
     num_elements: int
 
 
+class Alone(NamedTuple):
+    """The steps that a loop has made without its daemon since its last message."""
+
+    num_steps: int = 0
+    samples: float = 0.0
+    seconds: float = 0.0
+
+
 class Step(NamedTuple):
     """The loop has computed the gradient of its part of a batch, and waits for the sum. memory: the number of the vector.
 
     seconds, samples: how long it has computed, and for how many samples. num_fetched: the number of the next batch that its data loader
-    will fetch. num_alone: how many steps the loop has made without the daemon since the last message. loss: of this machine's part, or
-    None."""
+    will fetch. loss: of this machine's part, or None."""
 
     memory: int
     about: Contribution
     seconds: float
     samples: float
     num_fetched: int
-    num_alone: int = 0
+    alone: Alone = Alone()
     loss: float | None = None
 
 
@@ -112,20 +123,10 @@ class Others(NamedTuple):
     num_others: int
 
 
-class Share(NamedTuple):
-    """The part of each batch that this machine computes, beginning with the batch number `first`. largest: the part of the fastest machine,
-    as a fraction of the batch. num_machines: how many machines make the steps."""
-
-    part: Part
-    first: int
-    largest: float
-    num_machines: int
-
-
 class Start(NamedTuple):
     """The loop may begin. saves: whether it must first send its state (`Saved`)."""
 
-    share: Share | None
+    share: Share
     saves: bool
 
 
@@ -145,7 +146,13 @@ class Restore(NamedTuple):
     """The loop must continue with the state in this file, and skip the step in which it is."""
 
     path: str
-    share: Share | None
+    share: Share
+
+
+class Resting(NamedTuple):
+    """The steps are faster without this machine. link_seconds: as in `Pause`."""
+
+    link_seconds: float
 
 
 class Save(NamedTuple):
@@ -191,36 +198,19 @@ class Computed(NamedTuple):
 
 
 _FromLoop: TypeAlias = Enter | Ready | Memory | Step | Saved | Finish | Interrupt
-_ToLoop: TypeAlias = Joined | Others | Start | Summed | Restore | Save | TrainingEnded | Left | DaemonFailed
+_ToLoop: TypeAlias = Joined | Others | Start | Summed | Restore | Resting | Save | TrainingEnded | Left | DaemonFailed
 Message: TypeAlias = _FromLoop | _ToLoop | Compute | Computed
-_KINDS: Final = {kind.__name__: kind for kind in get_args(Message)}
+_ENCODING: Final = Encoding[Message](Message)
 
 
 def send(connection: Connection, message: Message) -> None:
     """Send a message to the other process. Raises OSError if that process has ended."""
-    connection.send_bytes(json.dumps([type(message).__name__, *map(with_text, message)]).encode())
+    connection.send_bytes(_ENCODING.encode(message))
 
 
 def receive(connection: Connection) -> Message:
     """Wait for the next message of the other process. Raises EOFError or OSError if that process has ended."""
-    kind, *fields = json.loads(connection.recv_bytes())
-    match kind:
-        case Step.__name__:
-            about = Contribution(*fields[1])
-            fields[1] = about._replace(present=int(str(about.present), 16))
-        case Summed.__name__:
-            total = Sum(*fields[0])
-            fields[0], fields[1] = total._replace(present=int(str(total.present), 16)), _share(fields[1])
-        case Start.__name__:
-            fields[0] = _share(fields[0])
-        case Restore.__name__:
-            fields[1] = _share(fields[1])
-    message: Message = _KINDS[kind](*fields)
-    return message
-
-
-def _share(fields: list[Any] | None) -> Share | None:
-    return None if fields is None else Share(Part(*fields[0]), *fields[1:])
+    return _ENCODING.decode(connection.recv_bytes())
 
 
 def connect(address: tuple[str, int], key: bytes) -> Connection:
@@ -256,6 +246,8 @@ def make_file(num_bytes: int = 0) -> Path:
 
 
 def _make_file(folder: str | None, num_bytes: int) -> Path:
+    if num_bytes > shutil.disk_usage(folder or tempfile.gettempdir()).free:  # another machine can name any size
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
     descriptor, name = tempfile.mkstemp(prefix="grapevine-", dir=folder)
     try:
         with os.fdopen(descriptor, "wb") as file:

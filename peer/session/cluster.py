@@ -23,13 +23,14 @@ from torch import Tensor
 
 from grapevine.loop import channel
 from grapevine.loop.channel import (
+    Alone,
     DaemonFailed,
     Joined,
     Message,
     Others,
+    Resting,
     Restore,
     Save,
-    Share,
     Start,
     Summed,
     TrainingEnded,
@@ -40,8 +41,8 @@ from grapevine.session.gradients import Gradients
 from grapevine.session.local_steps import Averaging
 from grapevine.session.training_state import StateError
 from grapevine.sharing.contribution import Contribution, Sum
-from grapevine.sharing.pace import Pace
-from grapevine.sharing.parts import WHOLE
+from grapevine.sharing.pace import Pace, too_slow
+from grapevine.sharing.parts import Share
 from grapevine.state.snapshot import BadSnapshot, digest_tree, pack_tree, unpack_tree
 
 Optimizer: TypeAlias = torch.optim.Optimizer
@@ -55,7 +56,7 @@ PATIENT_SECONDS: Final = 1.0
 MAX_LATE: Final = 5
 #: If this machine trains alone, it makes steps without its daemon for so many times as long as it has waited for the last answer, at most
 #: for so many seconds. Machines that join wait for the end of this time.
-ALONE_FACTOR: Final = 20.0
+ALONE_FACTOR: Final = 100.0
 MAX_ALONE_SECONDS: Final = 5.0
 #: The result of a step that this loop must not make.
 SKIPPED: Final = Sum(0.0, 0, True, "")
@@ -107,12 +108,15 @@ class Cluster:
         self.on_first_step: Callable[[], object] = lambda: None
         self._has_begun = self._takes_part = self._has_ended = self._must_save = False
         self._num_sums = self._num_small = 0
-        self._kind = ""  # of the last vector
+        self._kind, self._num_elements = "", 0  # of the last vector
         self._num_threads = torch.get_num_threads()
         self._whole_seconds = 0.0  # the duration of the last step that this machine has made before it joined
         self._last_sum_at = 0.0
         self._alone_until = 0.0  # the loop makes steps without the daemon until this time
-        self._num_alone = self._num_late = 0
+        self._alone = Alone()
+        self._nothing: Tensor | None = None  # the vector of a step that only this machine makes
+        self._skips = self._has_rested = False
+        self._num_late = 0
         self._is_silent = whole_batches  # or if it has printed why batches can't be shared
         self._samples: float | None = None  # of a step, if the loop reports them
         self._loss: float | None = None
@@ -218,6 +222,9 @@ class Cluster:
     def _average(self, vector: Tensor, contribution: Contribution, num_whole: float) -> Sum | None:
         """Like `_exchange`, for the change of the model in several local steps. num_whole: the samples of these steps on all machines."""
         began = time.monotonic()
+        if began < self._alone_until:
+            self._count_alone(contribution.weight, began)
+            return None
         total = self._exchange(vector, contribution, began - self._computes_since)
         if total is not None and total.weight:
             self.pace.add_mean(time.monotonic() - began, self._local_steps, vector.nbytes)
@@ -232,7 +239,7 @@ class Cluster:
 
     def _add_up(self, vector: Tensor, contribution: Contribution, computed: float) -> Sum:
         own = Sum(contribution.weight, contribution.present, contribution.is_finite, contribution.settings)
-        self._num_sums, self._kind = self._num_sums + 1, contribution.kind
+        self._num_sums, self._kind, self._num_elements = self._num_sums + 1, contribution.kind, vector.numel()
         if self._num_sums == 1:
             self.on_first_step()
         if self._must_save:
@@ -242,6 +249,9 @@ class Cluster:
             self._whole_seconds, self._last_sum_at = now - self._last_sum_at, now
             if self._num_sums >= JOINS_AT_STEP:
                 self._begin()
+        if self._skips:
+            self._skips = False
+            return SKIPPED
         if self._has_ended:
             self._num_late += 1
             if self._num_late > MAX_LATE:
@@ -256,39 +266,52 @@ class Cluster:
         """Replace the vector by the weighted mean of those of all machines. Return None if this machine is alone.
 
         computed: how many seconds this machine has computed since the last exchange."""
-        if not self.is_connected or self._is_alone():
+        if not self.is_connected:
             return None
         contribution = contribution._replace(has_own_batch=self.batches.problem is not None)
         memory, samples = self._vectors[vector.data_ptr()], contribution.weight
-        num_fetched, num_alone, self._num_alone = self.batches.num_fetched, self._num_alone, 0
+        num_fetched, alone, self._alone, self._alone_until = self.batches.num_fetched, self._alone, Alone(), 0.0
         loss = self.gradients.loss if self._loss is None else self._loss
         asked_at = time.monotonic()
-        self._send(channel.Step(memory, contribution, computed, samples, num_fetched, num_alone, loss))
+        self._send(channel.Step(memory, contribution, computed, samples, num_fetched, alone, loss))
         total = self._wait_for_sum()
         now = self._computes_since = time.monotonic()
         if self._alone_until:  # so that the daemon takes only a small part of the time
             self._alone_until = max(self._alone_until, now + min(ALONE_FACTOR * (now - asked_at), MAX_ALONE_SECONDS))
         return total
 
-    def _is_alone(self) -> bool:
-        """Return whether this machine makes the next step without its daemon. If so, count this step."""
-        now = time.monotonic()
-        if now >= self._alone_until:
-            return False
-        self._num_alone += 1
-        self.steps += 1
-        self._computes_since = now
-        return True
-
-    def _add_alone(self, weight: float) -> bool:
+    def _add_alone(self, weight: float, kind: str) -> bool:
         """Return whether the gradient of this step stays on this machine. If so, count this step."""
         if self._local is None:
-            is_alone = self._is_alone()
+            is_alone = self._alone_until > 0 and self._step_alone(weight, kind)
         elif is_alone := self._takes_part and not self._has_ended and weight > 0:  # otherwise the step is skipped
             self._local.add(weight, self.batches.num_whole)
         if is_alone:
             self.pace.add(0.0, weight, weight if self._local is None else max(weight, self.batches.num_whole))
         return is_alone
+
+    def _step_alone(self, weight: float, kind: str) -> bool:
+        """Count a step while no other machine takes part. Return False if the loop must skip it.
+
+        From time to time, the daemon gets a step, so that machines can join after it. This needs no gradient: after a step without the
+        daemon, no other machine has the same model, so none can add to it."""
+        now = time.monotonic()
+        if now < self._alone_until or not self._alone.num_steps:
+            self._count_alone(weight, now)
+        else:
+            self._nothing = self.allocate(1) if self._nothing is None else self._nothing
+            self.gradients.loss = sum(map(float, self.gradients.whole_loss)) or None
+            own = Contribution(kind, weight, 1, True, "", num_made=self._num_sums)
+            self._skips = self._exchange(self._nothing, own, now - self._computes_since) is SKIPPED
+            self._report_pace()
+        self._num_sums += not self._skips
+        return not self._skips
+
+    def _count_alone(self, samples: float, now: float) -> None:
+        num_steps, before, seconds = self._alone
+        self._alone = Alone(num_steps + 1, before + samples, seconds + now - self._computes_since)
+        self.steps += 1
+        self._computes_since = now
 
     def _weight(self) -> float:
         samples = self.batches.samples_of_step()
@@ -330,7 +353,7 @@ class Cluster:
 
     def _use(self, share: Share | None) -> None:
         if share is not None:
-            self.pace.use(share.part, share.largest, share.num_machines)
+            self.pace.use(share)
             self.batches.use_part(share.part, share.first)
             if self.num_cores:
                 before, after = self._num_threads, self.num_cores
@@ -391,7 +414,7 @@ class Cluster:
             return
         self._send(channel.Saved(str(path)))
 
-    def _load(self, path: Path, share: Share | None) -> None:
+    def _load(self, path: Path, share: Share) -> None:
         """Continue with the state of another machine."""
         state = unpack_tree(path.read_bytes())
         channel.remove(path)
@@ -429,7 +452,8 @@ class Cluster:
         if self._has_begun or not self.is_connected:
             return
         self._has_begun = True
-        self._send(channel.Ready(self._kind, self._local_steps * self._whole_seconds, self._digest()))
+        size = self._num_elements if self.batches.problem is None else 0  # whole batches of its own always help
+        self._send(channel.Ready(self._kind, self._local_steps * self._whole_seconds, self._digest(), size))
         if self.num_others + 1 < self._min_peers and not self._connection.poll(PATIENT_SECONDS):
             print_notice(f"waiting until {self._min_peers} machines are connected, at most two minutes")
         while (message := self._receive()) is not None:
@@ -470,17 +494,24 @@ class Cluster:
                     raise ClusterError(message.sentence, message.code)
                 self._continue_alone(message.sentence)
                 return None
-            if not isinstance(message, Others):
+            if isinstance(message, Resting):
+                self._report_rest(message.link_seconds)
+            elif not isinstance(message, Others):
                 return message
-            if message.num_others != self.num_others:
+            elif message.num_others != self.num_others:
                 self.num_others = message.num_others
                 print_notice(f"connected to {_peers(self.num_others)} now")
+
+    def _report_rest(self, link_seconds: float) -> None:
+        if not self._has_rested:
+            self._has_rested = True
+            reason = too_slow(link_seconds) if link_seconds else "the steps are faster without it"
+            print_notice(f"this machine rests and gets the model later, because {reason}")
 
     def _continue_alone(self, reason: str) -> None:
         self.is_connected = False
         if self._has_begun:
-            self.batches.use_part(WHOLE, 0)
-            self.pace.use(WHOLE, 1.0, 1)
+            self._use(Share())
             print_notice(f"{reason}; the loop continues without the cluster")
 
 

@@ -63,6 +63,7 @@ class _Trained:
         self.settings = StepSettings()
         self.sum_settings: str | None = None
         self.vector: GradientVector | None = None
+        self.kind = ""  # as in `Contribution`
         self.modules: list[object] = []  # those that own the buffers in the vector
         self.handles: list[RemovableHandle] = []
 
@@ -101,8 +102,8 @@ class Gradients:
     num_whole: returns how many samples the batch of this step has on all machines together; 0: unknown.
     loss: the loss of the last whole batch, as this machine's part estimates it; None: unknown.
     whole_loss: the loss of the last whole batch, in several numbers if the step has accumulated batches.
-    is_alone: called with the weight of a gradient. Returns whether this machine makes the step without the others. Then nothing is done, so
-    that short steps are as fast as without this class.
+    is_alone: called with the weight and the kind of a gradient. Returns whether this machine makes the step without the others. Then
+    nothing is done, so that short steps are as fast as without this class.
     on_refusal: called with a sentence when the script creates an optimizer whose gradients can't be added up. From then on, there are no
     sums. So the script must compute whole batches itself."""
 
@@ -112,7 +113,7 @@ class Gradients:
         self.on_step: Callable[[Optimizer], object] = lambda _: None
         self.is_whole_process = False
         self.agreement: Agreement | None = None
-        self.is_alone: Callable[[float], bool] = lambda _: False
+        self.is_alone: Callable[[float, str], bool] = lambda *_: False
         self.on_refusal: Callable[[str], object] = lambda _: None
         self.num_whole: Callable[[], float] = lambda: 0.0
         self.loss: float | None = None
@@ -292,7 +293,7 @@ class Gradients:
             trained.num_seen = self._changes.num
             trained.is_summed = True
             weight = self._weight()
-            if self.is_alone(weight):
+            if self.is_alone(weight, trained.kind):
                 self.whole_loss, _ = self._losses.take(0.0, 0.0)
                 vector.mark()
                 return loss
@@ -322,7 +323,7 @@ class Gradients:
         if self.agreement is not None:
             self.agreement.write(vector.marks, vector.parameters)
         contribution = Contribution(
-            kind=f"{trained.number}-{vector.kind}",
+            kind=trained.kind,
             weight=weight,
             present=present,
             is_finite=is_finite,
@@ -355,6 +356,7 @@ class Gradients:
             buffers = self._buffers.of(_parameters(optimizer), everything)
             trained.modules = [buffer.module() for buffer in buffers]
             trained.vector = GradientVector(parameters, buffers, self._adder, isinstance(optimizer, SparseAdam))
+            trained.kind = f"{trained.number}-{trained.vector.kind}"
         return trained.vector
 
     def _watch(self, trained: _Trained, parameters: list[Tensor]) -> None:

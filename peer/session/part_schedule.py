@@ -3,12 +3,8 @@
 from __future__ import annotations
 
 from collections import deque
-from typing import Final
 
-from grapevine.sharing.parts import WHOLE, Part
-
-#: The part of a machine that computes no samples.
-EMPTY: Final = Part(0.0, 0.0)
+from grapevine.sharing.parts import EMPTY, WHOLE, Part
 
 
 class PartSchedule:

@@ -3,7 +3,9 @@ gradient of the whole batch."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, cast
+from typing import TYPE_CHECKING, NamedTuple, Protocol
+
+from grapevine.sharing.encoding import Amount, Bits, Number
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -24,13 +26,13 @@ class Contribution(NamedTuple):
     settings of the one with the most gradients apply."""
 
     kind: str
-    weight: float
-    present: int
+    weight: Amount
+    present: Bits
     is_finite: bool
     settings: str
-    num_exact: int = 0
+    num_exact: Number = 0
     has_own_batch: bool = False
-    num_made: int = 0
+    num_made: Number = 0
 
 
 class Sum(NamedTuple):
@@ -41,16 +43,10 @@ class Sum(NamedTuple):
     is_finite: whether all gradients were finite. Otherwise all machines must skip this step.
     settings: the settings that all machines use for this step."""
 
-    weight: float
-    present: int
+    weight: Amount
+    present: Bits
     is_finite: bool
     settings: str
-
-
-def with_text(value: Any) -> Any:
-    """Return a `Contribution` or a `Sum` for JSON: `present` is a hexadecimal text, because JSON can't have numbers of any length."""
-    is_with_bits = isinstance(value, Contribution | Sum)
-    return cast(Any, value)._replace(present=f"{value.present:x}") if is_with_bits else value
 
 
 class Adder(Protocol):

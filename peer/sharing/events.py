@@ -4,21 +4,19 @@ from __future__ import annotations
 
 from typing import NamedTuple, TypeAlias
 
-from grapevine.sharing.messages import Close, Done, Origin, Plan
+from grapevine.sharing.messages import Close, Done, Origin
 
 
 class Begin(NamedTuple):
     """The loop may begin with the model that it has. donates_to: the machines to which it must send its state before."""
 
-    plan: Plan | None
     donates_to: tuple[int, ...]
 
 
 class Result(NamedTuple):
-    """The result of the step in which the loop is. num_behind: how many more results are there already, because the loop is late."""
+    """The result of the step in which the loop is."""
 
     done: Done
-    num_behind: int
 
 
 class Transfer(NamedTuple):
@@ -36,10 +34,14 @@ class Copy(NamedTuple):
 
 
 class Load(NamedTuple):
-    """The loop must continue with the state that the host has received. Its gradient is dropped. step: its next step."""
+    """The loop must continue with the state that the host has received. Its gradient is dropped."""
 
-    plan: Plan | None
-    step: int
+
+class Pause(NamedTuple):
+    """The steps are faster without this machine, so its loop waits for long. link_seconds: how long its link needs for a gradient, if this
+    is the reason; otherwise 0."""
+
+    link_seconds: float
 
 
 class Donate(NamedTuple):
@@ -61,4 +63,4 @@ class Failed(NamedTuple):
     sentence: str
 
 
-Event: TypeAlias = Begin | Result | Transfer | Copy | Load | Donate | Ended | Failed
+Event: TypeAlias = Begin | Result | Transfer | Copy | Load | Pause | Donate | Ended | Failed

@@ -28,12 +28,14 @@ from grapevine.sharing.messages import (
     Message,
     Origin,
     Plan,
+    Probe,
     Refused,
+    Rest,
     Wake,
     Welcome,
 )
-from grapevine.sharing.parts import divide
-from grapevine.sharing.planning import Speeds, Team, Wire, choose, is_balanced
+from grapevine.sharing.parts import WHOLE, divide
+from grapevine.sharing.planning import USEFUL, Links, Speeds, Team, Wire, choose, is_balanced
 
 #: The usual duration of a step is the median of so many steps.
 STEPS_OF_DURATION: Final = 9
@@ -66,8 +68,10 @@ MAX_UNMATCHED: Final = 100
 OTHER_MODEL: Final = "the other machines train a different model; run the same script on all machines"
 #: How long a lead that has met another one waits for its answer.
 RIVAL_SECONDS: Final = 1.0
-#: How long a step waits for a machine that copies the state, if that machine could not follow before.
+#: How long a step waits for a machine that copies the state, if that machine could not follow before. On a slow link, it
+#: also waits as long as so many gradients with 8 bits need: weights and two moments of float32, and a reserve.
 HOLD_SECONDS: Final = 60.0
+HOLD_GRADIENTS: Final = 24
 
 
 class Machine:
@@ -96,7 +100,7 @@ class Lead:
     can_rest: whether machines rest if the steps are faster without them.
     outbox: the messages to send, each with the number of the machine.
     is_away: whether the loop of this machine makes steps alone, which the lead does not see. Other machines must not join then.
-    wire: chooses the format of large vectors.
+    wire: chooses the format of large vectors. too_far: as in `Plan`.
     can_donate: whether the loop of this machine can send its state before the first step. It can't while it waits for this step."""
 
     def __init__(
@@ -129,6 +133,8 @@ class Lead:
         self._num_unseen = 0  # steps that the loop of this machine has made alone since the last one
         self._speeds = Speeds()
         self._team = Team()
+        self._links = Links()
+        self.too_far: dict[int, float] = {}
         self.wire = Wire()
         self._exchanging = 0.0  # how long the next exchange of a large vector takes; 0: unknown
         self._closed_at = now
@@ -167,6 +173,9 @@ class Lead:
 
     # events
 
+    def probe(self, slot: int, probe: Probe, now: float) -> None:
+        self._links.add(slot, 0 if probe.vector is None else probe.vector.nbytes, probe.num_left, now)
+
     def join(self, slot: int, join: Join, now: float) -> None:
         """Handle a machine that wants to take part."""
         self._pending.pop(slot, None)
@@ -180,7 +189,10 @@ class Lead:
         if self._closing is not None and slot in self._closing.weights.keys() - self._have:
             self._repeat(slot, now)  # it has left the cluster for a moment, and will not report its sum
         last = self.last
-        if not self._has_started or join.origin is None or self.is_away:
+        self.too_far.pop(slot, None)
+        if self._is_too_far(slot, join):
+            self._send_away({slot: join})
+        elif not self._has_started or join.origin is None or self.is_away:
             self._pending[slot] = join
         elif join.origin == self.origin:
             self._add(slot, is_awaited=True)
@@ -198,6 +210,9 @@ class Lead:
         self._held.pop(slot, None)
         self._resting.discard(slot)
         self._speeds.forget(slot)
+        self._links.forget(slot)
+        self.too_far.pop(slot, None)
+        self._team.alone_seconds.pop(slot, None)
         if self.machines.pop(slot, None) is not None:
             self._team.reset()
         if self._closing is not None and slot in self._closing.weights:
@@ -276,14 +291,56 @@ class Lead:
         if self.slot not in self._pending or not is_enough:
             return
         self._has_started, self._opened_at = True, now
+        if not self._leave_out_far():
+            return
         others = tuple(slot for slot, join in self._pending.items() if join.origin != self.origin and slot != self.slot)
         later = {} if self.can_donate else {slot: self._pending.pop(slot) for slot in others}
-        self.plan = Plan(divide(dict.fromkeys(sorted(self._pending), 1.0)), 0)
+        self.plan = Plan(divide(dict.fromkeys(sorted(self._pending), 1.0)), 0, (), dict(self.too_far))
         for slot in self._pending:
             self._add(slot, is_awaited=True)
             donor = self.slot if slot in others else None
             self.outbox.append((slot, Welcome(self.origin, donor, self.plan, others if slot == self.slot else ())))
         self._pending = later
+
+    # slow links
+
+    def _link_seconds(self, slot: int, join: Join) -> float:
+        return self._links.seconds(slot, join.num_elements)
+
+    def _is_too_far(self, slot: int, join: Join) -> bool:
+        """Return whether a machine that joins late would make the steps slower. One that is faster alone than the others is welcome."""
+        seconds = self._link_seconds(slot, join)
+        self.wire.expect(4 * seconds, join.whole_seconds)
+        if not (seconds and self._can_rest and self._has_started and self.machines) or slot in self.machines:
+            return False
+        step = median(self._durations or [min(self._team.alone_seconds.values(), default=seconds)])
+        return seconds > step and join.whole_seconds > USEFUL * step
+
+    def _leave_out_far(self) -> bool:
+        """Before the first step, let machines rest whose links need longer than a step alone. If one of them is faster than the others
+        together, it trains alone instead. Return whether this lead continues."""
+        alone = {slot: join.whole_seconds for slot, join in self._pending.items()}
+        far = {
+            slot: join for slot, join in self._pending.items() if self._link_seconds(slot, join) > min(alone.values())
+        }
+        if not (far and self._can_rest and all(alone.values())):
+            return True
+        fastest = min(far, key=lambda slot: (far[slot].is_copy, alone[slot]))
+        if alone[fastest] > USEFUL / sum(1 / alone[slot] for slot in alone.keys() - far.keys()):
+            self._send_away(far)
+            return True
+        others = tuple(slot for slot in alone if slot != fastest)
+        plan = Plan({fastest: WHOLE}, 0, others, dict.fromkeys(others, self._link_seconds(fastest, far[fastest])))
+        self.outbox += [(slot, Rest(plan)) for slot in alone]
+        self._pending.clear()
+        return False
+
+    def _send_away(self, far: Mapping[int, Join]) -> None:
+        for slot, join in far.items():
+            self._pending.pop(slot, None)
+            self._resting.add(slot)
+            self.too_far[slot] = self._link_seconds(slot, join)
+            self.outbox.append((slot, Rest(Plan({self.slot: WHOLE}, 0, (slot,), {slot: self.too_far[slot]}))))
 
     def _go_back(self) -> None:
         """Continue with the newest state that a machine has, because none of them has the present one."""
@@ -305,8 +362,7 @@ class Lead:
         elif self._pending and self.machines.keys() <= self._pending.keys():
             self._go_back()
         elif closing is not None and self._have and (self._have >= closing.weights.keys() or now >= self._have_until):
-            if closing.attempt % ATTEMPTS_OF_LEAD == 0:  # otherwise the time includes the wait for a lost machine
-                self._exchanging = self.wire.add(closing.size[0], now - self._closed_at, now - self._opened_at)
+            self._exchanging = self.wire.add(closing.size[0], now - self._closed_at, now - self._opened_at)
             self._finish(None, now)
         elif closing is None and self._gradients:
             awaited = [slot for slot, machine in self.machines.items() if machine.is_awaited]
@@ -361,11 +417,11 @@ class Lead:
             weighted_mean(vectors, weights, mean)
             self._finish(mean, now)
         else:
-            self._closed_at = now
             # Another lead may have begun the same step, so each has its own numbers.
-            self._send_close(ATTEMPTS_OF_LEAD * (8 * self.term + self.slot % 8))
+            self._send_close(ATTEMPTS_OF_LEAD * (8 * self.term + self.slot % 8), now)
 
-    def _send_close(self, attempt: int) -> None:
+    def _send_close(self, attempt: int, now: float) -> None:
+        self._closed_at = now
         weights = {slot: self._gradients[slot].about.weight for slot in sorted(self._gradients)}
         receivers = tuple(slot for slot in self.machines if slot not in weights)
         first = next(iter(self._gradients.values()))
@@ -385,7 +441,7 @@ class Lead:
         attempt = self._closing.attempt + 1
         self._closing = None
         if any(gradient.about.weight for gradient in self._gradients.values()):
-            self._send_close(attempt)
+            self._send_close(attempt, now)
         elif self._gradients:
             self._finish(None, now)
 
@@ -409,7 +465,7 @@ class Lead:
             self._add(slot, is_awaited=False)
             self.outbox.append((slot, Welcome(after, donor, self.plan)))
             if join.waits and slot not in self._was_held:
-                self._held[slot] = now + HOLD_SECONDS
+                self._held[slot] = now + HOLD_SECONDS + HOLD_GRADIENTS * self._link_seconds(slot, join)
                 self._was_held.add(slot)
         self._gradients, self._closing, self._half_at = {}, None, None
         self._durations.append((now - self._opened_at) / (1 + self._num_unseen))
@@ -473,10 +529,10 @@ class Lead:
         speeds = self._speeds.of(present)
         resting = self._choose_team(speeds, now)
         speeds = {slot: speed for slot, speed in speeds.items() if slot not in resting}
-        if not resting and self.plan is not None and is_balanced(self.plan.parts, speeds):
+        if not resting and self.plan is not None and self.plan.too_far == self.too_far and is_balanced(parts, speeds):
             return None
         first = max(gradient.num_fetched for gradient in gradients.values())
-        self.plan = Plan(divide(speeds), first, resting)
+        self.plan = Plan(divide(speeds), first, resting, dict(self.too_far))
         return self.plan
 
     def _choose_team(self, speeds: Mapping[int, float], now: float) -> tuple[int, ...]:
@@ -488,6 +544,7 @@ class Lead:
             self._resting.clear()
             return ()
         exchanging, self._exchanging = self._exchanging, 0.0
+        self._team.at_most = sum(gradient.samples for gradient in self._gradients.values()) / max(speeds.values())
         if (
             not self._can_rest
             or (self._num_steps < FIRST_STEPS and not self._team.is_hopeless(exchanging))

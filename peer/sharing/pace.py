@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 import numpy as np
 from numpy import median
 
-from grapevine.sharing.parts import Part
+from grapevine.sharing.parts import Share
 
 #: The speed is that of so many steps at most. Medians ignore those with an evaluation.
 MAX_STEPS: Final = 1000
@@ -49,23 +49,25 @@ class Pace:
         self._own = self._all = 0.0  # samples
         self._part = self._largest = 1.0  # fractions of the batch: of this machine, and of the fastest one
         self._num_bytes = 0
+        self._link_seconds: tuple[float, ...] = ()
         self._steps: deque[_Step] = deque(maxlen=MAX_STEPS)
         self.whole_seconds: deque[float] = deque(maxlen=MAX_STEPS)
         self._first_at = self._last_at = self._changed_at = time.monotonic()
         self._has_news = False
 
-    def use(self, part: Part, largest: float, num_machines: int) -> None:
-        """Record that the parts have changed. largest: the part of the fastest machine."""
-        self._part, self._largest, self.num_making_steps = part.stop - part.start, largest, num_machines
-        if num_machines > self.num_machines:
+    def use(self, share: Share) -> None:
+        """Record that the parts have changed."""
+        self._part, self._largest = share.part.stop - share.part.start, share.largest
+        self.num_making_steps, self._link_seconds = share.num_machines, share.link_seconds
+        if (num_machines := share.num_machines + len(share.link_seconds)) > self.num_machines:
             self.num_machines, self._changed_at, self._has_news = num_machines, time.monotonic(), True
 
-    def add(self, waiting: float, own: float, total: float, num_bytes: int = 0) -> None:
+    def add(self, waiting: float, own: float, total: float, num_bytes: int = 0, computing: float | None = None) -> None:
         """Record that a gradient is complete. waiting: how many seconds this machine has waited for it. own, total: the samples of this
-        machine and of all. num_bytes: the size of the gradient."""
+        machine and of all. num_bytes: the size of the gradient. computing: seconds; None: all the other time since the last one."""
         self.num_steps += 1
         now = time.monotonic()
-        computing, self._last_at = now - waiting - self._last_at, now
+        computing, self._last_at = now - waiting - self._last_at if computing is None else computing, now
         if self.num_steps == 1:
             self._first_at = self._last_at  # the script has loaded its data and its model before
             return
@@ -127,6 +129,8 @@ class Pace:
         """Return why the machines are not much faster together than one of them. Empty if they are."""
         if self.num_machines == 1 or not self._steps or self.gain >= GOOD * self.num_machines:
             return ""
+        if self._link_seconds:
+            return too_slow(min(self._link_seconds))
         if self.num_gone:
             return f"{self.num_gone} of them left"
         computing, waiting = median([step[:2] for step in self._steps], axis=0)
@@ -136,3 +140,10 @@ class Pace:
         if self.num_making_steps < self.num_machines or waiting > WAITING * (computing + waiting):
             return f"the steps are too short ({1000 * (computing + waiting):.0f} ms); use larger batches"
         return "the batches are too small: a part of one takes almost as long as a whole one; use larger batches"
+
+
+def too_slow(link_seconds: float) -> str:
+    """Return the reason why a machine rests whose link needs so long for a gradient."""
+    return (
+        f"a link needs {link_seconds:.1f} s for a gradient, longer than a step; use a faster link, or --local-steps 16"
+    )

@@ -25,6 +25,21 @@ class Part(NamedTuple):
 
 #: The part of a machine that computes whole batches.
 WHOLE = Part()
+#: The part of a machine that computes no samples.
+EMPTY = Part(0.0, 0.0)
+
+
+class Share(NamedTuple):
+    """What one machine must know of a `Plan`. It computes this part of each batch, beginning with the batch number `first`.
+
+    largest: the part of the fastest machine, as a fraction of the batch. num_machines: how many machines make the steps.
+    link_seconds: for each machine whose link is too slow, how long this link needs for a gradient."""
+
+    part: Part = WHOLE
+    first: int = 0
+    largest: float = 1.0
+    num_machines: int = 1
+    link_seconds: tuple[float, ...] = ()
 
 
 def divide(speeds: Mapping[int, float]) -> dict[int, Part]:

@@ -6,6 +6,9 @@ single slow step does not count.
 **Number of machines.** To add up gradients takes time. If the steps are short, fewer machines can be faster, or one alone. This can't be
 calculated reliably, because each step also has a fixed cost, and processes on one computer disturb each other. So `Team` measures it: if
 much of a step is not computation, half of the machines work alone for a while. Then the faster team stays.
+
+**Slow links.** With a large model, a single exchange can cost more than all machines gain. So `Links` measures the link of a machine with a
+few bytes before this machine takes part.
 """
 
 from __future__ import annotations
@@ -16,6 +19,7 @@ from collections.abc import Collection, Iterable, Mapping
 from statistics import median
 from typing import Final
 
+from grapevine.sharing.messages import WireName
 from grapevine.sharing.parts import Part, divide
 
 #: The speed of a machine is the median of so many steps.
@@ -29,6 +33,8 @@ TEAM_STEPS: Final = 20
 TEAM_SECONDS: Final = 0.5
 FEW_STEPS: Final = 3
 FEW_SECONDS: Final = 5.0
+#: So many steps are enough if each of them is slower than a step of one machine alone.
+CLEAR_STEPS: Final = 5
 #: The first steps of a team do not count, because a new size of batches is slower at first.
 TEAM_WARM_UP: Final = 3
 #: One machine continues alone if a single exchange takes so many times as long as its whole step alone, and so many seconds at least.
@@ -38,13 +44,13 @@ HOPELESS_SECONDS: Final = 2.0
 #: are tried if more than a fraction of a step is not computation.
 USEFUL: Final = 0.7
 OVERHEAD: Final = 0.25
-#: A smaller team stays if a step takes at most this fraction of the time before.
+#: A smaller team stays if a step takes at most this fraction of the time before. One machine alone stays unless it is slower.
 GAIN: Final = 0.95
 #: After so many seconds, all machines take part again, because the conditions may have changed. The pause doubles each time, up to the
 #: limit. The others also get the present state then. If this has cost more than a second, the pause is so many times as long.
 RETRY_SECONDS: Final = 15.0
 MAX_RETRY_SECONDS: Final = 60.0
-RETRY_COST: Final = 20.0
+RETRY_COST: Final = 50.0
 #: To copy the state to one machine that has rested costs about as much as so many exchanges of a large vector.
 COPY_COST: Final = 10.0
 
@@ -56,6 +62,12 @@ STEPS_OF_WIRE: Final = 3
 WIRE_SECONDS: Final = 2.0
 #: Smaller vectors are always sent as they are. Their time consists of delays, which have nothing to do with their size.
 MIN_ROUNDED: Final = 1 << 18
+#: A link is measured if the gradient has so many elements, with so many messages of so many elements. After each rest, the messages are
+#: twice as large, up to the limit, because a connection over a long distance begins slowly.
+MIN_PROBED: Final = 1 << 21
+NUM_PROBES: Final = 8
+PROBE_ELEMENTS: Final = 1 << 15
+MAX_PROBE_ELEMENTS: Final = 1 << 18
 
 
 class Speeds:
@@ -89,6 +101,32 @@ class Speeds:
         return min(median(delays), MAX_DELAY) if delays else 0.0
 
 
+class Links:
+    """Measures how fast the lead receives bytes from each machine. In doubt, the result is too fast, so that a real exchange decides."""
+
+    def __init__(self) -> None:
+        self._num_bytes = 0  # from all machines, because they may share the link of the lead
+        self._began: dict[int, tuple[float, int]] = {}
+        self._rates: dict[int, float] = {}
+
+    def add(self, machine: int, num_bytes: int, num_left: int, now: float) -> None:
+        """Record a `Probe`. The first half of them does not count, because a connection begins slowly."""
+        self._num_bytes += num_bytes
+        if num_left == NUM_PROBES // 2:
+            self._began[machine] = now, self._num_bytes
+        elif not num_left and machine in self._began:
+            began, before = self._began.pop(machine)
+            self._rates[machine] = max(self._num_bytes - before, 1) / max(now - began, 1e-6)
+
+    def seconds(self, machine: int, num_elements: int) -> float:
+        """Return how long the machine needs at least to send a gradient with 8 bits for each value. 0: its link is not known to be slow."""
+        rate = self._rates.get(machine, math.inf)
+        return num_elements / rate if rate < SLOW_BYTES else 0.0
+
+    def forget(self, machine: int) -> None:
+        self._rates.pop(machine, None)
+
+
 def is_balanced(parts: Mapping[int, Part], speeds: Mapping[int, float]) -> bool:
     """Return whether all machines finish their parts at about the same time."""
     if parts.keys() != speeds.keys():
@@ -104,11 +142,13 @@ def is_balanced(parts: Mapping[int, Part], speeds: Mapping[int, float]) -> bool:
 class Team:
     """Finds out how many machines make steps fastest.
 
-    seconds: the median duration of a step, by the number of machines. alone_seconds: how long machines have needed for a step alone."""
+    seconds: the median duration of a step, by the number of machines. alone_seconds: how long machines have needed for a step alone.
+    at_most: an upper limit of this time, from the speed of the fastest machine."""
 
     def __init__(self) -> None:
         self.alone_seconds: dict[int, float] = {}
         self.seconds: dict[int, float] = {}
+        self.at_most = math.inf
         self._steps: list[tuple[float, float]] = []
         self._before: int | None = None  # the size of the larger team that is compared with the present one
         self._pause = RETRY_SECONDS
@@ -119,7 +159,7 @@ class Team:
 
     def is_hopeless(self, exchanging: float) -> bool:
         """Return whether exchanges that take so many seconds can't make the steps shorter, no matter how many machines take part."""
-        return exchanging > max(HOPELESS_SECONDS, HOPELESS * min(self.alone_seconds.values(), default=math.inf))
+        return exchanging > max(HOPELESS_SECONDS, HOPELESS * min([self.at_most, *self.alone_seconds.values()]))
 
     def add(
         self, size: int, num_all: int, seconds: float, computing: float, now: float, exchanging: float = 0.0
@@ -145,16 +185,18 @@ class Team:
         counted = self._steps[TEAM_WARM_UP:]
         measured = sum(each for each, _ in counted)
         num_enough, enough = (FEW_STEPS, FEW_SECONDS) if len(counted) < TEAM_STEPS else (TEAM_STEPS, TEAM_SECONDS)
-        if len(counted) < num_enough or measured < enough:
+        alone = min(self.alone_seconds.values(), default=math.inf)
+        is_clear = size > 1 and len(counted) >= CLEAR_STEPS and min(counted)[0] > alone
+        if not is_clear and (len(counted) < num_enough or measured < enough):
             return None
         duration = self.seconds[size] = median(each for each, _ in counted)
         overhead = 1 - median(each for _, each in counted) / duration
-        alone = min(self.alone_seconds.values(), default=math.inf)
         # a part of a batch can take almost as long as a whole one
         is_slow = duration > USEFUL * alone if self.alone_seconds else overhead > OVERHEAD
         self._steps.clear()
         before, self._before = self._before, None
-        if before is not None and duration > GAIN * self.seconds[before] and (size == 1 or duration <= alone):
+        gain = GAIN if size > 1 else 1.0
+        if before is not None and duration > gain * self.seconds[before] and (size == 1 or duration <= alone):
             return self._return_to(before)
         # If a smaller team was faster, an even smaller one may be, for instance if all processes share a few cores.
         if size > 1 and (is_slow or before is not None) and size // 2 not in self.seconds:
@@ -199,14 +241,20 @@ class Wire:
     measured."""
 
     def __init__(self, *, has_slow_links: bool = False) -> None:
-        self._name = "int8" if has_slow_links else "fp32"
+        self._name: WireName = "int8" if has_slow_links else "fp32"
         self._seconds: deque[tuple[float, float]] = deque(maxlen=STEPS_OF_WIRE)
         self._exact_seconds: float | None = None  # how long an exchange with `fp32` has taken
         self._is_decided = has_slow_links
 
-    def format(self, num_elements: int) -> str:
+    def format(self, num_elements: int) -> WireName:
         """Return the format of a vector with so many elements."""
         return self._name if num_elements >= MIN_ROUNDED else "fp32"
+
+    def expect(self, seconds: float, step_seconds: float) -> None:
+        """Begin with `int8` if an exchange with `fp32` would take too long. seconds: how long a slow link would need for it."""
+        if self._exact_seconds is None and not self._is_decided and seconds > max(WIRE_SECONDS, SENDING * step_seconds):
+            self._name, self._exact_seconds = "int8", seconds
+            self._seconds.clear()
 
     def add(self, num_elements: int, seconds: float, step_seconds: float) -> float:
         """Record how long the machines have exchanged vectors, and how long the whole step has taken. Return how many seconds the next

@@ -13,12 +13,14 @@ has made fewer steps joins the other one.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from typing import Final
 
+import torch
 from torch import Tensor
 
 from grapevine.sharing.election import Election
-from grapevine.sharing.events import Begin, Copy, Donate, Ended, Event, Failed, Load, Result, Transfer
+from grapevine.sharing.events import Begin, Copy, Donate, Ended, Event, Failed, Load, Pause, Result, Transfer
 from grapevine.sharing.lead import MAX_MISSED, Lead
 from grapevine.sharing.messages import (
     Close,
@@ -34,11 +36,14 @@ from grapevine.sharing.messages import (
     Message,
     Origin,
     Plan,
+    Probe,
     Refused,
+    Rest,
     Wake,
     Welcome,
 )
-from grapevine.sharing.planning import Wire
+from grapevine.sharing.parts import Share
+from grapevine.sharing.planning import MAX_PROBE_ELEMENTS, MIN_PROBED, NUM_PROBES, PROBE_ELEMENTS, Wire
 
 #: A lead is lost if it has sent nothing for so many seconds, although this machine waits for it. Each time that it was only slow, this
 #: time doubles, up to the limit. Each step multiplies it by the last number, so that it slowly returns.
@@ -55,8 +60,8 @@ MAX_KEPT_BYTES: Final = 1 << 29
 class Steps:
     """The steps of the machine `slot`.
 
-    outbox: the messages to send, each with the number of the receiver. events: what the host must do. The host empties both lists after
-    each call of a method.
+    outbox: the messages to send, each with the number of the receiver. events: what the host must do. The host calls `drain` after
+    each other method.
     lead: the number of the lead; None if there is none yet. leading: the state of the lead if this machine is the lead.
     origin: the state of the model after the last result that this machine has received. None before the start.
     is_member: whether this machine gets the results of the steps.
@@ -99,6 +104,9 @@ class Steps:
         self._is_resting = False  # the lead has decided that the steps are faster without this machine
         self._kind = ""  # of the last gradient of the loop
         self._whole_seconds = 0.0
+        self._num_elements = 0
+        self._probe_elements = PROBE_ELEMENTS
+        self._has_to_probe = True  # once for each lead, and after each rest
         self._waits = False  # the last copy took too long
         self._mine: Gradient | None = None  # the gradient for whose step the loop waits
         self._kept: deque[Done] = deque()
@@ -114,16 +122,51 @@ class Steps:
         self._rivals: set[int] = set()  # other leads that this one has met, and that have not answered yet
         self._loop_origin: Origin | None = None  # the state of the loop, which may lack the results in `_kept`
 
+    def drain(self, send: Callable[[int, Message], object], carry_out: Callable[[Event], object]) -> None:
+        """Pass on the messages and the events, also those that arise meanwhile."""
+        while self.outbox or self.events:
+            messages, self.outbox = self.outbox, []
+            for peer, message in messages:
+                send(peer, message)
+            events, self.events = self.events, []
+            for event in events:
+                carry_out(event)
+
     # the loop of this machine
 
-    def begin(self, now: float, after: str = "", origin: Origin | None = None, whole_seconds: float = 0.0) -> None:
-        """Take part from now on. The loop has a model, and waits for `Begin` or `Load`. after: as in `Join`.
+    @property
+    def next_step(self) -> int:
+        """The number of the step for which the loop computes."""
+        return 0 if self._loop_origin is None else self._loop_origin.step
 
-        origin: identifies the model. None if other machines may have a different one. whole_seconds: as in `Join`."""
+    @property
+    def num_behind(self) -> int:
+        """How many results the loop has not asked for yet, because it is late."""
+        return len(self._kept)
+
+    @property
+    def share(self) -> Share:
+        return Share() if self.plan is None else self.plan.share_of(self.slot)
+
+    def part(self, num_samples: int) -> slice:
+        """Return which samples of its next batch the loop computes. There are none if it is late, so that it catches up."""
+        return slice(0, 0) if self._kept or self.has_ended else self.share.part.of(num_samples)
+
+    def begin(
+        self,
+        now: float,
+        after: str = "",
+        origin: Origin | None = None,
+        whole_seconds: float = 0.0,
+        num_elements: int = 0,
+    ) -> None:
+        """Take part from now on. The loop has a model, and waits for `Begin` or `Load`.
+
+        origin: identifies the model. None if other machines may have a different one. The others: as in `Join`."""
         if origin is not None:
             self.origin = self._loop_origin = origin
         self._has_begun = self._is_waiting = True
-        self._kind, self._whole_seconds = after, whole_seconds
+        self._kind, self._whole_seconds, self._num_elements = after, whole_seconds, num_elements
         if self.has_ended:
             self._finish()
         elif self.lead is not None:
@@ -202,7 +245,7 @@ class Steps:
         if self._has_copy and self._is_waiting:
             self._has_copy = self._is_waiting = False
             self._mine, self._loop_origin = None, self._copied
-            self.events.append(Load(self.plan, self._copied.step if self._copied is not None else 0))
+            self.events.append(Load())
 
     def end(self, now: float) -> None:
         """Handle the normal end of the loop. The training is complete for all machines."""
@@ -255,7 +298,7 @@ class Steps:
                 self._meet(peer, message, now)
             case Join() if self.has_ended:
                 self.events.append(Donate(peer))
-            case Join() | Gradient() | Have():
+            case Join() | Probe() | Gradient() | Have():
                 self._pass_to_lead(peer, message, now)
             case Lost(term, step) if term == self.term:
                 self._election.add(peer, step)
@@ -264,7 +307,7 @@ class Steps:
                 self._receive_end(peer, message, now)
             case Complete():
                 self._complete.add(peer)
-            case Welcome() | Close() | Done() | Dropped() | Wake() | Refused() if peer == self.lead:
+            case Welcome() | Close() | Done() | Dropped() | Rest() | Wake() | Refused() if peer == self.lead:
                 self._follow_lead(message, now)
             case _:
                 pass  # a sign of life, or a message of an earlier lead
@@ -348,6 +391,7 @@ class Steps:
 
     def _follow(self, lead: int, term: int, now: float) -> None:
         self.lead, self.term, self.is_member, self._heard_at = lead, term, False, now
+        self._has_to_probe = True
         self._forget_sums()
         self._election.end()
         if self._has_begun:
@@ -360,7 +404,12 @@ class Steps:
             self._to_lead(End(self.slot), now)
             return
         self._heard_at = now
-        self._to_lead(Join(self.origin, self._kind, self._waits, self._whole_seconds, self._is_copy), now)
+        if self._num_elements >= MIN_PROBED and self.lead != self.slot and self._has_to_probe:
+            self._has_to_probe, useless = False, torch.zeros(self._probe_elements)
+            for num_left in reversed(range(NUM_PROBES)):
+                self._to_lead(Probe(num_left, useless), now)
+        join = Join(self.origin, self._kind, self._waits, self._whole_seconds, self._is_copy, self._num_elements)
+        self._to_lead(join, now)
 
     def _lose_lead(self, now: float) -> None:
         """Find a new lead, because this machine has lost the last one."""
@@ -400,6 +449,7 @@ class Steps:
         self.leading.can_donate, self.leading.wire = self._mine is None, Wire(has_slow_links=self._has_slow_links)
         if self.plan is not None:
             self.leading.plan = self.plan
+            self.leading.too_far = {far: seconds for far, seconds in self.plan.too_far.items() if far in self.links}
             self.leading.rest(self.links - self.plan.parts.keys())
         self._announce_lead()
         self._join(now)
@@ -425,6 +475,8 @@ class Steps:
         match message:
             case Join():
                 lead.join(peer, message, now)
+            case Probe():
+                lead.probe(peer, message, now)
             case Gradient():
                 lead.add(peer, message, now)
             case Have():
@@ -456,8 +508,13 @@ class Steps:
                 self._waits |= self._is_copying
                 self._lag_behind()
                 self._join_if_waiting(now)
+            case Rest(plan):
+                self._probe_elements = min(2 * self._probe_elements, MAX_PROBE_ELEMENTS)
+                if self.slot in plan.parts:
+                    self.plan = plan
+                self._change_team(plan, now)
             case Wake():
-                self._is_resting = False
+                self._is_resting, self._has_to_probe = False, True
                 if self._has_begun:
                     self._join(now)
             case Refused(sentence):
@@ -474,7 +531,7 @@ class Steps:
             self._send_gradient(now)
         elif self._is_waiting:
             self._is_waiting = False
-            self.events.append(Begin(self.plan, welcome.donates_to))
+            self.events.append(Begin(welcome.donates_to))
 
     def _receive_done(self, done: Done, now: float) -> None:
         if self._early:
@@ -515,6 +572,7 @@ class Steps:
         """Rest if the plan does not contain this machine. Take over the lead if the present one rests."""
         if self.slot in plan.resting:
             self._is_resting, self.is_member, self.leading = True, False, None
+            self.events.append(Pause(plan.too_far.get(self.slot, 0.0)))
         elif self.lead in plan.resting and self.slot == min(plan.parts):
             self._take_over(now)
 
@@ -538,7 +596,7 @@ class Steps:
 
     def _deliver(self, done: Done) -> None:
         self._mine, self._is_waiting, self._loop_origin = None, False, done.after
-        self.events.append(Result(done, len(self._kept)))
+        self.events.append(Result(done))
 
     def _send_gradient(self, now: float) -> None:
         assert self._mine is not None

@@ -1,6 +1,6 @@
 """Simulated peers that make the same steps, each with a part of every batch. They use the protocol of real peers (peer/sharing).
 
-peer/daemon/task_steps.py and peer/daemon/stepping.py do the same for real peers.
+This module only carries out what the protocol demands, in virtual time.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from torch import Tensor
 
 from grapevine.gossip.algorithms.shared_batch import SharedBatch
 from grapevine.gossip.closing import CloseReason
-from grapevine.gossip.effects import Accumulated, AddUp, BatchGradient, ComputePart
-from grapevine.sharing.contribution import Contribution
+from grapevine.gossip.effects import Accumulated, AddUp, ComputePart
 from grapevine.sharing.events import Begin, Copy, Donate, Ended, Load, Result, Transfer
 from grapevine.sharing.lead import SMALL_BYTES, weighted_mean
-from grapevine.sharing.messages import Close, Done, Gradient, Message, Origin
-from grapevine.sharing.parts import WHOLE, Part
+from grapevine.sharing.messages import Close, Done, Message, Origin
+from grapevine.sharing.rounding import Rounded, num_bytes_of
 from grapevine.sharing.steps import Steps
+from grapevine.sharing.tasks import batch_gradient, gradient_of
 from grapevine.sim.device import Device
 
 if TYPE_CHECKING:
@@ -104,15 +104,14 @@ class SharedSteps:
             int, float
         ] = {}  # when the last message to each peer arrives, because they keep their order
         self._tick_at: float | None = None
-        self._step = self._num_behind = 0
-        self._part = WHOLE
         self._computed = 0  # samples of the present part
         self._seconds = 0.0  # how long it took
         self._effect: AddUp | None = None
+        self._rounded: dict[bool, Rounded] = {}  # for the own gradient, and for the mean
         self._donates_to: tuple[int, ...] = ()
         self._copies_from: tuple[int, int | None] | None = None  # the peer, and the step of its state
         self._states: dict[int, tuple[int, CopiedState]] = {}  # received states with their steps, by sender
-        self._copied: tuple[int, CopiedState] | None = None
+        self._copied: CopiedState | None = None
 
     @property
     def _algorithm(self) -> SharedBatch:
@@ -132,8 +131,7 @@ class SharedSteps:
     def compute(self, effect: ComputePart) -> None:
         """Compute the part of this peer, and then continue the algorithm."""
         now, host = self._events.now, self._host
-        is_empty = self._num_behind or self.steps.has_ended
-        part = slice(0, 0) if is_empty else self._part.of(effect.num_samples)
+        part = self.steps.part(effect.num_samples)
         self._computed, self._seconds = part.stop - part.start, 0.0
         if not self._computed:
             host.resume_round(Accumulated(torch.zeros(0), 0, 0, 0.0, (), str(CloseReason.QUOTA)))
@@ -157,11 +155,8 @@ class SharedSteps:
         """Add up the gradients of all peers, and then continue the algorithm."""
         self._effect, vector = effect, effect.gradient
         num_bytes = self._environment.vector_bytes(vector)
-        about = Contribution("task", effect.weight, 1 << self._host.peer, True, "")
-        small = vector if num_bytes <= SMALL_BYTES else None
-        size = num_bytes // 4
-        gradient = Gradient(self._step, about, self._seconds, self._computed, self._step + 1, size, small)
-        self.steps.add(gradient, self._events.now)
+        gradient = gradient_of(self.steps, effect, self._computed, self._seconds, num_bytes // 4)
+        self.steps.add(gradient._replace(vector=vector if num_bytes <= SMALL_BYTES else None), self._events.now)
         self._handle()
 
     def round_ended(self) -> None:
@@ -196,15 +191,10 @@ class SharedSteps:
 
     def _handle(self) -> None:
         """Send the messages of the protocol, and do what it demands."""
-        steps = self.steps
-        while (steps.outbox or steps.events) and not self._host.has_stopped:
-            messages, steps.outbox = steps.outbox, []
-            for peer, message in messages:
-                self._send(peer, message)
-            events, steps.events = steps.events, []
-            for event in events:
-                self._carry_out(event)
-        when = steps.next_at()
+        if self._host.has_stopped:
+            return
+        self.steps.drain(self._send, self._carry_out)
+        when = self.steps.next_at()
         if when is not None and (self._tick_at is None or when < self._tick_at):
             self._tick_at = max(when, self._events.now)
             self._events.call_at(self._tick_at, self._tick, self._tick_at)
@@ -232,14 +222,15 @@ class SharedSteps:
         return network.vector_arrival(own, peer, num_bytes, now)
 
     def _carry_out(self, event: object) -> None:
+        if self._host.has_stopped:
+            return
         match event:
-            case Begin(_, donates_to):
+            case Begin(donates_to):
                 self._donates_to = donates_to
-                self._follow_plan()
                 self.round_ended()
                 self._host.begin()
-            case Result(done, num_behind):
-                self._finish_step(done, num_behind)
+            case Result(done):
+                self._finish_step(done)
             case Transfer(close):
                 self._exchange(close)
             case Copy(donor, origin):
@@ -252,19 +243,12 @@ class SharedSteps:
             case Ended():
                 self._environment.training_ended(self._host)
 
-    def _follow_plan(self) -> None:
-        if (plan := self.steps.plan) is not None:
-            self._part = plan.parts.get(self._host.peer, Part(0.0, 0.0))
-
-    def _finish_step(self, done: Done, num_behind: int) -> None:
-        effect, self._effect = self._effect, None
+    def _finish_step(self, done: Done) -> None:
+        effect, self._effect, self._donates_to = self._effect, None, done.donates_to
         assert effect is not None
-        self._step, self._num_behind, self._donates_to = done.after.step, num_behind, done.donates_to
-        self._follow_plan()
         if done.vector is not None:
             effect.gradient.copy_(done.vector)
-        has_own = bool(done.sum.present >> self._host.peer & 1)
-        self._host.resume_round(BatchGradient(effect.gradient, done.sum.weight, has_own))
+        self._host.resume_round(batch_gradient(self.steps, effect.gradient, done))
 
     # large vectors
 
@@ -275,20 +259,30 @@ class SharedSteps:
         if len(self._sums) > KEPT_SUMS:
             del self._sums[next(iter(self._sums))]
         if self._effect is not None and self._host.peer in close.owners:
-            total.vectors[self._host.peer] = self._effect.gradient
+            total.vectors[self._host.peer] = self._as_sent(self._effect.gradient, close, is_mean=False)
         total.waiting.append(self)
         if total.mean is None and total.vectors.keys() >= set(close.owners):
             total.mean = torch.empty_like(next(iter(total.vectors.values())))
             weighted_mean(total.vectors, {owner: close.weights[owner] for owner in close.owners}, total.mean)
+            total.mean = self._all[close.owners[0]]._as_sent(total.mean, close, is_mean=True)
             total.ends_at = self._time_of_exchanges(close)
         if total.mean is not None:
             for steps in total.waiting:
                 self._events.call_at(max(total.ends_at, self._events.now), steps._transferred, close, total.mean)
             total.waiting.clear()
 
+    def _as_sent(self, vector: Tensor, close: Close, *, is_mean: bool) -> Tensor:
+        """Return the values that the receivers of a vector get."""
+        if close.wire == "fp32":
+            return vector
+        if is_mean not in self._rounded:
+            self._rounded[is_mean] = Rounded(vector.numel(), 0)
+        self._rounded[is_mean].encode(sent := vector.clone(), reads_back=True)
+        return sent
+
     def _time_of_exchanges(self, close: Close) -> float:
         """Return when all peers have the sum. Each sends its vector in parts to the others, and then the sum of one part to all."""
-        owners, num_bytes, network = close.owners, 4 * close.size[0], self._environment.network
+        owners, num_bytes, network = close.owners, num_bytes_of(close.wire, close.size[0]), self._environment.network
         num_receivers = len(close.weights) + len(close.receivers)
         ends_at = self._events.now
         for num_parts in (len(owners) - 1, num_receivers - 1):
@@ -314,7 +308,7 @@ class SharedSteps:
             self._host.round, state.samples_clock, algorithm.position, state.params.clone(), _cloned(optimizer)
         )
         arrives_at = self._arrival(peer, max(self._environment.vector_bytes(state.params), 1))
-        self._events.call_at(arrives_at, self._all[peer]._receive_state, self._host.peer, self._step, copy)
+        self._events.call_at(arrives_at, self._all[peer]._receive_state, self._host.peer, self.steps.next_step, copy)
 
     def _receive_state(self, sender: int, step: int, state: CopiedState) -> None:
         if self._is_reachable(sender):
@@ -328,17 +322,16 @@ class SharedSteps:
         donor, step = self._copies_from
         if donor in self._states and step in (None, self._states[donor][0]):
             self._copies_from = None
-            self._copied = self._states.pop(donor)
+            self._copied = self._states.pop(donor)[1]
             self.steps.copied(True, self._events.now)
             self._handle()
 
     def _load(self) -> None:
         """Continue with the state that has arrived, in the next round."""
         assert self._copied is not None
-        (self._step, copied), self._copied = self._copied, None
+        copied, self._copied = self._copied, None
         algorithm, state = self._algorithm, self._algorithm.state
-        self._effect, self._num_behind = None, 0
-        self._follow_plan()
+        self._effect = None
         state.samples_clock, algorithm.position = copied.samples_clock, copied.position
         state.params.copy_(copied.model)
         if copied.optimizer:

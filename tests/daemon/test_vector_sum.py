@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from grapevine.daemon.vector_sum import EXCHANGE_SECONDS, VectorSum
-from grapevine.sharing.messages import Close
+from grapevine.sharing.messages import Close, WireName
 from tests.transport.rig import Rig
 
 #: The gradients and the exact elements of the vector.
@@ -17,7 +17,7 @@ GRADIENTS, EXACT = 100_000, 7
 
 
 async def sums(
-    num_machines: int, wire: str, num_steps: int = 1, receivers: tuple[int, ...] = ()
+    num_machines: int, wire: WireName, num_steps: int = 1, receivers: tuple[int, ...] = ()
 ) -> tuple[list[Tensor], list[Tensor]]:
     """Return (the true mean of each step, the mean that the last machine has computed)."""
     generator = torch.Generator().manual_seed(0)
@@ -59,9 +59,13 @@ async def test_a_late_machine_gets_the_mean_of_the_others() -> None:
     torch.testing.assert_close(computed, true)
 
 
-async def test_eight_bits_are_nearly_exact_over_many_steps() -> None:
+@pytest.mark.parametrize(("num_segments", "receivers"), [(1, ()), (4, (0,))])
+async def test_eight_bits_are_nearly_exact_over_many_steps(
+    num_segments: int, receivers: tuple[int, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
     """What the rounding of one step loses is sent with the next one."""
-    true, computed = await sums(3, "int8", num_steps=20)
+    monkeypatch.setattr("grapevine.daemon.vector_sum.SEGMENT_ELEMENTS", 2 * GRADIENTS // (2 * num_segments - 1))
+    true, computed = await sums(3, "int8", num_steps=20, receivers=receivers)
     errors = [(a - b)[:GRADIENTS].abs().max().item() for a, b in zip(computed, true, strict=True)]
     assert 0 < max(errors) < 0.1
     total_error = (torch.stack(computed).sum(0) - torch.stack(true).sum(0))[:GRADIENTS].abs().max().item()
@@ -69,14 +73,36 @@ async def test_eight_bits_are_nearly_exact_over_many_steps() -> None:
     torch.testing.assert_close(torch.stack(computed)[:, GRADIENTS:], torch.stack(true)[:, GRADIENTS:])
 
 
-async def test_a_machine_that_is_paused_in_a_sum_is_soon_reported_as_lost() -> None:
+@pytest.mark.parametrize("wire", ["fp32", "int8"])
+async def test_a_machine_that_is_paused_in_a_sum_is_soon_reported_as_lost_and_the_others_repeat_it(
+    wire: WireName, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("grapevine.daemon.vector_sum.SEGMENT_ELEMENTS", GRADIENTS // 3)
     rig = Rig("memory")
     try:
         machines = [VectorSum(slot, member.transport) for slot, member in enumerate(await rig.cluster(3))]
-        close = Close(0, 0, dict.fromkeys(range(3), 1.0), (), (GRADIENTS, 0), "fp32")
+        close = Close(0, 0, dict.fromkeys(range(3), 1.0), (), (GRADIENTS, 0), wire)
         await asyncio.gather(*(machine.add_up(close, torch.ones(GRADIENTS)) for machine in machines))
         async with asyncio.timeout(EXCHANGE_SECONDS / 2):
             adding = (machine.add_up(close._replace(step=1), torch.ones(GRADIENTS)) for machine in machines[:2])
             assert await asyncio.gather(*adding) == [(None, 2)] * 2
+            again = close._replace(step=1, attempt=1, weights={0: 1.0, 1: 1.0})
+            for total, _ in await asyncio.gather(
+                *(machines[i].add_up(again, torch.full((GRADIENTS,), 2.0 * i)) for i in (0, 1))
+            ):
+                torch.testing.assert_close(total, torch.ones(GRADIENTS))
+    finally:
+        await rig.stop()
+
+
+async def test_buffers_stay_exact_if_they_are_more_than_the_part_of_a_machine() -> None:
+    rig = Rig("memory")
+    try:
+        machines = [VectorSum(slot, member.transport) for slot, member in enumerate(await rig.cluster(4))]
+        close = Close(0, 0, dict.fromkeys(range(4), 1.0), (), (4000, 3000), "int8")
+        vector = torch.randn(4000, generator=torch.Generator().manual_seed(0))
+        for total, _ in await asyncio.gather(*(machine.add_up(close, vector) for machine in machines)):
+            assert total is not None
+            torch.testing.assert_close(total[1000:], vector[1000:])
     finally:
         await rig.stop()

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import heapq
 import itertools
+import math
 import random
 from collections.abc import Callable
 
@@ -17,7 +18,6 @@ from grapevine.sharing.contribution import Contribution
 from grapevine.sharing.events import Begin, Copy, Donate, Ended, Load, Result, Transfer
 from grapevine.sharing.lead import weighted_mean
 from grapevine.sharing.messages import Close, Done, Gradient, Message, Origin, decode, encode
-from grapevine.sharing.parts import WHOLE
 from grapevine.sharing.steps import Steps
 
 #: The size of the whole batch, in samples.
@@ -34,7 +34,6 @@ class Machine:
         self.steps = Steps(slot, min_machines)
         self.x = torch.full((3,), float(slot))
         self.step = 0
-        self.num_behind = 0
         self.vector = self.x  # its last gradient
         self.models: dict[Origin, Tensor] = {}
         self.has_begun = self.has_ended = self.is_dead = False
@@ -58,7 +57,8 @@ class Machine:
 
     def begin(self) -> None:
         self.has_begun = True
-        self.call(self.steps.begin)
+        size = self._cluster.num_elements
+        self.call(lambda now: self.steps.begin(now, "", None, BATCH * self.seconds if size else 0.0, size))
 
     def _handle(self) -> None:
         messages, self.steps.outbox = self.steps.outbox, []
@@ -67,12 +67,11 @@ class Machine:
         events, self.steps.events = self.steps.events, []
         for event in events:
             match event:
-                case Begin(_, donates_to):
+                case Begin(donates_to):
                     self._donate(donates_to)
                     self._compute()
-                case Result(done, num_behind):
+                case Result(done):
                     self._make_step(done)
-                    self.num_behind = num_behind
                     self._donate(done.donates_to)
                     self._compute()
                 case Copy(donor, origin):
@@ -103,10 +102,7 @@ class Machine:
             self.has_ended = True
             self._cluster.at(self._cluster.now, lambda: self.call(self.steps.end))
             return
-        part = (self.steps.plan.parts if self.steps.plan else {}).get(self.slot, None)
-        length = BATCH if self.steps.plan is None else 0
-        samples = 0 if self.num_behind or part is None else len(range(BATCH)[part.of(BATCH)])
-        samples = samples or (len(range(length)[WHOLE.of(length)]) if self.steps.plan is None else 0)
+        samples = len(range(BATCH)[self.steps.part(BATCH)])
         seconds = max(samples, 1) * self.seconds
         step, gradient = self.step, (self.x * 0.1 + self.slot + self.step * 0.01) * (samples > 0)
         about = Contribution("model", float(samples), 1, True, "{}")
@@ -141,7 +137,6 @@ class Machine:
     def _load(self) -> None:
         assert self._copy is not None
         self.step, self.x = self._copy[0], self._copy[1].clone()
-        self.num_behind = 0
         self._compute()
 
 
@@ -149,7 +144,8 @@ class Cluster:
     """Machines and the network between them.
 
     speeds: the seconds that each machine needs for a sample. exchange_seconds: how long a vector travels between two machines. With 0,
-    vectors are small and travel with the messages."""
+    vectors are small and travel with the messages. num_elements: the size of the gradient that the machines announce.
+    rates: the bytes per second of slow links to the other machines, by machine; only messages take this time."""
 
     def __init__(
         self,
@@ -159,7 +155,9 @@ class Cluster:
         latency: float = 1e-4,
         together: bool = True,
         exchange_seconds: float = 0.0,
+        num_elements: int = 0,
     ) -> None:
+        self.num_elements, self.rates, self.num_sums = num_elements, dict[int, float](), 0
         self.exchange_seconds = exchange_seconds
         self.busy_until = 0.0  # until then, messages wait behind the bytes of large vectors
         self._vectors: dict[tuple[int, int], dict[int, Tensor]] = {}  # of each sum
@@ -227,11 +225,11 @@ class Cluster:
         one, other = self.machines[sender], self.machines.get(receiver)
         if other is None or other.is_dead or frozenset((sender, receiver)) in self.cut:
             return
-        copy = decode(encode(message))
+        copy = decode(data := encode(message))
         assert copy is not None, message
         delay = self.latency * (0.5 + self.random.random())
         arrives = max(max(self.now, self.busy_until) + delay, self._arrives.get((sender, receiver), 0.0))
-        self._arrives[sender, receiver] = arrives
+        arrives = self._arrives[sender, receiver] = arrives + len(data) / self.rates.get(sender, math.inf)
 
         def arrive() -> None:
             if (
@@ -247,11 +245,11 @@ class Cluster:
 
     def add_up(self, machine: Machine, close: Close) -> None:
         """Give a machine the mean of the vectors as soon as all others have sent theirs, but wait at most a second."""
-        key = close.step, close.attempt
+        key, self.num_sums = (close.step, close.attempt), self.num_sums + (len(close.owners) > 1)
         vectors, until = self._vectors.setdefault(key, {}), self.now + 1.0
         if machine.slot in close.weights:
             vectors[machine.slot] = machine.vector
-        if vectors.keys() >= set(close.owners):
+        if vectors.keys() >= set(close.owners) and len(close.owners) > 1:
             self.busy_until = self.now + self.exchange_seconds
 
         def look() -> None:
@@ -265,7 +263,7 @@ class Cluster:
             lost = missing[0] if missing else None
             machine.call(lambda now: machine.steps.transferred(close, mean, lost, now))
 
-        self.at(self.now + self.exchange_seconds, look)
+        self.at(self.now + self.exchange_seconds * (len(close.owners) > 1), look)
 
     # states
 

@@ -27,9 +27,37 @@ def test_a_model_can_have_any_number_of_parameters(message: Message) -> None:
 
 def test_a_loop_and_its_daemon_can_exchange_models_with_any_number_of_parameters() -> None:
     loop, daemon = Pipe()
-    step = channel.Step(0, Contribution("model", 2.0, MANY, True, ""), 0.1, 2.0, 4, 0, None)
+    step = channel.Step(0, Contribution("model", 2.0, MANY, True, ""), 0.1, 2.0, 4)
     result = channel.Summed(Sum(2.0, MANY, True, ""), None, 0, saves=False)
     channel.send(loop, step)
     assert channel.receive(daemon) == step
     channel.send(daemon, result)
     assert channel.receive(loop) == result
+
+
+@pytest.mark.parametrize(
+    "header",
+    [
+        "",
+        "7",
+        "[99,[]]",
+        '["a",[]]',
+        "[" * 100_000,
+        "[0,[1,2]]",
+        "[0,[1,2,-5,false]]",
+        '[1,[null,"",false,NaN]]',
+        "[3,[[0,0,0],null,[{},0]]]",
+        '[3,[[0,0,0],null,[{"1":[0.5,0.2]},0]]]',
+        '[5,[0,0,{"1":1},[],[4,0],"top-k"]]',
+    ],
+    ids=lambda header: header[:40],
+)
+def test_invalid_messages_are_refused(header: str) -> None:
+    assert decode(len(header).to_bytes(4, "little") + header.encode()) is None
+
+
+def test_an_error_with_the_name_of_any_file_reaches_the_loop() -> None:
+    loop, daemon = Pipe()
+    failed = channel.DaemonFailed("can't read \udc80", 2)
+    channel.send(daemon, failed)
+    assert channel.receive(loop) == failed

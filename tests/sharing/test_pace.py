@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from grapevine.sharing.pace import Pace
-from grapevine.sharing.parts import Part
+from grapevine.sharing.parts import Part, Share
 
 
 @pytest.mark.parametrize(("num_missing", "percent"), [(0, None), (1, "1 samples (0.3%)"), (80, "80 samples (20.0%)")])
@@ -35,7 +35,7 @@ def test_the_wait_for_the_mean_of_the_models_counts_in_all_local_steps(monkeypat
     now = 0.0
     monkeypatch.setattr("grapevine.sharing.pace.time", SimpleNamespace(monotonic=lambda: now))
     pace = Pace()
-    pace.use(Part(0.0, 0.25), 0.25, 4)
+    pace.use(Share(Part(0.0, 0.25), 0, 0.25, 4))
     for step in range(1, 31):
         now += 0.1
         pace.add(0.0, 16, 64)

@@ -67,3 +67,9 @@ def test_on_slow_links_vectors_are_rounded_if_this_saves_time() -> None:
         for _ in range(10):
             wire.add(25_000_000, sending[wire.format(25_000_000)], 10.0)
         assert wire.format(25_000_000) == ("int8" if sending["int8"] == 2.0 else "fp32")
+
+
+def test_a_team_that_is_clearly_slower_than_one_machine_ends_after_a_few_short_steps() -> None:
+    team = Team()
+    team.alone_seconds = {0: 0.002}
+    assert [team.add(2, 2, 0.003, 0.001, 0.003 * step) for step in range(8)] == [None] * 7 + [1]

@@ -1,0 +1,64 @@
+"""Tests that machines behind slow links make no training slower, in virtual time."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+
+from grapevine.sharing.lead import Lead
+from grapevine.sharing.messages import Join, Origin, Probe
+from grapevine.sharing.planning import NUM_PROBES
+from tests.sharing.cluster import BATCH, Cluster
+
+#: A step takes 0.5 s alone, and a gradient at least 2 s on a link of 100 Mbit/s.
+SECONDS, SIZE, RATE = 0.5 / BATCH, 25_000_000, 12.5e6
+
+
+@pytest.mark.parametrize("fastest", [0, 2])
+def test_the_fastest_machine_trains_alone_without_a_single_exchange(fastest: int) -> None:
+    speeds = [SECONDS if slot == fastest else 2 * SECONDS for slot in range(4)]
+    cluster = Cluster(speeds, num_steps=400, exchange_seconds=3.0, num_elements=SIZE)
+    cluster.rates = dict.fromkeys(range(4), RATE)
+    cluster.run(until=400)
+    cluster.check()
+    assert cluster.num_sums == 0
+    assert cluster.now < 400 * 0.5 + 1.0
+    assert all(torch.equal(machine.x, cluster.machines[fastest].x) for machine in cluster.machines.values())
+    assert cluster.machines[fastest].steps.share.link_seconds == pytest.approx([2.0] * 3, rel=0.7)
+
+
+def test_a_machine_that_joins_over_a_slow_link_rests_until_its_link_is_faster() -> None:
+    cluster = Cluster([SECONDS] * 2, num_steps=1000, exchange_seconds=0.01, num_elements=SIZE)
+    cluster.run(until=10)
+    cluster.rates[2] = RATE
+    late = cluster.add(2, SECONDS)
+    cluster.run(until=100)
+    assert late.samples == 0
+    assert cluster.machines[0].step > 0.9 * 100 / 0.26
+    cluster.rates.clear()
+    cluster.run(until=400)
+    cluster.check()
+    assert cluster.is_over
+    assert late.samples > 0.1 * 1000 * BATCH
+
+
+def test_a_much_faster_machine_behind_a_slow_link_takes_over() -> None:
+    cluster = Cluster([SECONDS], num_steps=4000, exchange_seconds=3.0, num_elements=SIZE)
+    cluster.rates = {0: RATE, 1: RATE}
+    cluster.run(until=10)
+    fast = cluster.add(1, SECONDS / 10)
+    cluster.run(until=1000)
+    cluster.check()
+    assert cluster.is_over
+    assert fast.samples > 0.95 * 4000 * BATCH
+
+
+@pytest.mark.parametrize(("rate", "wire"), [(RATE, "int8"), (10 * RATE, "fp32")])
+def test_the_first_exchange_on_a_slow_link_has_8_bits(rate: float, wire: str) -> None:
+    lead, useless = Lead(0, 1, Origin(), 0.0, 2), torch.zeros(1000)
+    for number in range(NUM_PROBES):
+        lead.probe(1, Probe(NUM_PROBES - 1 - number, useless), number * useless.nbytes / rate)
+    for slot in (0, 1):
+        lead.join(slot, Join(Origin(), whole_seconds=30.0, num_elements=SIZE), 1.0)
+    assert lead.machines.keys() == {0, 1}
+    assert lead.wire.format(SIZE) == wire
