@@ -63,6 +63,14 @@ MAX_EMPTY_PASSES: Final = 1000
 _active: Batches | None = None
 
 
+class TrainingComplete(SystemExit):
+    """The training is complete on all machines, but this loop does not end with its data. A program of the user ends with exit code 0, or
+    continues after its `with` block."""
+
+    def __init__(self) -> None:
+        super().__init__(0)
+
+
 def take_part(batch: T) -> T:
     """Return this machine's part of a batch. Use this in training loops that make their batches themselves, without a DataLoader.
 
@@ -305,7 +313,7 @@ class Batches:
             return False
         self.num_empty_passes += 1
         if self.num_empty_passes > MAX_EMPTY_PASSES:
-            raise SystemExit(0)
+            raise TrainingComplete
         return True
 
     # parts
@@ -325,7 +333,8 @@ class Batches:
         """Return the indices of this machine's part of a batch. If it is empty, a sample takes its place."""
         length = len(indices) if is_batch else 1
         part = self._next_part(current, length)
-        own = indices[part.of(length)] if part and is_batch else indices
+        is_cut = is_batch and part not in (None, WHOLE)
+        own = indices[part.of(length)] if part and is_cut else indices
         count = 0 if part is EMPTY else len(own) if is_batch else 1
         current.requested.append(
             LoaderBatch(
@@ -339,7 +348,7 @@ class Batches:
             )
         )
         current.num_requested += 1
-        return filled(own, indices, self._min_samples) if part and is_batch else own
+        return filled(own, indices, self._min_samples) if is_cut else own
 
     def _request_stream(self, current: Pass, length: int) -> StreamRequest:
         index = current.num_requested

@@ -36,7 +36,7 @@ from grapevine.loop.channel import (
     TrainingEnded,
 )
 from grapevine.session.agreement import Agreement
-from grapevine.session.batches import Batches
+from grapevine.session.batches import Batches, TrainingComplete
 from grapevine.session.gradients import Gradients
 from grapevine.session.local_steps import Averaging
 from grapevine.session.training_state import StateError
@@ -71,14 +71,6 @@ class ClusterError(Exception):
     def __init__(self, sentence: str, code: int = 1) -> None:
         super().__init__(sentence)
         self.code = code
-
-
-class TrainingComplete(SystemExit):
-    """The training is complete on all machines, but this loop does not end with its data. A program of the user ends with exit code 0, or
-    continues after its `with` block."""
-
-    def __init__(self) -> None:
-        super().__init__(0)
 
 
 class Cluster:
@@ -278,6 +270,7 @@ class Cluster:
         now = self._computes_since = time.monotonic()
         if self._alone_until:  # so that the daemon takes only a small part of the time
             self._alone_until = max(self._alone_until, now + min(ALONE_FACTOR * (now - asked_at), MAX_ALONE_SECONDS))
+        self.gradients.losses.is_idle = self._alone_until > 0 and self._local is None
         return total
 
     def _add_alone(self, weight: float, kind: str) -> bool:

@@ -126,7 +126,7 @@ class Gradients:
         self._num_optimizers = 0
         self._has_new = False  # whether the script has created optimizers since the last garbage collection
         self._changes = _Changes()
-        self._losses = Losses(warn)
+        self.losses = Losses(warn)
         # What the last steps have trained, because another machine may need it after the script has dropped it.
         self._recent: deque[tuple[Optimizer, list[object]]] = deque(maxlen=RECENT_STEPS)
         self._buffers = ModelBuffers()
@@ -153,7 +153,7 @@ class Gradients:
             hooks.enter_context(patched(GradScaler, "unscale_", self._summing_scaled))
             hooks.enter_context(patched(GradScaler, "step", self._summing_scaled))
             hooks.enter_context(before_clipping(self._before_clipping))
-            hooks.enter_context(self._losses.observed())
+            hooks.enter_context(self.losses.observed())
             yield
 
     def register(self, optimizer: Optimizer) -> None:
@@ -264,7 +264,7 @@ class Gradients:
             trained = self._trained[optimizer] = _Trained(self._num_optimizers, self._changes.num)
             self._num_optimizers += 1
             self._has_new = True
-            self._losses.forget_shapes()
+            self.losses.forget_shapes()
             self._watch(trained, _trainable(optimizer))
             if self.refusal is None and (sentence := reason_to_refuse(optimizer)) is not None:
                 self.refusal = sentence
@@ -284,19 +284,21 @@ class Gradients:
         """Add up the gradients if they have changed since the last sum. Return the loss, or its mean if there was a sum.
 
         scale: returns the scale of GradScaler. is_step: whether the step follows at once. is_needed: add up in any case."""
-        if self.refusal is not None or not (parameters := _trainable(optimizer)):
-            return loss
-        vector = self._vector(optimizer, trained, parameters)
-        is_by_backward = trained.num_seen != self._changes.num
+        is_by_backward, vector = trained.num_seen != self._changes.num, trained.vector
+        if vector is None or not (is_by_backward and self.losses.is_idle):  # short steps alone need no exact vector
+            if self.refusal is not None or not (parameters := _trainable(optimizer)):
+                return loss
+            vector = self._vector(optimizer, trained, parameters)
         if is_by_backward or is_needed or self._is_set_by_hand(trained, vector, is_step):
             trained.is_by_hand = not (is_by_backward or is_needed)
             trained.num_seen = self._changes.num
             trained.is_summed = True
             weight = self._weight()
             if self.is_alone(weight, trained.kind):
-                self.whole_loss, _ = self._losses.take(0.0, 0.0)
+                self.whole_loss, _ = self.losses.take(0.0, 0.0)
                 vector.mark()
                 return loss
+            vector = self._vector(optimizer, trained, _trainable(optimizer))
             mean = self._add_up(optimizer, trained, vector, weight, scale, _number(loss))
             return _with_value(loss, mean)
         return loss
@@ -314,7 +316,7 @@ class Gradients:
         loss: float | None,
     ) -> float | None:
         """Replace the gradients by their mean over all machines, and the last loss too. Return this loss; None: it is unknown."""
-        printed, (factor, density) = self._losses.take(weight, self.num_whole(), trained.number)
+        printed, (factor, density) = self.losses.take(weight, self.num_whole(), trained.number)
         if loss is None and printed:
             loss = sum(map(float, printed))
         self.loss = None if loss is None else loss * factor if weight and density else 0.0

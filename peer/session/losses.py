@@ -81,9 +81,12 @@ class _Sum:
 
 
 class Losses:
-    """The losses of the script in this process. warn: gets a sentence if parts of a batch can't give the result of a whole one, once."""
+    """The losses of the script in this process. warn: gets a sentence if parts of a batch can't give the result of a whole one, once.
+
+    is_idle: this machine makes the next step alone, so the kind of a loss does not matter."""
 
     def __init__(self, warn: Callable[[str], object]) -> None:
+        self.is_idle = False
         self._warn = warn
         self._warnings: set[str] = set()
         self._values: list[Tensor | None] = []  # of the backward passes since the last call of `take`
@@ -180,8 +183,8 @@ class Losses:
             self._values.append(None)
             return
         self._values.append(loss.data)
-        self._terms.append(terms_of(loss))
-        if self._shapes is None:
+        self._terms.append([Term()] if self.is_idle else terms_of(loss))
+        if self._shapes is None and not self.is_idle:
             self._shapes = _shapes_in(loss)
 
     def _after_scaling(self, scale: Method) -> Method:

@@ -77,6 +77,11 @@ def untrained_weights(trained: Iterable[Tensor]) -> list[Tensor]:
     return [] if is_large else weights
 
 
+def models_of(parameters: Iterable[Tensor]) -> list[nn.Module]:
+    """Return the outermost modules that contain these parameters."""
+    return _roots({id(parameter): number for number, parameter in enumerate(parameters)})
+
+
 def _all_roots() -> list[nn.Module]:
     """Return the modules of this process that are in no other module."""
     modules = [

@@ -53,6 +53,14 @@ class StepSamples:
     def finish(self) -> float:
         """Return how much the gradient of this step counts (`Batches.samples_of_step`)."""
         self.count += 1
+        if self._is_as_before():
+            batch = self._received.pop()
+            batch.origin.num_new = 0
+            self._weight, self.num_whole, self.digest = float(batch.num_own), batch.num_samples, batch.digest
+            self.num_samples += batch.num_own
+            self._has_used_part |= batch.num_own < batch.num_samples
+            self.num_repeated = 0
+            return self._weight
         self._forget_evaluations()
         if self._received:
             self.latest = self._learn_passes()
@@ -66,6 +74,15 @@ class StepSamples:
         self.num_repeated = 0 if used or self.num_whole else self.num_repeated + 1
         self._modes.on_step()
         return self._weight
+
+    def _is_as_before(self) -> bool:
+        """Return whether this step has one more batch of the same pass, so that there is nothing to learn. Short steps need this shortcut."""
+        if len(self._received) != 1 or self._modes.is_evaluation:
+            return False
+        batch = self._received[0]
+        progress = batch.origin
+        is_known = len(progress.steps) >= 2 and not progress.num_ahead and batch.num_samples <= progress.source.longest
+        return is_known and batch.is_divided and not batch.is_evaluation and self.latest == [progress]
 
     def _forget_evaluations(self) -> None:
         """Remove the batches of evaluations that ended before the last batch came."""
