@@ -76,7 +76,7 @@ class StepSamples:
         return self._weight
 
     def _is_as_before(self) -> bool:
-        """Return whether this step has one more batch of the same pass, so that there is nothing to learn. Short steps need this shortcut."""
+        """Return whether this step has one more batch of the same pass, so that there is nothing to learn. This saves time."""
         if len(self._received) != 1 or self._modes.is_evaluation:
             return False
         batch = self._received[0]

@@ -142,3 +142,35 @@ def test_the_optimizers_of_frameworks_are_unwrapped() -> None:
 def test_a_part_of_a_batch_is_the_whole_batch_outside_a_cluster() -> None:
     batch = [1, 2, 3]
     assert grapevine.part(batch) is batch
+
+
+#: Prints the size of each batch, and the weight after its step. The machines have different gradients.
+OPTIONS = """
+import sys
+import time
+
+import torch
+from torch.utils.data import DataLoader
+
+import grapevine
+
+model = torch.nn.Linear(1, 1, bias=False)
+optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+with grapevine.join(model, optimizer, sys.argv[1], min_peers=2, metrics_port=-1, whole_batches=True, local_steps=3):
+    for batch in DataLoader(torch.full((64, 1), 1.0 + 2 * int(sys.argv[2])), batch_size=8):
+        time.sleep(0.05)
+        optimizer.zero_grad()
+        model(batch).mean().backward()
+        optimizer.step()
+        print("weights", len(batch), model.weight.item())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_a_loop_can_make_local_steps_with_whole_batches(start: Start, tmp_path: Path) -> None:
+    (tmp_path / "loop.py").write_text(OPTIONS)
+    address = free_address()
+    outputs = [loop.communicate(timeout=150)[0].splitlines() for loop in [start(address, i, 0) for i in (0, 1)]]
+    assert [line.split()[1] for lines in outputs for line in lines] == ["8"] * 16
+    assert [step for step, (one, other) in enumerate(zip(*outputs, strict=True), 1) if one == other] == [5, 8]

@@ -11,6 +11,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+import torch
 
 from grapevine.cluster.addresses import free_address
 
@@ -106,3 +107,45 @@ def test_a_machine_that_starts_late_reaches_its_last_line(start: Start) -> None:
     best, _ = end(first)
     assert float(end(late)[0]) >= float(best)
     assert first.returncode == late.returncode == 0
+
+
+#: Counts its steps. Process 0 begins when the other one has made many of them alone.
+COUNTING = """
+import os
+import sys
+import time
+
+import torch
+from torch.utils.data import DataLoader
+
+torch.manual_seed(0)
+model = torch.nn.Linear(5, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.001)
+loader = DataLoader(torch.randn(64, 5), batch_size=16)
+while sys.argv[1] == "0" and not os.path.exists("far"):
+    time.sleep(0.05)
+step = 0
+while step < 100:
+    for batch in loader:
+        time.sleep(0.004 * len(batch))
+        optimizer.zero_grad()
+        (model(batch) - 1).square().mean().backward()
+        optimizer.step()
+        step += 1
+        if step == 40:
+            os.makedirs("far", exist_ok=True)
+print("bias", model.bias.item())
+torch.save(model.state_dict(), "model.pt")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_the_model_is_saved_if_the_only_process_that_writes_has_missed_steps(tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(COUNTING)
+    (tmp_path / "grapevine-model.pt").write_text("of an earlier run")
+    words = ["--local", "2", "--min-peers", "1", "--metrics-port", "-1", "--log-dir", "logs", "train.py", "{peer}"]
+    subprocess.run([sys.executable, "-m", "grapevine", "run", *words], cwd=tmp_path, check=True, timeout=150)
+    first, second = ((tmp_path / "logs" / f"peer-{number}.log").read_text() for number in (0, 1))
+    assert "the model is in grapevine-model-1.pt" in first
+    assert f"bias {torch.load(tmp_path / 'grapevine-model-1.pt')['bias'].item()}\n" in second
