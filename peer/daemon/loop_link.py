@@ -16,7 +16,7 @@ from torch import Tensor
 from grapevine.daemon.stepping import Stepping
 from grapevine.exit_codes import ExitCode
 from grapevine.loop import channel
-from grapevine.sharing.events import Begin, Donate, Ended, Event, Failed, Load, Pause, Result
+from grapevine.sharing.events import Begin, Donate, Ended, Event, Failed, Load, Rested, Result
 from grapevine.sharing.messages import Gradient, Origin
 from grapevine.training.accumulator import Samples
 
@@ -160,7 +160,7 @@ class LoopLink:
             case Load():
                 self.send(channel.Restore(str(self._state), steps.share))
                 self._state = None
-            case Pause(link_seconds):
+            case Rested(link_seconds):
                 self.send(channel.Resting(link_seconds))
             case Donate():
                 self.send(channel.Save())

@@ -24,7 +24,6 @@ from grapevine.sharing.events import Begin, Donate, Ended, Event, Failed, Load, 
 from grapevine.sharing.lead import LOCAL_BYTES
 from grapevine.sharing.messages import Done, Origin
 from grapevine.sharing.steps import Steps
-from grapevine.sharing.tasks import batch_gradient, gradient_of
 from grapevine.state.snapshot import BadSnapshot, unpack
 from grapevine.transport.base import Transport
 
@@ -93,7 +92,7 @@ class TaskSteps:
         vector, self._done = effect.gradient, None
         num_exact = vector.numel() - min(self._runner.num_parameters, vector.numel())
         self._stepping.add(
-            gradient_of(self._steps, effect, part.num_samples, seconds, vector.numel(), num_exact), vector
+            self._steps.task_gradient(effect.weight, part.num_samples, seconds, vector.numel(), num_exact), vector
         )
         while self._done is None:
             await self._wait()
@@ -103,7 +102,7 @@ class TaskSteps:
         done: Done = self._done
         if done.vector is not None:  # other peers may still receive this vector, and the optimizer may change it
             await self._runner.off_loop(partial(vector.copy_, done.vector))
-        return batch_gradient(self._steps, vector, done)
+        return BatchGradient(vector, done.sum.weight, self._steps.has_used(done))
 
     async def round_ended(self) -> None:
         """Send the state of this peer to others that join after this step."""

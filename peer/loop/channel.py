@@ -150,7 +150,7 @@ class Restore(NamedTuple):
 
 
 class Resting(NamedTuple):
-    """The steps are faster without this machine. link_seconds: as in `Pause`."""
+    """The steps are faster without this machine. link_seconds: as in `Rested`."""
 
     link_seconds: float
 

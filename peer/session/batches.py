@@ -23,7 +23,6 @@ from torch.utils.data import DataLoader, IterableDataset
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from grapevine.session.own_batches import cut, num_samples, problem_with
-from grapevine.session.part_schedule import PartSchedule
 from grapevine.session.passes import (
     LoaderBatch,
     Modes,
@@ -53,7 +52,7 @@ from grapevine.session.random_order import (
 )
 from grapevine.session.step_samples import StepSamples
 from grapevine.session.streams import StreamRequest, divided_streams, filled, prepared_workers
-from grapevine.sharing.parts import EMPTY, WHOLE, Part
+from grapevine.sharing.parts import EMPTY, WHOLE, Part, PartSchedule
 
 T = TypeVar("T")
 

@@ -4,7 +4,7 @@ Each machine computes the gradient of its part of a batch. Before the script use
 mean over all machines, weighted by samples. So clipping sees the gradient of the whole batch, and the script's own optimizer makes the same
 step on all machines.
 
-The first use is a function of torch that clips gradients (clipping.py), `GradScaler.unscale_`, `GradScaler.step`, or the step of the
+The first use is a function of torch that clips gradients, `GradScaler.unscale_`, `GradScaler.step`, or the step of the
 optimizer. Code of the script that reads `.grad` before that sees the gradient of its own part.
 """
 
@@ -27,11 +27,10 @@ from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 from torch.utils.hooks import RemovableHandle
 
 from grapevine.session.agreement import Agreement
-from grapevine.session.clipping import before_clipping
 from grapevine.session.gradient_vector import GradientVector, one_thread
 from grapevine.session.losses import Losses
 from grapevine.session.model_buffers import ModelBuffers
-from grapevine.session.patching import Method, patched
+from grapevine.session.patching import Method, before_clipping, patched
 from grapevine.session.step_settings import StepSettings
 from grapevine.session.training_state import State, read_state, restore_state
 from grapevine.sharing.contribution import Adder, Contribution

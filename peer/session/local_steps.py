@@ -13,6 +13,7 @@ has joined late and has another v.
 from __future__ import annotations
 
 import hashlib
+import math
 from collections.abc import Callable
 from typing import Final, TypeAlias
 
@@ -87,7 +88,7 @@ class Averaging:
         self._vector.sub_(self._start)
         step = self._vector[: self._velocity.numel()]
         step.mul_(1 + momentum).add_(self._velocity, alpha=momentum**2)
-        is_finite = bool(self._vector.isfinite().all())
+        is_finite = math.isfinite(self._vector.sum()) or bool(self._vector.isfinite().all())  # the sum is much faster
         if not is_finite:
             self._vector.zero_()
         kind = hashlib.sha256(repr([tensor.shape for tensor in self._tensors]).encode()).hexdigest()[:16]
@@ -97,7 +98,7 @@ class Averaging:
             self._velocity.zero_()
             return
         self._common_settings = "" if total.settings == settings else total.settings
-        self._velocity.mul_(momentum).add_(step).div_(1 + momentum)
+        self._velocity.lerp_(step, 1 / (1 + momentum))  # (mu v + u) / (1 + mu) = mu v + D
         self._vector.add_(self._start)
         parts = self._vector.split([tensor.numel() for tensor in self._tensors])  # type: ignore[no-untyped-call]
         for tensor, part in zip(self._tensors, parts, strict=True):

@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from typing import Any
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from types import FunctionType
+from typing import Any, Final
+
+from torch import Tensor, nn
 
 Method = Callable[..., Any]
+
+#: The functions of `torch.nn.utils` that read or change gradients. Versions of torch before 2.6 have only the first two.
+CLIPPING: Final = ("clip_grad_norm_", "clip_grad_value_", "get_total_norm", "clip_grads_with_norm_")
 
 
 @contextmanager
@@ -19,3 +25,61 @@ def patched(owner: Any, name: str, make: Callable[[Method], Method]) -> Iterator
         yield
     finally:
         setattr(owner, name, old)
+
+
+@contextmanager
+def before_clipping(prepare: Callable[[Sequence[Tensor]], object]) -> Iterator[None]:
+    """Call `prepare` before each function of torch that clips gradients or computes their norm, inside a `with` block.
+
+    prepare: gets the tensors with which the script calls the function. These are parameters or gradients."""
+    is_busy = False  # torch's functions call each other
+
+    def replace(function: Method) -> Method:
+        def new(*args: Any, **options: Any) -> Any:
+            nonlocal is_busy
+            if is_busy:
+                return function(*args, **options)
+            is_busy = True
+            try:
+                args, options = _with_list(args, options)
+                prepare(args[0] if args else next(iter(options.values())))
+                return function(*args, **options)
+            finally:
+                is_busy = False
+
+        return new
+
+    with ExitStack() as replaced:
+        for name in CLIPPING:
+            if isinstance(function := getattr(nn.utils, name, None), FunctionType):
+                replaced.enter_context(_replaced_code(function, replace))
+        yield
+
+
+@contextmanager
+def _replaced_code(function: FunctionType, replace: Callable[[Method], Method]) -> Iterator[None]:
+    """Replace the code of one of torch's functions for clipping.
+
+    Each of them is a wrapper that switches gradients off and calls the code, which is in its closure under the name `func`. The function
+    object stays the same. So the change also affects libraries that imported the function earlier."""
+    assert function.__closure__ is not None
+    cell = function.__closure__[function.__code__.co_freevars.index("func")]
+    old = cell.cell_contents
+    cell.cell_contents = replace(old)
+    try:
+        yield
+    finally:
+        cell.cell_contents = old
+
+
+def _with_list(args: tuple[Any, ...], options: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """Return the same arguments with a list of tensors instead of a generator, because two functions read them."""
+    if args:
+        return (_as_list(args[0]), *args[1:]), options
+    name = "parameters" if "parameters" in options else "tensors"
+    return (), {name: _as_list(options[name]), **{key: value for key, value in options.items() if key != name}}
+
+
+def _as_list(tensors: Any) -> Any:
+    # torch warns about an empty generator
+    return [tensors] if isinstance(tensors, Tensor) else list(tensors) or tensors

@@ -37,7 +37,7 @@ class Load(NamedTuple):
     """The loop must continue with the state that the host has received. Its gradient is dropped."""
 
 
-class Pause(NamedTuple):
+class Rested(NamedTuple):
     """The steps are faster without this machine, so its loop waits for long. link_seconds: how long its link needs for a gradient, if this
     is the reason; otherwise 0."""
 
@@ -63,4 +63,4 @@ class Failed(NamedTuple):
     sentence: str
 
 
-Event: TypeAlias = Begin | Result | Transfer | Copy | Load | Pause | Donate | Ended | Failed
+Event: TypeAlias = Begin | Result | Transfer | Copy | Load | Rested | Donate | Ended | Failed

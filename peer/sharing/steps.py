@@ -19,8 +19,9 @@ from typing import Final
 import torch
 from torch import Tensor
 
+from grapevine.sharing.contribution import Contribution
 from grapevine.sharing.election import Election
-from grapevine.sharing.events import Begin, Copy, Donate, Ended, Event, Failed, Load, Pause, Result, Transfer
+from grapevine.sharing.events import Begin, Copy, Donate, Ended, Event, Failed, Load, Rested, Result, Transfer
 from grapevine.sharing.lead import MAX_MISSED, Lead
 from grapevine.sharing.messages import (
     Close,
@@ -151,6 +152,15 @@ class Steps:
     def part(self, num_samples: int) -> slice:
         """Return which samples of its next batch the loop computes. There are none if it is late, so that it catches up."""
         return slice(0, 0) if self._kept or self.has_ended else self.share.part.of(num_samples)
+
+    def task_gradient(self, weight: float, samples: int, seconds: float, size: int, num_exact: int = 0) -> Gradient:
+        """Return the next gradient of a task, without its vector. Each machine sets its own bit of `present`, for `has_used`."""
+        about = Contribution("task", weight, 1 << self.slot, True, "", num_exact)
+        return Gradient(self.next_step, about, seconds, samples, self.next_step + 1, size, None)
+
+    def has_used(self, done: Done) -> bool:
+        """Return whether a step of a task contains the gradient of this machine."""
+        return bool(done.sum.present >> self.slot & 1)
 
     def begin(
         self,
@@ -572,7 +582,7 @@ class Steps:
         """Rest if the plan does not contain this machine. Take over the lead if the present one rests."""
         if self.slot in plan.resting:
             self._is_resting, self.is_member, self.leading = True, False, None
-            self.events.append(Pause(plan.too_far.get(self.slot, 0.0)))
+            self.events.append(Rested(plan.too_far.get(self.slot, 0.0)))
         elif self.lead in plan.resting and self.slot == min(plan.parts):
             self._take_over(now)
 

@@ -14,13 +14,12 @@ from torch import Tensor
 
 from grapevine.gossip.algorithms.shared_batch import SharedBatch
 from grapevine.gossip.closing import CloseReason
-from grapevine.gossip.effects import Accumulated, AddUp, ComputePart
+from grapevine.gossip.effects import Accumulated, AddUp, BatchGradient, ComputePart
 from grapevine.sharing.events import Begin, Copy, Donate, Ended, Load, Result, Transfer
 from grapevine.sharing.lead import SMALL_BYTES, weighted_mean
 from grapevine.sharing.messages import Close, Done, Message, Origin
 from grapevine.sharing.rounding import Rounded, num_bytes_of
 from grapevine.sharing.steps import Steps
-from grapevine.sharing.tasks import batch_gradient, gradient_of
 from grapevine.sim.device import Device
 
 if TYPE_CHECKING:
@@ -155,7 +154,7 @@ class SharedSteps:
         """Add up the gradients of all peers, and then continue the algorithm."""
         self._effect, vector = effect, effect.gradient
         num_bytes = self._environment.vector_bytes(vector)
-        gradient = gradient_of(self.steps, effect, self._computed, self._seconds, num_bytes // 4)
+        gradient = self.steps.task_gradient(effect.weight, self._computed, self._seconds, num_bytes // 4)
         self.steps.add(gradient._replace(vector=vector if num_bytes <= SMALL_BYTES else None), self._events.now)
         self._handle()
 
@@ -248,7 +247,7 @@ class SharedSteps:
         assert effect is not None
         if done.vector is not None:
             effect.gradient.copy_(done.vector)
-        self._host.resume_round(batch_gradient(self.steps, effect.gradient, done))
+        self._host.resume_round(BatchGradient(effect.gradient, done.sum.weight, self.steps.has_used(done)))
 
     # large vectors
 
