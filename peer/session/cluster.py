@@ -170,6 +170,7 @@ class Cluster:
                 channel.send(self._connection, channel.Finish())
                 while not isinstance(message := channel.receive(self._connection), channel.Left):
                     if isinstance(message, Save):
+                        print_notice("the training is complete; another machine gets the final model from this one")
                         self._save()
         self.is_connected = False
         self._connection.close()
@@ -419,6 +420,7 @@ class Cluster:
             raise ClusterError(str(error)) from None
         self.batches.restore(json.loads(state["batches"]))
         self._use(share)
+        self.pace.has_copied |= self._takes_part or self._has_rested
         self._computes_since = time.monotonic()
 
     # joining

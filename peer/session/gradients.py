@@ -175,6 +175,7 @@ class Gradients:
     def restore(self, state: State) -> None:
         """Load the state of another machine into the objects of the script. Raises StateError if the models or optimizers differ."""
         restore_state(state, self.optimizers, list(self._scalers), self._buffers)
+        self.whole_loss = ()
         for trained in self._trained.values():
             if trained.vector is not None:
                 trained.vector.keep_buffers()

@@ -77,7 +77,7 @@ def _summarize(cluster: Cluster, script: str, model: Path | None) -> None:
         print_notice(sentence)
     if losses := cluster.gradients.whole_loss:
         print_notice(f"the loss of the last step is {sum(map(float, losses)):.4g}")
-    if cluster.pace.num_machines > 1 and cluster.batches.num_whole:
+    if cluster.pace.has_shared and cluster.batches.num_whole:
         print_notice("sums over training batches that the script has printed contain only the samples of this machine")
     if model is not None:
         print_notice(f"the model is in {model}")

@@ -39,13 +39,13 @@ class Pace:
     num_steps: how many steps it has made with the cluster or alone. num_machines: the largest number of machines that were connected.
     num_making_steps: how many of them make the steps now. num_gone: how many of them have left.
     num_missing: how many samples of the batches were left out. is_whole: whether each machine computes whole batches.
-    whole_seconds: how long this machine has needed for whole batches."""
+    whole_seconds: how long this machine has needed for whole batches. has_copied: whether it has loaded the state of another machine."""
 
     def __init__(self, *, is_whole: bool = False) -> None:
         self.num_steps = self.num_gone = 0
         self.num_machines = self.num_making_steps = 1
         self.num_missing = 0.0
-        self.is_whole = is_whole
+        self.is_whole, self.has_copied = is_whole, False
         self._own = self._all = 0.0  # samples
         self._part = self._largest = 1.0  # fractions of the batch: of this machine, and of the fastest one
         self._num_bytes = 0
@@ -95,6 +95,11 @@ class Pace:
         whole = median(self.whole_seconds) if self.whole_seconds and not self.is_whole else np.inf
         return float(median(np.minimum(computing, whole * part) / largest / np.maximum(computing + waiting, 1e-9)))
 
+    @property
+    def has_shared(self) -> bool:
+        """Whether other machines have computed samples of this one's steps."""
+        return self._own < self._all
+
     def summary(self) -> Iterator[str]:
         """Yield sentences about the steps, and why the machines are not faster."""
         seconds = self._last_at - self._first_at
@@ -103,7 +108,8 @@ class Pace:
             if self.num_machines > 1 and self._all
             else ""
         )
-        yield f"{self.num_steps} steps in {seconds:.1f} s{share}"
+        copied = "; further steps came as a copy of another machine's model" if self.has_copied else ""
+        yield f"{self.num_steps} steps in {seconds:.1f} s{share}{copied}"
         if self.num_missing:
             missing = self.num_missing / (self.num_missing + self._all)
             yield (

@@ -66,3 +66,11 @@ def test_the_others_continue_without_a_peer(tmp_path: Path, event: str) -> None:
     assert run.event_queue.now < 100 * 0.4 / 3 + 3.5
     others = run._params[1:]
     assert all(torch.equal(params, others[0]) for params in others)
+
+
+def test_on_slow_links_simulated_peers_send_8_bits(tmp_path: Path) -> None:
+    """A step computes for 2 s. Two peers each send one vector in a sum, which takes 0.8 s with 32 bits."""
+    file = tmp_path / "scenario.toml"
+    file.write_text('[network]\nbandwidth = "40Mbit/s"\n')
+    report = simulate(timing(2, straggler=(), chunk_seconds=2.0, scenario=str(file)), num_parameters=1_000_000)
+    assert report["wall_seconds"] / 200 == pytest.approx(2.0 + 0.2, abs=0.02)
