@@ -223,7 +223,7 @@ class Simulation:
         Otherwise the run counts as failed. Real runs have the same rule."""
         if isinstance(error, Fatal):
             self._fail(error)
-        elif peer.coordination.members.has_left(error.peer):
+        elif error.reason == "left" or peer.coordination.members.has_left(error.peer):  # its record may still travel
             self._end(f"peer {error.peer} left, and {self.config.algorithm} needs {error.needs}")
         else:
             self._fail(Fatal(ExitCode.LOST, error.sentence(self.config.algorithm)))

@@ -301,3 +301,11 @@ def test_workers_count_their_applied_samples_except_for_the_last_replies() -> No
         counted = run.peers[worker].totals.samples
         assert used[worker] - 8 <= counted <= used[worker]
         assert math.isfinite(run.peers[worker].totals.train_loss)
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_the_run_succeeds_if_a_refusal_overtakes_the_record_of_the_finished_server(seed: int, tmp_path: Path) -> None:
+    """With jitter, a worker can learn from a refused vector that the parameter server has left, before its record arrives."""
+    (scenario := tmp_path / "jitter.toml").write_text('[network]\nlatency = "1ms"\njitter = "30ms"\n')
+    settings = config(algorithm="async-sgd", task="timing", peers=5, max_rounds=25, scenario=str(scenario), seed=seed)
+    assert simulate(settings)["error"] is None
