@@ -18,17 +18,19 @@ from grapevine.topology.graph import (
 )
 from grapevine.topology.matcha import MatchaPlan, Solutions, periodic_rho, reuse_solutions, solve
 from grapevine.topology.matching import decompose, misra_gries
-from grapevine.topology.mixing import MixingMatrix, metropolis, metropolis_row
 from grapevine.topology.randomness import stable_seed, stable_uniform
 from grapevine.topology.schedule import (
     AlternatingSchedule,
     FixedSchedule,
     MatchaSchedule,
+    MixingMatrix,
     PairSchedule,
     RandomGraphSchedule,
     RingSchedule,
     RoundPlan,
     Schedule,
+    metropolis,
+    metropolis_row,
     solutions,
 )
 from grapevine.topology.varying import RandomPairsSchedule, VaryingSchedule, build_varying

@@ -6,8 +6,7 @@ from typing import Any
 
 from grapevine.topology.graph import Topology
 from grapevine.topology.matcha import solve
-from grapevine.topology.mixing import metropolis
-from grapevine.topology.schedule import MatchaSchedule
+from grapevine.topology.schedule import MatchaSchedule, metropolis
 from grapevine.topology.varying import VaryingSchedule
 
 
