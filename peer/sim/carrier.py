@@ -34,6 +34,11 @@ class SimExchange:
 
     missing: the parts that have not arrived; 0 after the end. buffer: the memory for the received vector, or None."""
 
+    __slots__ = (
+        *("_latest", "_carrier", "atomic", "buffer", "ended_at"),
+        *("key", "lost", "missing", "peer", "round", "vector"),
+    )
+
     def __init__(self, carrier: SimCarrier, peer: int, key: Key, missing: int, buffer: Tensor | None) -> None:
         self.peer = peer
         self.key = key

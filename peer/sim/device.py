@@ -233,7 +233,12 @@ class Device:
         """Return how many of the chunks that the device starts in this round are finished now."""
         if now >= self.quota_at and not self._is_held:
             return self._num_needed
-        return bisect_right(range(1, self._num_needed + 1), now, key=self._end_of)
+        if self._ends is not None:
+            return bisect_right(self._ends, now)
+        count = min(int(max(now - self._first_begin, 0.0) / self._seconds_each) + 1, self._num_needed)
+        while count and self._end_of(count) > now:  # the estimate is too high after pauses and by rounding
+            count -= 1
+        return count
 
     def hold(self, now: float) -> float:
         """Start no more chunks in this round. Return when the current chunk ends, or `now` if there is none."""

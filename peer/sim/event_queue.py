@@ -18,6 +18,8 @@ Event: TypeAlias = tuple[Callable[..., None], tuple[Any, ...]]
 class EventQueue:
     """now: the time of the current event, in seconds since the start of the run. stopped: ends `run` after the current event."""
 
+    __slots__ = ("_events", "_handled", "_times", "now", "stopped")
+
     def __init__(self) -> None:
         self.now = 0.0
         self.stopped = False
