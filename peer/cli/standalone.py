@@ -51,7 +51,7 @@ async def run_peer(slot: Slot, reporter: Reporter, *, on_listening: Callable[[],
         reporter.emit(f"peer {slot.number}: the run has ended; {advice}", "ended")
         return
     with Results(slot.config, reporter) as results:
-        report = await _run(slot._replace(config=results.config), reporter, results, on_listening)
+        report = await _run(slot._replace(config=results.peer_config), reporter, results, on_listening)
     reason = f" ({report['stop_reason']})" if results.fatal is None else ""  # an error is printed at the end
     since = "" if report["rounds"] == report["round"] else f" ({report['rounds']} since this start)"
     reporter.emit(

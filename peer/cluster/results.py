@@ -27,10 +27,11 @@ class Results:
     """The results of a run or of one peer, and the files for them. The constructor opens the files, so that an invalid path is reported at
     once, and raises ConfigError. Use this object in a `with` block.
 
-    config: the options, in which `save` is the file for the model. The web pages name it. fatal: the error that ended the run.
+    peer_config: the options for the peers, with the file for the model, which their web pages name. fatal: the error that ended the run.
     seconds_to_target: after how many seconds of training the target loss was reached. model_path: the written model."""
 
     def __init__(self, config: Config, reporter: Reporter) -> None:
+        self.config = config
         self.fatal: Fatal | None = None
         self.seconds_to_target: float | None = None
         self.model_path: Path | None = None
@@ -48,7 +49,7 @@ class Results:
             if self._model_file is not None:
                 opened.callback(self._model_file.close)
             self._opened = opened.pop_all()
-        self.config = config.model_copy(update={"save": self._model_file and self._model_file.path})
+        self.peer_config = config.model_copy(update={"save": self._model_file and self._model_file.path})
 
     def __enter__(self) -> Results:
         return self

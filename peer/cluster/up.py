@@ -127,7 +127,7 @@ class LocalRun:
         self.config = results.config
         self.results = results
         self.view = view
-        self.launcher = Launcher(self.config, keyring or new_keyring())
+        self.launcher = Launcher(results.peer_config, keyring or new_keyring())
         self.stop = asyncio.Event()
         self._open_page = open_page
         self._compares = alone

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import json
 import os
-import sys
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
@@ -35,6 +34,7 @@ from grapevine.loop.channel import (
     Summed,
     TrainingEnded,
 )
+from grapevine.own_process import print_notice
 from grapevine.session.agreement import Agreement
 from grapevine.session.batches import Batches, TrainingComplete
 from grapevine.session.gradients import Gradients
@@ -512,12 +512,6 @@ class Cluster:
 
 def _peers(num_others: int) -> str:
     return f"{num_others} other peers" if num_others > 1 else f"{'one' if num_others else 'no'} other peer"
-
-
-def print_notice(sentence: str) -> None:
-    """Print a line for the user to stderr. The standard output is only for the output of the user's script."""
-    with suppress(OSError):  # nobody reads the output any more, but the training goes on
-        print(f"grapevine: {sentence}", file=sys.stderr, flush=True)  # noqa: T201
 
 
 def connect(variable: str, number: int) -> Connection:
