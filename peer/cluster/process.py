@@ -24,9 +24,9 @@ from grapevine.keyring import Keyring, is_local
 from grapevine.logs import configure_logs_from
 from grapevine.loop.gradient_process import lower_priority
 from grapevine.scenario import Scenario
-from grapevine.transport.emulated import SlowNetwork
 from grapevine.transport.grpc import GrpcTransport
 from grapevine.transport.grpc_channel import listen_error
+from grapevine.transport.streams import SlowNetwork
 
 try:
     import resource

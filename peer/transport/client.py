@@ -1,5 +1,4 @@
-"""`PeerClient`: requests the status of a peer, or a copy of its training state. The launcher, `grapevine status` and joining peers use
-it."""
+"""`PeerClient`: requests the status of a peer, or a copy of its training state."""
 
 from __future__ import annotations
 
@@ -46,26 +45,22 @@ class NotAdmitted(PeerUnreachable):
 
 
 async def connect(address: str, keyrings: Iterable[Keyring], timeout: float) -> tuple[PeerClient, wire.StatusReply]:
-    """Connect to the peer at an address. Return a client, and the status of the peer.
-
-    keyrings: the secrets of different clusters. They are tried in order, until the peer accepts one.
-    timeout: seconds for each attempt. Raises PeerUnreachable if the peer does not answer or accepts no secret."""
+    """Return (a client for the peer at an address, its status). The secrets are tried in order, each for `timeout` seconds."""
     refusal = PeerUnreachable(f"there is no secret for the peer at {address}")
     for keyring in keyrings:
         client = PeerClient(address, keyring.credentials())
         try:
             return client, await client.status(timeout)
-        except NotAdmitted as refused:
-            refusal = refused
+        except BaseException as error:
             await client.close()
-        except BaseException:
-            await client.close()
-            raise
+            if not isinstance(error, NotAdmitted):
+                raise
+            refusal = error
     raise refusal
 
 
 class PeerClient:
-    """Sends requests to one peer. Create, use and close the client on the same event loop. It connects with the first request."""
+    """Sends requests to one peer, all on the same event loop. It connects with the first one. All requests raise PeerUnreachable."""
 
     def __init__(self, address: str, credentials: Credentials) -> None:
         self.credentials = credentials
@@ -73,26 +68,19 @@ class PeerClient:
         self._channel: grpc.aio.Channel | None = None
 
     async def status(self, timeout: float = REQUEST_SECONDS) -> wire.StatusReply:
-        """Return the status of the peer. Raises PeerUnreachable."""
         return await self._call("Status", wire.StatusRequest(), wire.StatusReply, timeout)
 
     async def invitation(self, timeout: float = REQUEST_SECONDS) -> wire.Invitation:
-        """Return the options and addresses that a new machine needs to join the run. Raises PeerUnreachable."""
         return await self._call("Invite", wire.InviteRequest(), wire.Invitation, timeout)
 
     async def introduce(self, identity: Identity, member: Member) -> list[Member]:
-        """Send the remote peer the record that this peer publishes about itself. Return all member records that the remote peer has, its
-        own first.
-
-        identity: identifies this peer. Raises PeerUnreachable, also if the remote peer belongs to another run."""
+        """Send the record of this peer. Return all records that the remote peer has, its own first."""
         request = wire.IntroduceRequest(run=identity.run, member=to_wire([member]).members[0])
         reply = await self._call("Introduce", request, wire.IntroduceReply, REQUEST_SECONDS)
         return valid_members(reply.members, identity.num_peers)
 
     async def snapshot(self, out: Tensor, timeout: float = 30.0) -> int:
-        """Copy the model of the peer into `out` [d] (float32, contiguous, CPU). Return the number of rounds that the peer had finished.
-
-        Raises PeerUnreachable; `out` may then be partly overwritten."""
+        """Copy the model of the peer into `out` [d], and return its number of finished rounds. A failure may overwrite a part of `out`."""
         # This import loads torch. That takes too long for commands that only request the status, so it is not at the top of the file.
         from grapevine.transport.exchange import byte_view
 
@@ -101,17 +89,14 @@ class PeerClient:
         return key.round
 
     async def complete_snapshot(self, most: int, timeout: float = 30.0) -> bytearray:
-        """Return the complete training state of the peer, as a packed `Snapshot`. The peer sends it at the end of its current round.
-
-        most: the maximum size in bytes. timeout: how many seconds to wait while no data arrives. Raises PeerUnreachable."""
+        """Return the training state as a packed `Snapshot` of at most `most` bytes. timeout: how long to wait while no data arrives."""
         content = bytearray()
 
         def allocate(total: int) -> Assembly:
             nonlocal content
             if total > most:
-                raise PeerUnreachable(
-                    f"the peer at {self._address} has a state of {total:,} bytes, but at most {most:,} are expected"
-                )
+                sizes = f"{total:,} bytes, but at most {most:,} are expected"
+                raise PeerUnreachable(f"the peer at {self._address} has a state of {sizes}")
             content = bytearray(total)
             return Assembly(memoryview(content), DType.BYTES)
 
@@ -131,7 +116,6 @@ class PeerClient:
         await self.close()
 
     async def _call(self, method: str, request: Message, reply: type[Reply], timeout: float) -> Reply:
-        """Send a request to the peer and return its answer. Only for requests with a single answer message. Raises PeerUnreachable."""
         call: grpc.aio.UnaryUnaryMultiCallable[Message, Reply] = self._open_channel().unary_unary(
             f"/{PACKAGE_SERVICE}/{method}", type(request).SerializeToString, reply.FromString
         )
@@ -148,10 +132,10 @@ class PeerClient:
         timeout: float | None,
         frame_timeout: float | None = None,
     ) -> ExchangeKey:
-        """Request a snapshot of the peer, and receive it in pieces. Return the key in its messages, which contains the round.
+        """Receive a snapshot, and return the key of its frames, which contains the round.
 
-        allocate: returns a buffer for the given number of bytes.
-        timeout: seconds for the whole snapshot. frame_timeout: seconds for each piece. None: no limit."""
+        allocate: returns a buffer for a number of bytes. timeout, frame_timeout: seconds for the whole snapshot and for each frame, or
+        None."""
         method: grpc.aio.UnaryStreamMultiCallable[wire.SnapshotRequest, bytes] = self._open_channel().unary_stream(
             f"/{PACKAGE_SERVICE}/Snapshot", wire.SnapshotRequest.SerializeToString
         )

@@ -1,35 +1,24 @@
-"""Encodes and decodes frames, the messages in which a vector is sent. A large vector is split into several frames.
-
-A frame consists of a little-endian header and a piece of the payload. The payload is the complete vector as bytes.
+"""Encodes and decodes frames, the messages in which a vector is sent. A frame has a little-endian header and a piece of the vector:
 
     tag u64 | round u64 | phase u32 | dtype u8 | 3 zero bytes | total u64 | offset u64 | piece
 
-`tag` is a random number that the receiver chose for this link or request. The receiver refuses frames with another tag. `total` is the size
-of the complete payload in bytes, and `offset` is the position of the piece in the payload. A frame has no checksum, because it travels over
-TLS, which detects changes, or through the memory of one machine.
-
-`decode` returns a `Frame`, or the reason why it refuses the message. It raises no exception, because the bytes come from another peer and
-can be anything.
-"""
+`tag` is a random number that the receiver chose for this link or request. `total` is the size of the vector in bytes, and `offset` is the
+position of the piece in it. A frame has no checksum, because it travels over TLS or through the memory of one machine."""
 
 from __future__ import annotations
 
 import enum
 import struct
 from collections.abc import Iterator
-from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 FRAME_BYTES: Final = 2 * 1024 * 1024
 """The maximum size of the pieces into which a vector is split. In measurements, transfers took 2.5 times as long with 64 KiB, and 1.4 times
 as long with 16 MiB. The large pieces also blocked the event loop."""
 
 
-@dataclass(frozen=True, slots=True, order=True)
-class ExchangeKey:
-    """Identifies an exchange between two peers. On one link, each new exchange must have a greater key than all earlier ones.
-
-    phase: distinguishes the exchanges of one round."""
+class ExchangeKey(NamedTuple):
+    """Identifies an exchange between two peers. phase: distinguishes the exchanges of one round."""
 
     round: int
     phase: int
@@ -43,8 +32,7 @@ MAX_MESSAGE_BYTES: Final = FRAME_BYTES + 64 * 1024
 
 
 class DType(enum.IntEnum):
-    """The type of the elements in a vector that is sent. BYTES: raw bytes, for instance a compressed vector
-    (peer/gossip/compression.py)."""
+    """The type of the elements of a vector. BYTES is for compressed vectors and snapshots."""
 
     FLOAT32 = 1
     BYTES = 2
@@ -53,14 +41,8 @@ class DType(enum.IntEnum):
 _DTYPES: Final = {int(dtype): dtype for dtype in DType}
 
 
-@dataclass(frozen=True, slots=True)
-class Frame:
-    """A received message with a piece of a vector.
-
-    key: the exchange to which the vector belongs.
-    total: the size of the complete vector in bytes.
-    offset: the position of the piece in the vector, in bytes.
-    payload: the piece. It is a view into the received message, not a copy."""
+class Frame(NamedTuple):
+    """A received frame. payload: the piece, as a view into the message."""
 
     key: ExchangeKey
     total: int
@@ -69,46 +51,30 @@ class Frame:
     dtype: DType = DType.FLOAT32
 
 
-@dataclass(frozen=True, slots=True)
-class Malformed:
-    """A received message that should contain a piece of a vector, but is invalid.
-
-    reason: why it is invalid, as in the table of peer/transport/README.md.
-    key: the exchange that the message names. None if the message is too short for a header or has a wrong tag."""
+class Malformed(NamedTuple):
+    """An invalid frame. reason: as in README.md. key: None if the frame is too short for a header or has a wrong tag."""
 
     reason: str
     key: ExchangeKey | None = None
 
 
 def encode_header(key: ExchangeKey, tag: int, total: int, offset: int, dtype: DType = DType.FLOAT32) -> bytes:
-    """Return the header [HEADER_BYTES] of a message that contains a piece of a vector.
-
-    tag: the random number that the receiver has chosen for this link or request.
-    total: the size of the complete vector in bytes.
-    offset: the position of the piece in the vector, in bytes."""
     return _HEADER.pack(tag, key.round, key.phase, dtype, total, offset)
 
 
 def pieces(payload: memoryview) -> Iterator[tuple[int, memoryview]]:
-    """Split the bytes of a vector into pieces of at most FRAME_BYTES. Yield (offset, piece) for each piece, in order.
-
-    An empty vector has one empty piece, so that its receiver gets a message too."""
+    """Yield (offset, piece) for each piece of a vector. An empty vector has one empty piece, so that its receiver gets a frame too."""
     for offset in range(0, max(len(payload), 1), FRAME_BYTES):
         yield offset, payload[offset : offset + FRAME_BYTES]
 
 
 def encode_frames(key: ExchangeKey, tag: int, payload: memoryview, dtype: DType = DType.FLOAT32) -> Iterator[bytes]:
-    """Split the bytes of a vector into pieces. Yield the messages that transfer them, in order. Each message has a header and a piece.
-
-    tag: see `encode_header`."""
     for offset, piece in pieces(payload):
         yield b"".join((encode_header(key, tag, len(payload), offset, dtype), piece))
 
 
 def decode(message: bytes | memoryview, tag: int) -> Frame | Malformed:
-    """Return the piece of a vector in a received message, or why the message is invalid.
-
-    tag: the random number that the message must contain."""
+    """Return the frame in a received message, or why it is invalid. Raises no exception, whatever the bytes are."""
     if len(message) < HEADER_BYTES:
         return Malformed("truncated")
     received_tag, round_, phase, dtype, total, offset = _HEADER.unpack_from(message)
@@ -125,11 +91,7 @@ def decode(message: bytes | memoryview, tag: int) -> Frame | Malformed:
 
 
 class Assembly:
-    """Puts a received vector together from its pieces, in a buffer that the caller supplies.
-
-    The pieces must arrive in order, have the same dtype, and fill the buffer exactly."""
-
-    __slots__ = ("_buffer", "_dtype", "_num_received", "is_complete")
+    """Puts a received vector together in a buffer. The pieces must arrive in order, have this dtype, and fill the buffer exactly."""
 
     def __init__(self, buffer: memoryview, dtype: DType = DType.FLOAT32) -> None:
         self._buffer = buffer
@@ -138,10 +100,7 @@ class Assembly:
         self.is_complete = False
 
     def add(self, frame: Frame) -> str | None:
-        """Copy the piece of the vector in a received message (frame) into the buffer. Return None, or the reason why the message was
-        refused.
-
-        A refused message does not change the buffer."""
+        """Copy the piece of a frame into the buffer. Return None, or the reason why it is refused and the buffer is unchanged."""
         if self.is_complete:
             return "duplicate"
         if frame.dtype != self._dtype:

@@ -1,14 +1,11 @@
-"""The control messages that a link sends on its own: the queue of all control messages, pings, and GOODBYE.
+"""`ControlSender`: the queue of the control messages of one link, its pings, and GOODBYE.
 
-**Goodbye.** A stopping peer keeps the link open until the remote peer has read all vectors that it still needs. An exchange that is not
-atomic succeeds for the sender as soon as the vector is written to the frame stream. But the vector can stay in buffers for long, because
-the remote peer may not have opened the exchange yet. So a stopping peer sends a GOODBYE message. It contains the number of frames that the
-remote peer has to read: all frames up to the end of the last such vector. The remote peer answers when it has read that many frames.
-Vectors of atomic exchanges need no answer, because such an exchange ends only with the vote of the remote peer, which confirms the arrival.
+**Goodbye.** An exchange that is not atomic succeeds for the sender as soon as the vector is written. But the vector can stay in buffers for
+long, because the remote peer may not have opened the exchange yet. So a stopping peer sends a GOODBYE message with the number of frames up
+to the end of the last such vector. The remote peer answers when it has read that many. Atomic exchanges need no answer, because the vote of
+the remote peer confirms the arrival.
 
-A peer that has sent GOODBYE opens no more exchanges, so it needs no more vectors. Two peers that stop at the same time therefore do not
-wait for each other's answer.
-"""
+A peer that has sent GOODBYE needs no more vectors. So two peers that stop at the same time do not wait for each other's answer."""
 
 from __future__ import annotations
 
@@ -21,7 +18,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from grapevine.transport.message_stream import MessageStream
+from grapevine.transport.streams import MessageStream
 from grapevine.wire import gossip_pb2 as wire
 
 MAX_QUEUED: Final = 1024
@@ -33,14 +30,12 @@ PING_SECONDS: Final = 5.0
 
 @dataclass(slots=True)
 class Traffic:
-    """The traffic between this process and one neighbour since the start of this process.
+    """The traffic with one neighbour since the start of this process. The bytes include headers.
 
-    bytes_sent, bytes_received: the number of bytes, including the headers of messages.
     late_payloads: the number of vectors that arrived after their exchange had ended.
-    round_trip_seconds: the latest round-trip time of a control message. NaN before the first measurement, and while the neighbour does not
-    answer.
-    data_plane: how vectors travel over the present link: `grpc`, `local` (shared memory of one machine) or `memory` (within one process).
-    """
+    round_trip_seconds: of the latest ping. NaN before the first one, and while the neighbour does not answer.
+    data_plane: how vectors travel over the present link: `grpc`, `local` (shared memory of one machine) or `memory` (within one
+    process)."""
 
     bytes_sent: int = 0
     bytes_received: int = 0
@@ -49,169 +44,103 @@ class Traffic:
     data_plane: str = ""
 
 
-class Outbox:
-    """Sends the control messages of one link in order. Messages wait in a queue while the remote peer reads slowly.
+class ControlSender:
+    """Sends the control messages of one link in order. They wait in `queue` while the remote peer reads slowly.
 
-    down: a future that is done when the link has ended.
-    on_overflow: called with the reason if the queue is full. It must close the link."""
+    down: a future that is done when the link has ended. close: ends the link with a reason.
+    frames_needed: the number of sent frames up to the end of the last vector of an exchange that is not atomic."""
 
     def __init__(
-        self, control: MessageStream, down: asyncio.Future[str], traffic: Traffic, on_overflow: Callable[[str], None]
+        self, stream: MessageStream, down: asyncio.Future[str], traffic: Traffic, close: Callable[[str], None]
     ) -> None:
-        self._control = control
+        self.queue: deque[bytes] = deque()
+        self.frames_needed = 0
+        self._stream = stream
         self._down = down
         self._traffic = traffic
-        self._on_overflow = on_overflow
+        self._close = close
         self._loop = asyncio.get_running_loop()
-        self._messages: deque[bytes] = deque()
-        self._not_empty: asyncio.Future[None] | None = None  # `run` waits for it
-
-    def __len__(self) -> int:
-        return len(self._messages)
-
-    @property
-    def has_room(self) -> bool:
-        """Whether the link is up, and the queue has room for a message that may be dropped."""
-        return not self._down.done() and len(self._messages) < MAX_QUEUED
+        self._has_messages = asyncio.Event()
+        self._pings: dict[int, asyncio.Future[None]] = {}  # those without an answer, by nonce
+        self._frames_read = 0
+        self._answer_after = math.inf  # frames to read before this peer answers the GOODBYE of the remote peer
+        self._has_sent_goodbye = False
+        self._needs_nothing: asyncio.Future[None] = self._loop.create_future()  # the remote peer needs no more vectors
 
     def put(self, message: wire.ControlMessage) -> None:
-        """Queue a control message that must not be dropped. If the queue is full, close the link.
-
-        This happens only if the remote peer does not read, because such messages (votes, aborts and pings) are few."""
+        """Queue a message that must not be dropped. Such messages are few, so a full queue means that the remote peer does not read."""
         if self._down.done():
             return
-        if len(self._messages) >= 2 * MAX_QUEUED:
-            self._loop.call_soon(self._on_overflow, "the remote peer does not read its control messages")
+        if len(self.queue) >= 2 * MAX_QUEUED:
+            self._loop.call_soon(self._close, "the remote peer does not read its control messages")
             return
-        self._messages.append(message.SerializeToString())
-        wake(self._not_empty)
+        self.queue.append(message.SerializeToString())
+        self._has_messages.set()
 
-    def clear(self) -> None:
-        self._messages.clear()
+    def offer(self, message: wire.ControlMessage, *, at_once: bool) -> bool:
+        """Queue a message that may be dropped, and return whether there was room. Without `at_once`, the queue must be empty."""
+        has_room = not self._down.done() and len(self.queue) < (MAX_QUEUED if at_once else 1)
+        if has_room:
+            self.put(message)
+        return has_room
 
-    async def run(self) -> None:
-        """Write the queued messages to the control stream, until cancelled. Raises `StreamClosed`."""
-        while True:
-            while self._messages:
-                message = self._messages[0]
-                await self._control.write(message)
-                self._traffic.bytes_sent += len(message)
-                if self._messages:  # `clear` may have emptied the queue during the write
-                    self._messages.popleft()
-            self._not_empty = self._loop.create_future()
-            await self._not_empty
+    async def keep_writing(self) -> None:
+        while await self._has_messages.wait():
+            while self.queue and not self._down.done():
+                await self._stream.write(self.queue[0])
+                self._traffic.bytes_sent += len(self.queue.popleft())
+            self._has_messages.clear()
 
+    # pings
 
-class Pings:
-    """Sends pings to the remote peer of one link, and answers the pings that it sends.
-
-    send: a function that queues a control message. down: a future that is done when the link has ended.
-    traffic: the object to which the measured round-trip time is written."""
-
-    def __init__(
-        self, send: Callable[[wire.ControlMessage], None], down: asyncio.Future[str], traffic: Traffic
-    ) -> None:
-        self._send = send
-        self._down = down
-        self._traffic = traffic
-        self._loop = asyncio.get_running_loop()
-        self._unanswered: dict[int, asyncio.Future[None]] = {}
-
-    async def is_answered(self, seconds: float) -> bool:
-        """Send a ping. Return whether the remote peer answers it within this number of seconds."""
-        if self._down.done():
-            return False
+    async def is_alive(self, seconds: float) -> bool:
+        """Return whether the remote peer answers a ping within this time. It has then read all earlier control messages."""
         nonce = secrets.randbits(64)
-        answer = self._unanswered[nonce] = self._loop.create_future()
-        self._send(wire.ControlMessage(ping=wire.Ping(nonce=nonce)))
+        answer = self._pings[nonce] = self._loop.create_future()
+        self.put(wire.ControlMessage(ping=wire.Ping(nonce=nonce)))
         try:
-            done, _ = await asyncio.wait((answer, self._down), timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
-            return answer in done
+            await asyncio.wait((answer, self._down), timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+            return answer.done()
         finally:
-            self._unanswered.pop(nonce, None)
+            del self._pings[nonce]
 
-    def receive(self, ping: wire.Ping) -> None:
-        """Handle a ping message. Either answer a ping of the remote peer, or record that it has answered a ping of this peer."""
+    def on_ping(self, ping: wire.Ping) -> None:
         if not ping.answer:
-            self._send(wire.ControlMessage(ping=wire.Ping(nonce=ping.nonce, answer=True)))
-        elif (answer := self._unanswered.get(ping.nonce)) is not None and not answer.done():
+            self.put(wire.ControlMessage(ping=wire.Ping(nonce=ping.nonce, answer=True)))
+        elif (answer := self._pings.get(ping.nonce)) is not None and not answer.done():
             answer.set_result(None)
 
-    async def run(self) -> None:
-        """Measure the round-trip time to the remote peer every few seconds, until cancelled."""
+    async def keep_pinging(self) -> None:
         while True:
             sent_at = time.monotonic()  # the clock of uvloop has a resolution of 1 ms only
-            answered = await self.is_answered(PING_SECONDS)
+            answered = await self.is_alive(PING_SECONDS)
             self._traffic.round_trip_seconds = time.monotonic() - sent_at if answered else math.nan
             await asyncio.sleep(PING_SECONDS)
 
-
-class Goodbye:
-    """Sends and answers the GOODBYE messages of one link. With them, a stopping peer waits until the remote peer has read the last vectors.
-
-    send: a function that queues a control message. down: a future that is done when the link has ended."""
-
-    def __init__(self, send: Callable[[wire.ControlMessage], None], down: asyncio.Future[str]) -> None:
-        self._send = send
-        self._down = down
-        self._frames_written = 0
-        self._frames_needed = 0  # frames up to the end of the last vector of a non-atomic exchange
-        self._frames_read = 0
-        self._answer_after: int | None = None  # frames to read before this peer answers the GOODBYE of the remote peer
-        self._is_sent = False
-        self._answered: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+    # goodbye
 
     @property
     def has_unread_vectors(self) -> bool:
         """Whether the remote peer may still have to read vectors that this peer has sent."""
-        return self._frames_needed > 0 and not self._answered.done() and not self._down.done()
+        return self.frames_needed > 0 and not self._needs_nothing.done() and not self._down.done()
 
-    def on_frame_written(self) -> None:
-        """Count a message with a piece of a vector (a frame) that the link has sent."""
-        self._frames_written += 1
+    async def goodbye(self) -> None:
+        """Send GOODBYE once. Wait until the remote peer needs no more vectors or the link ends, without a time limit."""
+        if not self._has_sent_goodbye:
+            self._has_sent_goodbye = True
+            self.put(wire.ControlMessage(goodbye=wire.Goodbye(frames=self.frames_needed)))
+        await asyncio.wait((self._needs_nothing, self._down), return_when=asyncio.FIRST_COMPLETED)
 
-    def on_vector_written(self) -> None:
-        """Record that the remote peer needs all pieces of vectors that the link has sent so far. Call this after the last piece of a
-        vector.
-
-        Only for exchanges that are not atomic. Atomic exchanges end only after the remote peer has confirmed that the vector has
-        arrived."""
-        self._frames_needed = self._frames_written
-
-    def on_frame_read(self) -> None:
-        """Count a received message with a piece of a vector (a frame). Call this when the link has handled it.
-
-        If the remote peer is stopping, and this was the last piece that it had to send, notify the remote peer."""
-        self._frames_read += 1
-        self._answer_if_due()
-
-    def receive(self, message: wire.Goodbye) -> None:
-        """Handle a GOODBYE message of the remote peer. It either reports that the remote peer stops, or answers a GOODBYE of this peer.
-
-        In both cases, the remote peer needs no more vectors."""
-        if not self._answered.done():
-            self._answered.set_result(None)
+    def on_goodbye(self, message: wire.Goodbye) -> None:
+        if not self._needs_nothing.done():
+            self._needs_nothing.set_result(None)
         if not message.answer:
             self._answer_after = message.frames
-            self._answer_if_due()
+            self.count_read_frames(0)
 
-    async def send_and_wait(self) -> None:
-        """Send a GOODBYE message, and wait until the remote peer has read all vectors that it needs. Further calls only wait.
-
-        The wait also ends if the remote peer sends GOODBYE too, or if the link ends. There is no time limit. This peer must open no more
-        exchanges."""
-        if not self._is_sent:
-            self._is_sent = True
-            self._send(wire.ControlMessage(goodbye=wire.Goodbye(frames=self._frames_needed)))
-        await asyncio.wait((self._answered, self._down), return_when=asyncio.FIRST_COMPLETED)
-
-    def _answer_if_due(self) -> None:
-        if self._answer_after is not None and self._frames_read >= self._answer_after:
-            self._answer_after = None
-            self._send(wire.ControlMessage(goodbye=wire.Goodbye(answer=True)))
-
-
-def wake(waiter: asyncio.Future[None] | None) -> None:
-    """Resume the task that waits for this future. Do nothing if there is no such task."""
-    if waiter is not None and not waiter.done():
-        waiter.set_result(None)
+    def count_read_frames(self, number: int = 1) -> None:
+        """Count frames that the link has handled. Answer the GOODBYE of the remote peer if that is due."""
+        self._frames_read += number
+        if self._frames_read >= self._answer_after:
+            self._answer_after = math.inf
+            self.put(wire.ControlMessage(goodbye=wire.Goodbye(answer=True)))

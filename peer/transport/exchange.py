@@ -20,8 +20,7 @@ import asyncio
 import enum
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import numpy as np
 import torch
@@ -48,13 +47,8 @@ class LossReason(enum.StrEnum):
     CORRUPT = "corrupt"  # the received vector has the wrong size or dtype, or invalid values
 
 
-@dataclass(frozen=True, slots=True)
-class Outcome:
-    """The result of an exchange with another peer.
-
-    peer: the id of the other peer.
-    lost: why the exchange failed; None if it succeeded.
-    seconds: how long the exchange took."""
+class Outcome(NamedTuple):
+    """The result of an exchange with `peer`. lost: why it failed; None if it succeeded. seconds: how long it took."""
 
     peer: int
     lost: LossReason | None
@@ -62,12 +56,10 @@ class Outcome:
 
 
 class ExchangeHandle:
-    """An exchange with another peer. With it, the daemon waits for the result, supplies the vector to send, or cancels the exchange.
+    """An exchange with another peer. It uses the memory of the vectors until it ends. For the parameters, see `Transport.exchange`.
 
-    outcome: a future with the result. It never has an exception: a failed exchange has an `Outcome` too. The transport never cancels the
-    future.
-    link: passes all received messages of the exchange to it. None before the link has opened the exchange.
-    For the parameters, see `Transport.exchange`. The exchange uses the memory of the vectors until it ends."""
+    outcome: a future that never has an exception, and that the transport never cancels.
+    payload: the vector to send, until the link has written it. link: None before the link has opened the exchange."""
 
     def __init__(
         self,
@@ -98,42 +90,29 @@ class ExchangeHandle:
     # methods for the daemon
 
     def reply(self, send: Tensor) -> None:
-        """Supply the vector [k] that this peer sends in the exchange.
-
-        Only for exchanges that were opened with `on_received`, because their vector was not available then. Call this at most once. The
-        vector must not change until the exchange has ended. The call has no effect if the exchange has ended already."""
+        """Supply the vector [k] to send, in an exchange that was opened with `on_received`. Do nothing if it has ended."""
         if not self.is_open or not self._awaits_reply:
             return
         self._awaits_reply = False
         self.payload, self.dtype = byte_view(send), DTYPES[send.dtype]
-        self._open_link.send_payload(self)
+        assert self.link is not None
+        self.link.send_payload(self)
 
     def cancel(
         self,
         reason: LossReason = LossReason.DEADLINE,
         abort_reason: wire.AbortReason.ValueType = wire.ABORT_REASON_DECLINED,
     ) -> None:
-        """Cancel the exchange and notify the other peer. abort_reason: the reason that is sent to it.
-
-        In an atomic exchange, either both peers succeed or both fail. If this peer has already confirmed to the other one that it has
-        received the vector, the other peer may have succeeded. So this peer then waits a short time for the confirmation of the other peer,
-        and the exchange can still succeed."""
+        """Cancel the exchange, and send the remote peer `abort_reason`. After the vote of this peer, it can still succeed."""
         if not self.is_open or self._grace_timer is not None:
             return
-        if self._has_voted:
-            seconds = self._open_link.session.grace_seconds
+        if self._has_voted and self.link is not None:
+            seconds = self.link.session.grace_seconds
             self._grace_timer = asyncio.get_running_loop().call_later(seconds, self.fail, reason, abort_reason)
         else:
             self.fail(reason, abort_reason)
 
     # methods for the link
-
-    def begin(self, *, remote_has_voted: bool) -> None:
-        """Start the exchange. The link must have registered it before, because it can end during this call if it expects no vector.
-
-        remote_has_voted: whether the remote peer has already reported that it has received everything it expects."""
-        self._remote_has_voted = remote_has_voted
-        self._update()
 
     def add_frame(self, frame: Frame) -> str | None:
         """Copy a received piece of the vector into the buffer of the exchange. Return None, or the reason to refuse the piece."""
@@ -143,7 +122,7 @@ class ExchangeHandle:
         if refusal is None and self._inbound.is_complete:
             if self._on_received is not None:
                 self._on_received()
-            self._update()
+            self.update()
         return refusal
 
     @property
@@ -151,40 +130,16 @@ class ExchangeHandle:
         """Whether the vector of the remote peer has arrived completely, or this exchange expects none."""
         return self._inbound is None or self._inbound.is_complete
 
-    def on_payload_written(self) -> None:
-        """Record that the link has sent the complete vector of this peer."""
-        self.payload = None
-        self._update()
-
-    def on_vote(self) -> None:
-        """Record that the remote peer has voted for the success of the exchange. It does so when it has received the complete vector."""
-        self._remote_has_voted = True
-        self._update()
-
-    def on_invalid_frame(self) -> None:
-        """Let the exchange fail, because an invalid piece of the vector has arrived. If the vector is already complete, ignore the
-        piece."""
-        if not self.has_received_all:
-            self.fail(LossReason.CORRUPT, wire.ABORT_REASON_CORRUPT)
-
     def fail(self, reason: LossReason, abort_reason: wire.AbortReason.ValueType | None = None) -> None:
-        """End the exchange without success, so that the daemon can use the memory of its vectors again.
-
-        abort_reason: the reason that is sent to the remote peer. None: send nothing."""
+        """End the exchange without success. abort_reason: the reason that is sent to the remote peer. None: send nothing."""
         if self.is_open:
-            if abort_reason is not None:
-                self._open_link.send_abort(self.key, abort_reason)
+            if abort_reason is not None and self.link is not None:
+                self.link.send_abort(self.key, abort_reason)
             self._end(reason)
 
-    @property
-    def _open_link(self) -> Link:
-        assert self.link is not None
-        return self.link
-
-    def _update(self) -> None:
-        """Continue the exchange after a change. If it has succeeded, end it.
-
-        In an atomic exchange, also send the vote of this peer as soon as the vector of the remote peer has arrived completely."""
+    def update(self, *, remote_votes: bool = False) -> None:
+        """Continue after a change: vote if that is due, and end the exchange if it has succeeded."""
+        self._remote_has_voted |= remote_votes
         if not self.is_open or not self.has_received_all:
             return
         is_sent = self.payload is None and not self._awaits_reply
@@ -192,9 +147,9 @@ class ExchangeHandle:
             if is_sent:
                 self._end(None)
             return
-        if not self._has_voted:
+        if not self._has_voted and self.link is not None:
             self._has_voted = True
-            self._open_link.send_vote(self.key)
+            self.link.control.put(wire.ControlMessage(vote=wire.Vote(round=self.key.round, phase=self.key.phase)))
         if self._remote_has_voted and is_sent:  # a vote for a vector that was not sent is invalid
             self._end(None)
 
@@ -212,9 +167,7 @@ class ExchangeHandle:
 
 
 def byte_view(tensor: Tensor) -> memoryview:
-    """Return the memory of a tensor [k] as bytes, without a copy.
-
-    Raises ValueError unless the tensor is float32 or uint8, contiguous, and on the CPU."""
+    """Return the memory of a tensor [k] as bytes, without a copy. Raises ValueError if it can't be sent."""
     if tensor.dtype not in DTYPES or not tensor.is_contiguous() or tensor.device.type != "cpu":
         layout = "contiguous" if tensor.is_contiguous() else "not contiguous"
         raise ValueError(
@@ -222,8 +175,3 @@ def byte_view(tensor: Tensor) -> memoryview:
             f"{layout} and on {tensor.device}"
         )
     return tensor.detach().numpy().reshape(-1).view(np.uint8).data
-
-
-def loss_of_abort(reason: wire.AbortReason.ValueType) -> LossReason:
-    """Convert the reason in an ABORT message, with which the remote peer cancelled an exchange, to the loss reason at this peer."""
-    return LossReason.STALE if reason == wire.ABORT_REASON_STALE else LossReason.DECLINED

@@ -7,8 +7,6 @@ peers on one machine, a local connection (local.py) replaces the `Exchange` stre
 
 gRPC passes the messages of both streams on as bytes, without parsing them. So the link can refuse a single invalid message. If gRPC parsed
 the messages, an invalid one would end the stream.
-
-grpc_channel.py has the options of gRPC.
 """
 
 from __future__ import annotations
@@ -23,6 +21,7 @@ from typing import Any, Final, NoReturn, Protocol, TypeAlias
 
 import grpc
 import grpc.aio
+from google.protobuf.message import Message
 from torch import Tensor
 
 from grapevine.certificates import Credentials, peer_name
@@ -31,13 +30,12 @@ from grapevine.gossip.members import Member
 from grapevine.transport.base import Listener, Transport
 from grapevine.transport.client import PACKAGE_SERVICE, PeerClient
 from grapevine.transport.codec import DType, ExchangeKey, encode_frames
-from grapevine.transport.emulated import SlowNetwork
 from grapevine.transport.exchange import byte_view
 from grapevine.transport.grpc_channel import listen_error, open_channel, refusal_of, server_credentials, server_options
-from grapevine.transport.handshake import Identity
+from grapevine.transport.handshake import Handshake, Identity
 from grapevine.transport.local import LocalConnection, LocalSocket, connect_local
-from grapevine.transport.message_stream import Bytes, StreamClosed
 from grapevine.transport.records import to_wire, valid_members
+from grapevine.transport.streams import Bytes, SlowNetwork, StreamClosed
 from grapevine.wire import gossip_pb2 as wire
 
 CONTROL: Final = f"/{PACKAGE_SERVICE}/Control"
@@ -45,55 +43,43 @@ EXCHANGE: Final = f"/{PACKAGE_SERVICE}/Exchange"
 STATUS: Final = f"/{PACKAGE_SERVICE}/Status"
 SESSION_KEY: Final = "grapevine-session-bin"
 MAX_SNAPSHOTS: Final = 2
-"""To how many clients a peer sends snapshots at the same time. Snapshots of the model and of the complete state are counted separately.
-Each one needs a copy of the vector in memory."""
+"""To how many clients a peer sends its model at the same time, and to how many its complete state. Each one needs a copy in memory."""
 
 SPARE_CALLS: Final = 1024
-"""How many calls the server accepts at the same time, in addition to those of the links. They are requests for the status or a snapshot,
-and handshakes."""
+"""How many requests and handshakes the server accepts at the same time, in addition to the calls of the links."""
 
 SNAPSHOT_WRITE_SECONDS: Final = 60.0
 """The time limit for sending one frame of a snapshot, after which the call ends. A frame has up to 2 MiB, and connections can be slow."""
 
 Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
-ExpectedStreams: TypeAlias = dict[int, "asyncio.Future[ServerStream | LocalConnection]"]
-"""The streams for vectors that remote peers will open after their handshakes. The keys are the session tokens that they will present."""
+Call: TypeAlias = grpc.aio.StreamStreamCall[bytes, bytes]
+
+ExpectedStreams: TypeAlias = dict[int, "asyncio.Future[GrpcStream | LocalConnection]"]
+"""The streams for vectors that remote peers will open after their handshakes, by session token."""
 
 _TOKEN = struct.Struct("<Q")
 
 
 class PeerService(Protocol):
-    """Answers the requests that other processes send to a peer. The daemon implements it. The transport calls all methods on the event
-    loop."""
+    """Answers the requests that other processes send to a peer, on the event loop. The daemon implements it."""
 
-    def status(self) -> wire.StatusReply:
-        """Return the status of the peer. The method must return at once."""
+    def status(self) -> wire.StatusReply: ...
 
     async def snapshot(self) -> tuple[int, Tensor]:
         """Return the number of finished rounds, and a copy [d] of the model after them, float32."""
 
     def introduce(self, member: Member) -> Sequence[Member]:
-        """Store the record that another peer publishes about itself. There may be no link to that peer yet.
+        """Store the record of another peer, to which there may be no link yet. Return all records, that of this peer first."""
 
-        Return all member records that this peer has, its own first."""
-
-    def invitation(self) -> wire.Invitation:
-        """Return the options and addresses that a new machine needs to join the run."""
+    def invitation(self) -> wire.Invitation: ...
 
     async def complete_snapshot(self) -> Tensor | None:
-        """Wait for the end of the current round. Then return the complete training state of the peer, as a packed `Snapshot` [n bytes].
-
-        The tensor must not change afterwards, because several clients may receive it. Return None if the peer has no state to copy."""
+        """Return the training state as a packed `Snapshot` [n bytes] that never changes, or None. This may wait for the end of a round."""
 
 
 class GrpcTransport(Transport):
-    """Connects one peer to other peers over gRPC.
-
-    listen: the "host:port" at which other peers can connect to this one. Port 0 selects a free port.
-    service: answers requests for the status and for snapshots.
-    timeout: see `open_channel`.
-    network: an emulated slow network (emulated.py), or None."""
+    """listen: the "host:port" at which other peers can connect to this one. Port 0 selects a free port."""
 
     def __init__(
         self,
@@ -145,8 +131,7 @@ class GrpcTransport(Transport):
 
     @property
     def _handshake_seconds(self) -> float:
-        """Time limit for a new link, from the first attempt to connect until both peers have accepted each other. This needs at least eight
-        round trips."""
+        """The time limit until both peers have accepted a new link. This needs at least eight round trips."""
         return 3 * self._timeout
 
     # connecting
@@ -158,28 +143,34 @@ class GrpcTransport(Transport):
             try:
                 async with asyncio.timeout(self._handshake_seconds):
                     await self._wait_until_connected(channel, peer, address)
-                    control = ClientStream(channel.stream_stream(CONTROL)(wait_for_ready=True))
-                    cleanup.callback(control.cancel)
+                    control = GrpcStream(channel.stream_stream(CONTROL)(wait_for_ready=True))
+                    cleanup.callback(control.close)
                     session = await self._handshake(control, peer, secrets.randbits(64))
                     if session is None:
                         return False
-                    local = None
-                    if session.socket_name and self._local_socket.name:
-                        local = await connect_local(session.socket_name, session.tag_out)
-                    if local is not None:
-                        cleanup.callback(local.close)
-                    else:
-                        token = ((SESSION_KEY, _TOKEN.pack(session.tag_out)),)
-                        frames = ClientStream(channel.stream_stream(EXCHANGE)(metadata=token))
-                        cleanup.callback(frames.cancel)
-                        await frames.wait_until_accepted()
-                if local is not None:
-                    await self._run_link(session, control, local.frames, "local", local_control=local)
-                else:
-                    await self._run_link(session, control, frames, "grpc")
+                    frames = await self._open_frames(channel, session)
+                    cleanup.callback(frames.close)
+                await self._run_streams(session, control, frames)
             except (StreamClosed, TimeoutError):
                 return False
         return True
+
+    async def _open_frames(self, channel: grpc.aio.Channel, session: Handshake) -> GrpcStream | LocalConnection:
+        """Open the connection for vectors: a local one if that is possible. Raises `StreamClosed` if the remote peer refuses it."""
+        is_local = session.socket_name and self._local_socket.name
+        if is_local and (local := await connect_local(session.socket_name, session.tag_out)) is not None:
+            return local
+        call: Call = channel.stream_stream(EXCHANGE)(metadata=((SESSION_KEY, _TOKEN.pack(session.tag_out)),))
+        await call.initial_metadata()
+        if call.done():
+            raise StreamClosed("the remote peer refused the stream")
+        return GrpcStream(call)
+
+    async def _run_streams(self, session: Handshake, control: GrpcStream, frames: GrpcStream | LocalConnection) -> None:
+        if isinstance(frames, LocalConnection):
+            await self._run_link(session, control, frames.frames, "local", local_control=frames)
+        else:
+            await self._run_link(session, control, frames, "grpc", frames.over)
 
     async def _wait_until_connected(self, channel: grpc.aio.Channel, peer: int, address: str) -> None:
         """Wait until the channel is connected. Meanwhile, report TLS errors, for instance because the remote peer has another secret."""
@@ -190,68 +181,50 @@ class GrpcTransport(Transport):
         self._tls_refused.discard(peer)
 
     async def _report_tls_error(self, channel: grpc.aio.Channel, peer: int, address: str) -> None:
-        """Notify the listener why TLS fails on a channel.
-
-        gRPC reports the reason only as the error of a call. So this method requests the status of the peer, which fails with that error."""
+        """Notify the listener why TLS fails on a channel. gRPC reports the reason only as the error of a call, so make one."""
         try:
-            await channel.unary_unary(STATUS, wire.StatusRequest.SerializeToString)(
-                wire.StatusRequest(), timeout=self._handshake_seconds
-            )
+            await channel.unary_unary(STATUS)(b"", timeout=self._handshake_seconds)
         except grpc.aio.AioRpcError as error:
             refusal = refusal_of(address, error.details() or "")
             if refusal is not None and peer not in self._tls_refused:
                 self._tls_refused.add(peer)
-                self._events.on_refused(peer, refusal.field, refusal.sentence)
+                self._listener.on_refused(peer, refusal.field, refusal.sentence)
 
     # accepting
 
     def _methods(self) -> grpc.GenericRpcHandler:
+        def unary(answer: Any, request: type[Message], reply: type[Message]) -> grpc.RpcMethodHandler[Any, Any]:
+            return grpc.unary_unary_rpc_method_handler(answer, request.FromString, reply.SerializeToString)
+
         methods: dict[str, grpc.RpcMethodHandler[Any, Any]] = {
             "Control": grpc.stream_stream_rpc_method_handler(self._control),
             "Exchange": grpc.stream_stream_rpc_method_handler(self._exchange),
-            "Status": grpc.unary_unary_rpc_method_handler(
-                self._status, wire.StatusRequest.FromString, wire.StatusReply.SerializeToString
-            ),
-            "Introduce": grpc.unary_unary_rpc_method_handler(
-                self._introduce, wire.IntroduceRequest.FromString, wire.IntroduceReply.SerializeToString
-            ),
-            "Invite": grpc.unary_unary_rpc_method_handler(
-                self._invite, wire.InviteRequest.FromString, wire.Invitation.SerializeToString
-            ),
+            "Status": unary(self._status, wire.StatusRequest, wire.StatusReply),
+            "Introduce": unary(self._introduce, wire.IntroduceRequest, wire.IntroduceReply),
+            "Invite": unary(self._invite, wire.InviteRequest, wire.Invitation),
             "Snapshot": grpc.unary_stream_rpc_method_handler(self._snapshot, wire.SnapshotRequest.FromString),
         }
         return grpc.method_handlers_generic_handler(PACKAGE_SERVICE, methods)
 
     async def _control(self, _requests: AsyncIterator[bytes], context: Context) -> None:
         """Handle a connection that a remote peer has opened: perform the handshake, and run the link until it ends."""
-        control, token = ServerStream(context), secrets.randbits(64)
+        control, token = GrpcStream(context), secrets.randbits(64)
         # Add this entry before the handshake, because the remote peer can open its `Exchange` stream before this peer has read its verdict.
         frame_stream = self._expected_streams[token] = asyncio.get_running_loop().create_future()
         try:
             async with asyncio.timeout(self._handshake_seconds):
-                session = await self._handshake(
-                    control,
-                    None,
-                    token,
-                    socket_name=self._local_socket.name,
-                    certificate_names=_certificate_names(context),
-                )
+                name, names = self._local_socket.name, _certificate_names(context)
+                session = await self._handshake(control, None, token, socket_name=name, certificate_names=names)
                 if session is None:
                     return
                 frames = await frame_stream
-            if isinstance(frames, LocalConnection):
-                await self._run_link(session, control, frames.frames, "local", local_control=frames)
-            else:
-                await self._run_link(session, control, frames, "grpc", frames.over)
+            await self._run_streams(session, control, frames)
         except StreamClosed:
             return
         except TimeoutError:
-            self._events.on_dropped(None, "silent")
-            await end(
-                context,
-                grpc.StatusCode.DEADLINE_EXCEEDED,
-                f"the handshake was not complete after {self._handshake_seconds:g} s",
-            )
+            self._listener.on_dropped(None, "silent")
+            why = f"the handshake was not complete after {self._handshake_seconds:g} s"
+            await end(context, grpc.StatusCode.DEADLINE_EXCEEDED, why)
         finally:
             self._expected_streams.pop(token, None)
             if not frame_stream.cancel() and not frame_stream.cancelled():
@@ -263,10 +236,10 @@ class GrpcTransport(Transport):
         if isinstance(token, bytes) and len(token) == _TOKEN.size:
             expected = self._expected_streams.pop(_TOKEN.unpack(token)[0], None)
         if expected is None or expected.done():
-            self._events.on_dropped(None, "token")
+            self._listener.on_dropped(None, "token")
             await end(context, grpc.StatusCode.PERMISSION_DENIED, "there is no link with this session token")
         await context.send_initial_metadata(())
-        frames = ServerStream(context)
+        frames = GrpcStream(context)
         expected.set_result(frames)
         await frames.over
 
@@ -288,9 +261,8 @@ class GrpcTransport(Transport):
     async def _snapshot(self, request: wire.SnapshotRequest, context: Context) -> None:
         slots = self._complete_snapshots if request.complete else self._snapshots
         if slots.locked():
-            await end(
-                context, grpc.StatusCode.RESOURCE_EXHAUSTED, "it already sends too many snapshots; try again later"
-            )
+            why = "it already sends too many snapshots; try again later"
+            await end(context, grpc.StatusCode.RESOURCE_EXHAUSTED, why)
         try:
             async with slots:
                 if request.complete:
@@ -313,93 +285,51 @@ def _certificate_names(context: Context) -> frozenset[str]:
     return frozenset(name.decode() for name in context.auth_context().get("x509_subject_alternative_name", ()))
 
 
-class ServerStream:
-    """The end of a gRPC stream at the peer that accepted the connection.
+class GrpcStream:
+    """One end of a gRPC stream: a call of this peer, or the context of a call that it serves.
 
-    gRPC closes the stream when the method that serves it returns. So this method waits for `over` before it returns."""
+    over: is done after `close`. gRPC ends a stream when the method that serves it returns, so that method waits for this future."""
 
-    def __init__(self, context: Context) -> None:
-        self._context = context
-        self.over: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-
-    async def read(self) -> bytes:
-        try:
-            message = await self._context.read()
-        except (grpc.RpcError, grpc.aio.BaseError) as error:
-            raise StreamClosed("the gRPC stream failed") from error
-        if not isinstance(message, bytes):
-            raise StreamClosed("the remote peer closed the stream")
-        return message
-
-    async def wait_for_room(self, num_bytes: int) -> None:
-        """Return at once. `write` copies the message before it waits for room, so the sender may reuse its memory during that wait."""
-
-    async def write(self, *parts: Bytes) -> None:
-        try:
-            await self._context.write(b"".join(parts))
-        except (grpc.RpcError, grpc.aio.BaseError) as error:
-            raise StreamClosed("the gRPC stream failed") from error
-
-    def close(self) -> None:
-        """Close the stream: set `over`, so that the method that serves the stream returns."""
-        if not self.over.done():
-            self.over.set_result(None)
-
-
-async def end(context: Context, code: grpc.StatusCode, why: str) -> NoReturn:
-    """End a gRPC call with an error. why: the explanation for the client.
-
-    Raises AbortError, which the method that serves the call must not catch."""
-    try:
-        await context.abort(code, why)
-    except grpc.aio.InternalError as error:
-        raise asyncio.CancelledError from error  # the client has already closed the connection
-
-
-class ClientStream:
-    """The end of a gRPC stream at the peer that opened the connection."""
-
-    def __init__(self, call: grpc.aio.StreamStreamCall[bytes, bytes]) -> None:
+    def __init__(self, call: Call | Context) -> None:
         self._call = call
-
-    async def wait_until_accepted(self) -> None:
-        """Wait until the remote peer has accepted the stream. Raises `StreamClosed` if it refuses the stream."""
-        await self._call.initial_metadata()
-        if self._call.done():
-            raise StreamClosed("the remote peer refused the stream")
+        self.over: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     async def read(self) -> bytes:
         try:
             message = await self._call.read()
         except (grpc.RpcError, grpc.aio.BaseError) as error:
-            raise StreamClosed(_reason(error), "oversized" if _was_oversized(error) else "") from error
+            raise _closed_by(error) from error
         if not isinstance(message, bytes):
             raise StreamClosed("the remote peer closed the stream")
         return message
 
     async def wait_for_room(self, num_bytes: int) -> None:
-        """Return at once. `write` copies the message before it waits for room, so the sender may reuse its memory during that wait."""
+        """Return at once, because `write` copies the message before it waits."""
 
     async def write(self, *parts: Bytes) -> None:
         try:
             await self._call.write(b"".join(parts))
         except (grpc.RpcError, grpc.aio.BaseError, asyncio.InvalidStateError) as error:
-            raise StreamClosed(_reason(error)) from error
+            raise _closed_by(error) from error
 
-    def cancel(self) -> None:
-        self._call.cancel()
-
-
-def _was_oversized(error: BaseException) -> bool:
-    """Return whether a stream failed because this peer received a message that was too large.
-
-    gRPC reports this only to the peer that opened the stream."""
-    if not isinstance(error, grpc.aio.AioRpcError) or error.code() is not grpc.StatusCode.RESOURCE_EXHAUSTED:
-        return False
-    return "CLIENT: Received message larger than max" in (error.details() or "")
+    def close(self) -> None:
+        if isinstance(self._call, grpc.aio.StreamStreamCall):
+            self._call.cancel()
+        elif not self.over.done():
+            self.over.set_result(None)
 
 
-def _reason(error: BaseException) -> str:
-    if isinstance(error, grpc.aio.AioRpcError):
-        return f"the gRPC stream failed: {error.code().name.lower()}"
-    return "the gRPC stream failed"
+def _closed_by(error: BaseException) -> StreamClosed:
+    if not isinstance(error, grpc.aio.AioRpcError):
+        return StreamClosed("the gRPC stream failed")
+    # gRPC reports a message that is too large only to the peer that opened the stream.
+    is_oversized = "CLIENT: Received message larger than max" in (error.details() or "")
+    return StreamClosed(f"the gRPC stream failed: {error.code().name.lower()}", "oversized" if is_oversized else "")
+
+
+async def end(context: Context, code: grpc.StatusCode, why: str) -> NoReturn:
+    """End a call with an error and an explanation for the client. The method that serves the call must not catch the AbortError."""
+    try:
+        await context.abort(code, why)
+    except grpc.aio.InternalError as error:
+        raise asyncio.CancelledError from error  # the client has already closed the connection

@@ -1,9 +1,6 @@
 """Opens gRPC channels with suitable options and TLS credentials, and explains the errors of gRPC in readable sentences.
 
-With these options, gRPC detects within seconds that a neighbour no longer answers (keepalive). With its default options this takes minutes.
-
-This module must not import torch, because commands such as `grapevine status` use it and must start quickly.
-"""
+This module must not import torch, because commands such as `grapevine status` use it and must start quickly."""
 
 from __future__ import annotations
 
@@ -45,8 +42,7 @@ MAX_CONNECTIONS: Final = 4096
 
 
 KEEPALIVE_SECONDS: Final = 2.0
-"""If no data arrives for this time, gRPC sends a ping. A higher value saves data on metered connections, but a lost connection is detected
-later."""
+"""If no data arrives for this time, gRPC sends a ping. With its defaults, it would detect a lost connection only after minutes."""
 
 
 def channel_options(timeout: float) -> list[tuple[str, int]]:
@@ -71,19 +67,6 @@ def channel_options(timeout: float) -> list[tuple[str, int]]:
     ]
 
 
-def client_options(timeout: float) -> list[tuple[str, int]]:
-    """Return the gRPC options of the peer that opens a connection. By default, gRPC would pause up to 120 s between two attempts."""
-    return [
-        *channel_options(timeout),
-        ("grpc.initial_reconnect_backoff_ms", int(FIRST_BACKOFF_SECONDS * 1000)),
-        ("grpc.min_reconnect_backoff_ms", int(timeout * 1000)),
-        ("grpc.max_reconnect_backoff_ms", int(LAST_BACKOFF_SECONDS * 1000)),
-        ("grpc.use_local_subchannel_pool", 1),
-        # Peers connect directly. An HTTP proxy, as in the variable https_proxy, is for web pages, and can't reach them.
-        ("grpc.enable_http_proxy", 0),
-    ]
-
-
 def server_options(timeout: float) -> list[tuple[str, int]]:
     """Return the gRPC options of the peer that accepts connections."""
     return [
@@ -99,15 +82,21 @@ def server_options(timeout: float) -> list[tuple[str, int]]:
 def open_channel(
     address: str, credentials: Credentials, name: str = ANY_MEMBER, timeout: float = 2.0
 ) -> grpc.aio.Channel:
-    """Return a gRPC channel to the peer at an address.
+    """Return a channel to the peer at an address. name: a name that the certificate of that peer must contain.
 
-    credentials: the TLS key and certificate of this process. name: a name that the certificate of the other peer must contain.
-    timeout: seconds for one attempt to connect, which needs at least three round trips. The other peer has half of this time to answer a
-    ping of gRPC. Use a higher value if round trips are long or machines pause."""
+    timeout: seconds for one attempt to connect, which needs at least three round trips. The peer has half of this time to answer a ping."""
     tls = grpc.ssl_channel_credentials(credentials.authorities, credentials.key, credentials.certificate)
-    return grpc.aio.secure_channel(
-        address, tls, options=[*client_options(timeout), ("grpc.ssl_target_name_override", name)]
-    )
+    options = [
+        # By default, gRPC would pause up to 120 s between two attempts.
+        ("grpc.initial_reconnect_backoff_ms", int(FIRST_BACKOFF_SECONDS * 1000)),
+        ("grpc.min_reconnect_backoff_ms", int(timeout * 1000)),
+        ("grpc.max_reconnect_backoff_ms", int(LAST_BACKOFF_SECONDS * 1000)),
+        ("grpc.use_local_subchannel_pool", 1),
+        # Peers connect directly. An HTTP proxy, as in the variable https_proxy, is for web pages, and can't reach them.
+        ("grpc.enable_http_proxy", 0),
+        ("grpc.ssl_target_name_override", name),
+    ]
+    return grpc.aio.secure_channel(address, tls, options=[*channel_options(timeout), *options])
 
 
 def server_credentials(credentials: Credentials) -> grpc.ServerCredentials:
@@ -117,9 +106,7 @@ def server_credentials(credentials: Credentials) -> grpc.ServerCredentials:
 
 
 def listen_error(address: str) -> OSError:
-    """Return an error that explains why gRPC can't listen on `address` (HOST:PORT).
-
-    gRPC does not report the reason. So this function tries to bind a normal socket to the address."""
+    """Return why gRPC can't listen on `address`. gRPC does not report it, so this function tries to bind a normal socket."""
     host, _, port = address.rpartition(":")
     try:
         family, kind, _, _, target = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)[0]
@@ -137,15 +124,12 @@ def listen_error(address: str) -> OSError:
 
 
 def refusal_of(address: str, details: str) -> Refusal | None:
-    """Return why a TLS connection failed. Return None if the connection failed for a reason other than TLS.
-
-    details: the text of the gRPC error."""
+    """Return why a TLS connection failed, from the text of the gRPC error. Return None if TLS was not the reason."""
     if "Hostname Verification" in details:
         return Refusal("peer", f"the peer at {address} is not the expected one")
     if "CERTIFICATE_VERIFY_FAILED" in details:
-        return Refusal(
-            "secret", f"the peer at {address} has another secret; use that of its cluster (--secret-file FILE)"
-        )
+        advice = "use that of its cluster (--secret-file FILE)"
+        return Refusal("secret", f"the peer at {address} has another secret; {advice}")
     if "WRONG_VERSION_NUMBER" in details:
         return Refusal("secret", f"the server at {address} is not a Grapevine peer")
     return None

@@ -1,26 +1,21 @@
 """The handshake of a new link: two peers check that they belong to the same run and train the same model with the same settings.
 
-Each peer sends a `Hello` message, which describes what it trains. When it has read the `Hello` of the remote peer, it answers with a
-`Verdict` message. An empty verdict accepts the link. Otherwise the verdict contains the reason for the refusal. The link is up if both
-verdicts are empty.
+Each peer sends a `Hello`, and answers that of the remote peer with a `Verdict`. The link is up if both verdicts are empty.
 
-Both peers run the same check on the same two `Hello` messages. So each peer can report what differs from its own settings. But only one of
-them can detect some problems, for instance a second process with the same id. The other peer then reports the reason that it finds in the
-verdict. A peer that refuses still reads the verdict of the remote peer. So neither peer closes the connection before the other one has read
-the reason.
-"""
+Both peers run the same check on the same two messages. But only one of them can detect some problems, for instance a second process with
+the same id. The other one then reports the reason in the verdict. So neither closes the connection before the other one has read it."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from typing import Final
 
 from google.protobuf.message import DecodeError
 
 from grapevine.certificates import peer_name
-from grapevine.transport.message_stream import Bytes
+from grapevine.transport.streams import Bytes
 from grapevine.wire import gossip_pb2 as wire
 
 PROTOCOL: Final = 10
@@ -34,14 +29,10 @@ _QUOTED: Final = 64  # how many characters of a text from the remote peer an err
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """Identifies a process of a peer, and describes what the peer trains. Two peers can have a link only if all fields except `peer` and
-    `process` are equal.
+    """Identifies a process of a peer. Two peers can have a link only if all fields except `peer` and `process` are equal.
 
-    run: the name of the run.
-    fingerprint: a hash of the names, shapes and dtypes in the model.
-    settings: the values of the options that must be equal on all peers, as text. The keys are the names of the options.
-    process: a number that differs between two processes of one peer. The default is the start time in ns.
-    """
+    fingerprint: a hash of the names, shapes and dtypes in the model. settings: the options that must be equal on all peers, as text.
+    process: a number that differs between two processes of one peer."""
 
     run: str
     peer: int
@@ -53,24 +44,20 @@ class Identity:
 
 @dataclass(frozen=True, slots=True)
 class Handshake:
-    """The result of a successful handshake: what a link needs to transfer messages.
+    """The result of a successful handshake with process `process` of `peer`.
 
-    peer: the id of the remote peer. process: the number of its process, as in `Identity`.
-    tag_out, tag_in: the random numbers that identify the link. Each sent vector contains `tag_out`, and each received vector must contain
-    `tag_in`, so that the peers refuse data of other links.
-    grace_seconds: see `Transport`.
-    socket_name: the Unix socket over which a peer on the same machine can open a faster connection. Empty without such a socket.
-    is_from_lower: whether the peer with the lower id has opened the connection.
-    """
+    tag_out, tag_in: the random numbers in each sent and each received frame, so that the peers refuse data of other links.
+    socket_name: the Unix socket for a faster connection on the same machine, or "". grace_seconds: see `Transport`.
+    is_from_lower: whether the peer with the lower id has opened the connection."""
 
     peer: int
     num_peers: int
     tag_out: int
     tag_in: int
-    process: int = 0
-    grace_seconds: float = 1.0
-    socket_name: str = ""
-    is_from_lower: bool = False
+    process: int
+    grace_seconds: float
+    socket_name: str
+    is_from_lower: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,10 +87,8 @@ def check_hello(
 ) -> Refusal | None:
     """Return None if both peers can train together. Otherwise return the first difference between them.
 
-    expected_peer: the id of the peer to which this peer wanted to connect. None if the remote peer has opened the connection.
-    certificate_names: the names in the TLS certificate of the remote peer, which must contain its id. None if there is no certificate to
-    check.
-    """
+    expected_peer: the peer to which this peer wanted to connect. None if the remote peer has opened the connection.
+    certificate_names: the names in the TLS certificate of the remote peer, which must contain its id. None: they need no check."""
     name = f"peer {remote.peer}"
     if remote.run != local.run:
         return Refusal("run", f"{name} belongs to run {_quote(remote.run)}, but this peer to run {_quote(local.run)}")
@@ -121,10 +106,6 @@ def check_hello(
     if remote.fingerprint != local.fingerprint:
         fingerprints = f"{_quote(remote.fingerprint)} instead of {_quote(local.fingerprint)}"
         return Refusal("fingerprint", f"{name} trains another model: it has the fingerprint {fingerprints}")
-    return _check_settings(local, remote)
-
-
-def _check_settings(local: Identity, remote: Identity) -> Refusal | None:
     for key in sorted(local.settings.keys() | remote.settings.keys()):
         values = remote.settings.get(key), local.settings.get(key)
         if values[0] != values[1]:
@@ -154,19 +135,9 @@ def refusal_in_verdict(peer: int, message: Bytes) -> Refusal | None:
     return None
 
 
-def encode_hello(identity: Identity, session: int) -> bytes:
-    """Return the first message of a peer in a handshake. session: a random number, see `Handshake.tag_in`."""
-    message = wire.Hello(
-        protocol=PROTOCOL,
-        run=identity.run,
-        peer=identity.peer,
-        num_peers=identity.num_peers,
-        fingerprint=identity.fingerprint,
-        settings=identity.settings,
-        session=session,
-        process=identity.process,
-    )
-    return wire.ControlMessage(hello=message).SerializeToString()
+def encode_hello(identity: Identity, tag_in: int) -> bytes:
+    hello = wire.Hello(protocol=PROTOCOL, session=tag_in, **asdict(identity))
+    return wire.ControlMessage(hello=hello).SerializeToString()
 
 
 def identity_in(hello: wire.Hello) -> Identity:

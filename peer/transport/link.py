@@ -25,17 +25,16 @@ these frames, and lets the exchange fail when it is opened. The link also stores
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import Coroutine
 from typing import TYPE_CHECKING, Any, Final
 
 from grapevine.gossip.coordination import Closed
 from grapevine.transport.codec import HEADER_BYTES, ExchangeKey, Frame, Malformed, decode, encode_header, pieces
-from grapevine.transport.control import Goodbye, Outbox, Pings, Traffic, wake
-from grapevine.transport.exchange import ExchangeHandle, LossReason, loss_of_abort
+from grapevine.transport.control import ControlSender, Traffic
+from grapevine.transport.exchange import ExchangeHandle, LossReason
 from grapevine.transport.handshake import Handshake, parse_control
-from grapevine.transport.message_stream import MessageStream, StreamClosed
 from grapevine.transport.records import from_wire
+from grapevine.transport.streams import MessageStream, StreamClosed
 from grapevine.wire import gossip_pb2 as wire
 
 if TYPE_CHECKING:
@@ -53,15 +52,15 @@ PART_BYTES: Final = 48 * 1024
 MAX_MALFORMED: Final = 100
 """After this number of invalid messages from the remote peer, the link is closed."""
 
+_NO_KEY: Final = ExchangeKey(-1, 0)
+
 
 class Link:
-    """The connection to one other peer. It is created after each successful handshake. `run` transfers its messages until it ends.
+    """The connection to one other peer. `run` transfers its messages until it ends.
 
-    control, frames: the message streams for control messages and for vectors.
     oldest_valid: all exchanges with a smaller key are over.
-    local_control: a faster control stream, which exists only between two peers on one machine. The link then sends its control messages on
-    this stream, and reads both control streams.
-    """
+    local_control: a faster control stream between two peers on one machine. The link then sends on this one, and reads both.
+    down: a future with the reason for the end of the link. is_faulty: whether the remote peer has sent invalid data, which ended it."""
 
     def __init__(
         self,
@@ -75,43 +74,30 @@ class Link:
     ) -> None:
         self.session = session
         self.peer = session.peer
-        self.traffic = traffic
-        self._control_out = control if local_control is None else local_control
+        self.down: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+        self.is_faulty = False
+        self.control = ControlSender(local_control or control, self.down, traffic, self.close)
         self._controls_in = (control,) if local_control is None else (control, local_control)
         self._frames = frames
         self._listener = listener
-        self._loop = asyncio.get_running_loop()
-        self.down: asyncio.Future[str] = self._loop.create_future()  # set to the reason when the link ends
+        self._traffic = traffic
         self._oldest_valid = oldest_valid
-        self._newest_opened: ExchangeKey | None = None
         self._open: dict[ExchangeKey, ExchangeHandle] = {}
-        # Exchanges that the remote peer has opened, but this peer has not. The value is None if the remote peer has voted, which means that
-        # it has received everything it expects. Otherwise it is the reason why the remote peer has cancelled the exchange.
+        # Exchanges that only the remote peer has opened: None if it has voted, otherwise the reason why it has cancelled the exchange.
         self._early: dict[ExchangeKey, LossReason | None] = {}
-        self._newest_aborted: ExchangeKey | None = None  # newest exchange that this peer has aborted
-        self._newest_received: ExchangeKey | None = None  # newest exchange for which a frame has arrived
-        self._latest_late: ExchangeKey | None = None  # exchange of the latest vector that arrived too late
-        self._num_malformed = 0
-        self.is_faulty = False  # whether the link was closed because the remote peer sent invalid data
+        self._newest_opened = self._newest_aborted = self._newest_received = _NO_KEY
+        self._latest_late = _NO_KEY  # the exchange of the latest vector that arrived too late
+        self._num_malformed = self._num_written = 0
         self._parts: list[bytes] = []  # the received parts of a `Transport.send` message that is not complete yet
-        self._to_send: deque[ExchangeHandle] = deque()  # exchanges whose vector is still to be written
-        # The frame reader waits for this future until it can pass on or drop the frame that it has read.
-        self._reader_waits: asyncio.Future[None] | None = None
-        # The frame writer waits for this future until there is a vector to send.
-        self._writer_waits: asyncio.Future[None] | None = None
-        self._outbox = Outbox(self._control_out, self.down, traffic, self.close)
-        self._pings = Pings(self._outbox.put, self.down, traffic)
-        self._goodbye = Goodbye(self._outbox.put, self.down)
+        self._to_send: asyncio.Queue[ExchangeHandle] = asyncio.Queue()
+        self._may_read = asyncio.Event()  # wakes the reader, which may now be able to pass on or drop its frame
 
     # methods for the transport
 
     def open(self, exchange: ExchangeHandle) -> None:
-        """Begin an exchange with the neighbour. It fails at once if the link has ended, or if the neighbour has already ended this
-        exchange.
-
-        Raises ValueError if the key of the exchange is not greater than those of all earlier exchanges on this link."""
+        """Begin an exchange. Raises ValueError if its key is not greater than those of all earlier exchanges on this link."""
         key = exchange.key
-        if self._newest_opened is not None and key <= self._newest_opened:
+        if key <= self._newest_opened:
             raise ValueError(f"exchange {key} with peer {self.peer} opened after {self._newest_opened}")
         exchange.link = self
         if self.down.done():
@@ -129,20 +115,18 @@ class Link:
             self._open[key] = exchange
             if exchange.payload is not None:
                 self.send_payload(exchange)
-            exchange.begin(remote_has_voted=has_vote)
-        wake(self._reader_waits)
+            exchange.update(remote_votes=has_vote)  # it can end at once if it expects no vector
+        self._may_read.set()
 
     def advance(self, key: ExchangeKey) -> None:
-        """Cancel all exchanges with a smaller key than this one, because this peer has continued with a later round.
-
-        Data that still arrives for them is dropped."""
+        """Cancel all exchanges with a smaller key than this one. Data that still arrives for them is dropped."""
         if key <= self._oldest_valid:
             return
         self._oldest_valid = key
         for exchange in [e for opened, e in self._open.items() if opened < key]:
             exchange.cancel(LossReason.DEADLINE, wire.ABORT_REASON_STALE)
         self._forget_early(before=key)
-        wake(self._reader_waits)
+        self._may_read.set()
 
     def _forget_early(self, before: ExchangeKey) -> None:
         if self._early:
@@ -155,87 +139,40 @@ class Link:
             self._early[key] = aborted
         return has_room
 
-    def offer(self, message: wire.ControlMessage, *, at_once: bool = True) -> bool:
-        """Send a control message that may be dropped. Return whether there was room for it.
-
-        at_once: if it is False, there is only room while no other message waits."""
-        if not self._outbox.has_room or (self._outbox and not at_once):
-            return False
-        self._outbox.put(message)
-        return True
-
     def send(self, data: bytes) -> None:
         """Send a message of the daemon. It is split into parts, because a control message must not be larger than MAX_CONTROL_BYTES."""
         for start in range(0, len(data), PART_BYTES):
             end = start + PART_BYTES
-            self._outbox.put(wire.ControlMessage(part=wire.Part(data=data[start:end], last=end >= len(data))))
+            self.control.put(wire.ControlMessage(part=wire.Part(data=data[start:end], last=end >= len(data))))
 
-    async def is_alive(self, seconds: float) -> bool:
-        """Return whether the remote peer answers a ping within this number of seconds."""
-        return await self._pings.is_answered(seconds)
-
-    @property
-    def has_unread_vectors(self) -> bool:
-        """Whether the remote peer may still have to read vectors that this peer has sent."""
-        return self._goodbye.has_unread_vectors
-
-    async def goodbye(self) -> None:
-        """Wait until the remote peer has read all vectors that it still needs. Call this when this peer opens no more exchanges.
-
-        The wait also ends if the remote peer stops too, or if the link ends. There is no time limit."""
-        await self._goodbye.send_and_wait()
-
-    def _close_as_faulty(self, reason: str) -> None:
-        self.is_faulty = True
-        self.close(reason)
-
-    def close(self, reason: str) -> None:
+    def close(self, reason: str, *, is_faulty: bool = False) -> None:
         """End the link. Its exchanges fail as LINK_DOWN at once, and `run` returns soon."""
-        if self.down.done():
-            return
-        self.down.set_result(reason)
-        for exchange in list(self._open.values()):
-            exchange.fail(LossReason.LINK_DOWN)
-        self._to_send.clear()
-        self._outbox.clear()
-        self._early.clear()
+        self.is_faulty |= is_faulty
+        if not self.down.done():
+            self.down.set_result(reason)
+            for exchange in list(self._open.values()):
+                exchange.fail(LossReason.LINK_DOWN)
 
-    async def run(self) -> str:
-        """Transfer messages until the link ends. Return the reason for its end."""
+    async def run(self) -> None:
+        loops = [self._read_frames(), self._write_frames(), *map(self._read_control, self._controls_in)]
+        loops += [self.control.keep_writing(), self.control.keep_pinging()]
         try:
             async with asyncio.TaskGroup() as group:
-                loops = [
-                    ("read frames", self._read_frames()),
-                    ("write frames", self._write_frames()),
-                    *(("read control messages", self._read_control(control)) for control in self._controls_in),
-                    ("write control messages", self._outbox.run()),
-                    ("ping", self._pings.run()),
-                ]
-                tasks = [group.create_task(self._until_closed(c), name=f"{n}, peer {self.peer}") for n, c in loops]
-                try:
-                    # If this task is cancelled, `await self.down` would cancel `down` too.
-                    await asyncio.wait((self.down,))
-                finally:
-                    for task in tasks:
-                        task.cancel()
+                tasks = [group.create_task(self._until_closed(loop), name=f"link to {self.peer}") for loop in loops]
+                await asyncio.wait((self.down,))  # if this task is cancelled, `await self.down` would cancel `down` too
+                for task in tasks:
+                    task.cancel()
         finally:
             self.close("the connection ended")
-        return self.down.result()
 
     # methods for exchanges
 
     def send_payload(self, exchange: ExchangeHandle) -> None:
-        """Put the vector of an exchange into the queue of vectors to send."""
-        self._to_send.append(exchange)
-        wake(self._writer_waits)
-
-    def send_vote(self, key: ExchangeKey) -> None:
-        self._outbox.put(wire.ControlMessage(vote=wire.Vote(round=key.round, phase=key.phase)))
+        self._to_send.put_nowait(exchange)
 
     def send_abort(self, key: ExchangeKey, reason: wire.AbortReason.ValueType) -> None:
-        if self._newest_aborted is None or self._newest_aborted < key:
-            self._newest_aborted = key
-        self._outbox.put(wire.ControlMessage(abort=wire.Abort(round=key.round, phase=key.phase, reason=reason)))
+        self._newest_aborted = max(self._newest_aborted, key)
+        self.control.put(wire.ControlMessage(abort=wire.Abort(round=key.round, phase=key.phase, reason=reason)))
 
     def on_exchange_ended(self, exchange: ExchangeHandle) -> None:
         """Remove an exchange that has ended. From now on the link must not use its vectors, because the daemon may change them."""
@@ -245,10 +182,7 @@ class Link:
 
     async def _write_frames(self) -> None:
         while True:
-            while self._to_send:
-                await self._write_payload(self._to_send.popleft())
-            self._writer_waits = self._loop.create_future()
-            await self._writer_waits
+            await self._write_payload(await self._to_send.get())
 
     async def _write_payload(self, exchange: ExchangeHandle) -> None:
         """Send the vector of an exchange piece by piece. Stop early if the exchange ends."""
@@ -260,80 +194,66 @@ class Link:
             await frames.wait_for_room(num_bytes)
             if not exchange.is_open:  # then the daemon may already change the vector
                 return
-            await frames.write(
-                encode_header(exchange.key, self.session.tag_out, len(payload), offset, exchange.dtype), piece
-            )
-            self._goodbye.on_frame_written()
-            self.traffic.bytes_sent += num_bytes
+            header = encode_header(exchange.key, self.session.tag_out, len(payload), offset, exchange.dtype)
+            await frames.write(header, piece)
+            self._num_written += 1
+            self._traffic.bytes_sent += num_bytes
             if not exchange.is_open:
                 return
         if not exchange.atomic:
-            self._goodbye.on_vector_written()
-        exchange.on_payload_written()
+            self.control.frames_needed = self._num_written
+        exchange.payload = None
+        exchange.update()
 
     async def _read_frames(self) -> None:
         while True:
             message = await self._frames.read()
-            self.traffic.bytes_received += len(message)
+            self._traffic.bytes_received += len(message)
             frame = decode(message, self.session.tag_in)
             if isinstance(frame, Malformed):
                 self._refuse_frame(frame)
-                self._goodbye.on_frame_read()
-                continue
-            if (
-                frame.offset == 0
-                and frame.key >= self._oldest_valid
-                and (self._newest_received is None or frame.key > self._newest_received)
-            ):
-                self._newest_received = frame.key
-                self._listener.on_first_frame(self.peer, frame.key.round)
-            while self._can_be_opened(frame.key):
-                self._reader_waits = self._loop.create_future()
-                await self._reader_waits
-            self._handle_frame(frame)
-            self._goodbye.on_frame_read()
+            else:
+                await self._handle_frame(frame)
+            self.control.count_read_frames()
             del message, frame  # releases 2 MiB before the wait for the next message
 
-    def _can_be_opened(self, key: ExchangeKey) -> bool:
-        """Return whether this peer can still open the exchange with this key.
-
-        It can not if it has opened this exchange or a later one, if the exchange is over, or if the remote peer has cancelled it."""
-        return (
-            key >= self._oldest_valid
-            and (self._newest_opened is None or key > self._newest_opened)
-            and self._early.get(key) is None
-        )
-
-    def _handle_frame(self, frame: Frame) -> None:
-        exchange = self._open.get(frame.key)
-        if exchange is None:
-            self._drop_late_frame(frame.key)
+    async def _handle_frame(self, frame: Frame) -> None:
+        key = frame.key
+        if frame.offset == 0 and key >= self._oldest_valid and key > self._newest_received:
+            self._newest_received = key
+            self._listener.on_first_frame(self.peer, key.round)
+        while self._can_be_opened(key):
+            self._may_read.clear()
+            await self._may_read.wait()
+        if (exchange := self._open.get(key)) is None:
+            self._drop_late_frame(key)
         elif (refusal := exchange.add_frame(frame)) is not None:
-            self._refuse_frame(Malformed(refusal, frame.key))
+            self._refuse_frame(Malformed(refusal, key))
+
+    def _can_be_opened(self, key: ExchangeKey) -> bool:
+        """Return whether this peer can still open an exchange: it is neither over, nor opened or skipped, nor cancelled."""
+        return key >= self._oldest_valid and key > self._newest_opened and self._early.get(key) is None
 
     def _drop_late_frame(self, key: ExchangeKey) -> None:
-        """Count a piece of a vector that arrived after its exchange had ended.
-
-        For the first such piece of an exchange, send an ABORT message, so that the remote peer stops sending the rest of the vector."""
+        """Count a frame that arrived after the end of its exchange. For the first one, send ABORT, so that the rest is not sent."""
         is_stale = key < self._oldest_valid
         self._listener.on_dropped(self.peer, "stale" if is_stale else "late")
         if key == self._latest_late:
             return
         self._latest_late = key
-        self.traffic.late_payloads += 1
-        is_over = is_stale or (self._newest_opened is not None and key <= self._newest_opened)
+        self._traffic.late_payloads += 1
+        is_over = is_stale or key <= self._newest_opened
         if is_over and key != self._newest_aborted:  # a second ABORT for an older exchange does no harm
             self.send_abort(key, wire.ABORT_REASON_STALE)
 
     def _refuse_frame(self, malformed: Malformed) -> None:
-        """Count an invalid message that should contain a piece of a vector, and let its exchange fail.
-
-        If this peer has not opened the exchange yet, the exchange fails when it is opened."""
+        """Count an invalid frame. Let its exchange fail, now or when it is opened, unless its vector is already complete."""
         key = malformed.key
         if key is not None:
             exchange = self._open.get(key)
             if exchange is not None:
-                exchange.on_invalid_frame()
+                if not exchange.has_received_all:
+                    exchange.fail(LossReason.CORRUPT, wire.ABORT_REASON_CORRUPT)
             elif self._can_be_opened(key) and self._add_early(key, LossReason.CORRUPT):
                 self.send_abort(key, wire.ABORT_REASON_CORRUPT)
         self._refuse(malformed.reason)
@@ -343,46 +263,55 @@ class Link:
     async def _read_control(self, control: MessageStream) -> None:
         while True:
             message = await control.read()
-            self.traffic.bytes_received += len(message)
+            self._traffic.bytes_received += len(message)
             parsed = parse_control(message)
             refusal = "control" if parsed is None else self._handle(parsed)
             if refusal is not None:
                 self._refuse(refusal)
 
     def _handle(self, message: wire.ControlMessage) -> str | None:
-        """Handle a control message of the remote peer. Return None if it is valid, otherwise the reason under which it is counted."""
+        """Handle a control message. Return None if it is valid, otherwise the reason under which it is counted."""
         match message.WhichOneof("body"):
             case "vote":
-                return self._handle_vote(ExchangeKey(message.vote.round, message.vote.phase))
+                return self._handle_result(ExchangeKey(message.vote.round, message.vote.phase), None)
             case "abort":
-                return self._handle_abort(ExchangeKey(message.abort.round, message.abort.phase), message.abort.reason)
+                lost = LossReason.STALE if message.abort.reason == wire.ABORT_REASON_STALE else LossReason.DECLINED
+                return self._handle_result(ExchangeKey(message.abort.round, message.abort.phase), lost)
+            case "part":
+                return self._handle_part(message.part)
+            case "closed" if message.closed.peer >= self.session.num_peers:
+                return "closed"
             case "closed":
-                closed = message.closed
-                if closed.peer >= self.session.num_peers:
-                    return "closed"
-                self._listener.on_closed(self.peer, Closed(closed.peer, closed.round))
-                return None
+                self._listener.on_closed(self.peer, Closed(message.closed.peer, message.closed.round))
             case "ping":
-                self._pings.receive(message.ping)
-                return None
+                self.control.on_ping(message.ping)
+            case "goodbye":
+                self.control.on_goodbye(message.goodbye)
             case "trace":
                 trace = message.trace
                 self._listener.on_trace(self.peer, ExchangeKey(trace.round, trace.phase), trace.traceparent)
-                return None
-            case "part":
-                return self._handle_part(message.part)
-            case "goodbye":
-                self._goodbye.receive(message.goodbye)
-                return None
             case "members":
                 members = from_wire(message.members, self.session.num_peers)
                 if len(members) < len(message.members.members):
                     # This does not count towards MAX_MALFORMED, because the remote peer may only have forwarded the invalid record.
                     self._listener.on_dropped(self.peer, "member")
                 self._listener.on_members(self.peer, members)
-                return None
             case _:
                 return "control"
+        return None
+
+    def _handle_result(self, key: ExchangeKey, aborted: LossReason | None) -> str | None:
+        """Handle an ABORT message, or a vote (None). Both are valid after the end of their exchange, because messages can cross."""
+        if (exchange := self._open.get(key)) is not None:
+            if aborted is None:
+                exchange.update(remote_votes=True)
+            else:
+                exchange.fail(aborted)
+        elif self._can_be_opened(key):
+            if not self._add_early(key, aborted):
+                return "early"
+            self._may_read.set()
+        return None
 
     def _handle_part(self, part: wire.Part) -> str | None:
         self._parts.append(part.data)
@@ -394,25 +323,7 @@ class Link:
             self._parts.clear()
             if fault := self._listener.on_message(self.peer, data):
                 self._listener.on_dropped(self.peer, "message")
-                self._close_as_faulty(fault)
-        return None
-
-    def _handle_vote(self, key: ExchangeKey) -> str | None:
-        exchange = self._open.get(key)
-        if exchange is not None:
-            exchange.on_vote()
-        elif self._can_be_opened(key) and not self._add_early(key, None):
-            return "early"
-        return None  # a vote for an exchange that is over is valid: the remote peer sent it before it received the ABORT message
-
-    def _handle_abort(self, key: ExchangeKey, reason: wire.AbortReason.ValueType) -> str | None:
-        exchange = self._open.get(key)
-        if exchange is not None:
-            exchange.fail(loss_of_abort(reason))
-        elif self._can_be_opened(key):
-            if not self._add_early(key, loss_of_abort(reason)):
-                return "early"
-            wake(self._reader_waits)
+                self.close(fault, is_faulty=True)
         return None
 
     # both streams
@@ -422,7 +333,7 @@ class Link:
         self._listener.on_dropped(self.peer, reason)
         self._num_malformed += 1
         if self._num_malformed >= MAX_MALFORMED:
-            self._close_as_faulty(f"{MAX_MALFORMED} malformed messages, the last one: {reason}")
+            self.close(f"{MAX_MALFORMED} malformed messages, the last one: {reason}", is_faulty=True)
 
     async def _until_closed(self, transfer: Coroutine[Any, Any, None]) -> None:
         """Run one of the tasks that read or write a stream of this link. When the stream ends, close the link."""

@@ -23,36 +23,25 @@ import secrets
 import socket
 import struct
 from collections.abc import Mapping
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from grapevine.transport.codec import FRAME_BYTES, HEADER_BYTES
 from grapevine.transport.handshake import MAX_CONTROL_BYTES
-from grapevine.transport.message_stream import Bytes, StreamClosed
+from grapevine.transport.streams import Bytes, StreamClosed
 
 CAN_SHARE: Final = hasattr(os, "memfd_create")
-"""Whether this system has the shared memory that these connections need."""
-
+#: How long a peer waits until the other one has opened its segment.
 CONNECT_SECONDS: Final = 2.0
-"""How long a peer waits until the other one has opened its segment of shared memory."""
-
+#: How many frames can wait for their receiver. After that, the sender waits.
 SLOTS: Final = 4
-"""How many frames can wait for their receiver. After that, the sender waits."""
-
 MAX_FRAME_BYTES: Final = HEADER_BYTES + FRAME_BYTES
-"""The maximum size of a frame, including its header."""
-
 SEGMENT_BYTES: Final = SLOTS * (FRAME_BYTES + mmap.PAGESIZE)
-"""The size of the segment of shared memory to which a peer writes."""
-
+#: If this many received control messages wait for their reader, the connection stops reading the socket.
 MAX_UNREAD: Final = 64
-"""If this many received control messages wait for their reader, the connection stops reading the socket."""
 
 _HEADER = struct.Struct("<cI")
 _TOKEN = struct.Struct("<Q")
 _PLACE = struct.Struct("<II")  # the id of a process, and the number of its open file with the shared memory
-
-#: The local connections that remote peers will open after their handshakes. The keys are the session tokens that they will present.
-ExpectedConnections: TypeAlias = "Mapping[int, asyncio.Future[Any]]"
 
 
 class LocalConnection:
@@ -107,9 +96,7 @@ class LocalConnection:
 
 
 class FrameStream:
-    """The stream of vectors between two peers on one machine. The vectors travel through shared memory.
-
-    `read` does not copy a message. It returns a view into the segment to which the remote peer writes."""
+    """The stream of vectors through shared memory. `read` does not copy a message, but returns a view into the segment."""
 
     def __init__(self, writer: asyncio.StreamWriter, sent: mmap.mmap, received: mmap.mmap) -> None:
         self._writer = writer
@@ -119,9 +106,7 @@ class FrameStream:
         self._num_written = self._num_released = self._num_read = self._num_reported = 0
 
     async def read(self) -> memoryview:
-        if (
-            self._num_read - self._num_reported >= SLOTS // 2
-        ):  # not each time, because the message wakes the remote process
+        if self._num_read - self._num_reported >= SLOTS // 2:  # not each time, because it wakes the remote process
             _send(self._writer, _HEADER.pack(b"r", self._num_read - self._num_reported))
             self._num_reported = self._num_read
         length = await self._arrived.get()
@@ -171,9 +156,9 @@ def _start_of(frame: int) -> int:
 
 
 class LocalSocket:
-    """The Unix socket on which a peer accepts connections from other peers on the same machine. name: "" while there is no such socket."""
+    """Accepts the connections that are `expected`, by session token. name: that of the Unix socket; "" while there is none."""
 
-    def __init__(self, expected: ExpectedConnections) -> None:
+    def __init__(self, expected: Mapping[int, asyncio.Future[Any]]) -> None:
         self.name = ""
         self._expected = expected
         self._server: asyncio.Server | None = None
@@ -210,9 +195,7 @@ class LocalSocket:
 
 
 async def connect_local(name: str, token: int) -> LocalConnection | None:
-    """Connect to another peer on the same machine. Return None if that is impossible.
-
-    name: the name of its Unix socket. token: the session token from the handshake, from which that peer determines the link."""
+    """Connect to the Unix socket of a peer on the same machine, with the session token. Return None if that is impossible."""
     if not CAN_SHARE:
         return None
     sock, writer, connection = socket.socket(socket.AF_UNIX), None, None

@@ -1,6 +1,4 @@
-"""Converts member records to protobuf messages and back.
-
-Each peer publishes a member record about itself. It contains, for instance, its address and its state (peer/gossip/members.py)."""
+"""Converts the records of peers (peer/gossip/members.py) to protobuf messages and back."""
 
 from __future__ import annotations
 
@@ -17,19 +15,15 @@ _STATES = {int(state): state for state in State}
 
 
 def to_wire(members: Iterable[Member]) -> wire.Members:
-    """Return a protobuf message that contains these member records."""
     return wire.Members(members=map(_encode, members))
 
 
 def from_wire(message: wire.Members, num_peers: int) -> list[Member]:
-    """Return the member records in a received protobuf message, without the invalid ones.
-
-    Return an empty list if the message has more than MAX_IN_MESSAGE records. num_peers: the number of peers in the run."""
+    """Return the valid records in a received message. Return none if it has more than MAX_IN_MESSAGE."""
     return valid_members(message.members, num_peers) if len(message.members) <= MAX_IN_MESSAGE else []
 
 
 def valid_members(members: Iterable[wire.Member], num_peers: int) -> list[Member]:
-    """Convert received protobuf records to `Member` objects. Leave out the invalid ones. num_peers: the number of peers in the run."""
     decoded = (_decode(member) for member in members if member.state in _STATES)
     return [member for member in decoded if invalid_member_field(member, num_peers) is None]
 
@@ -85,8 +79,6 @@ def _shares(shares: Mapping[int, float]) -> list[wire.Share]:
 
 
 def state_name(state: int) -> str:
-    """Return the name of a peer's state, for instance "training" for STATE_TRAINING.
-
-    Return "unknown" for a number that this version of Grapevine does not define. A peer with a newer version may send it."""
+    """Return for instance "training" for STATE_TRAINING, or "unknown" for a number that only a newer version defines."""
     known = state in wire.State.values() and state != wire.STATE_UNSPECIFIED
     return wire.State.Name(wire.State.ValueType(state)).removeprefix("STATE_").lower() if known else "unknown"

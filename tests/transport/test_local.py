@@ -21,7 +21,6 @@ import uvloop
 
 from grapevine.transport import local
 from grapevine.transport.base import ExchangeKey
-from grapevine.transport.emulated import SlowNetwork
 from grapevine.transport.grpc import GrpcTransport
 from grapevine.transport.handshake import MAX_CONTROL_BYTES
 from grapevine.transport.local import (
@@ -33,7 +32,7 @@ from grapevine.transport.local import (
     LocalSocket,
     connect_local,
 )
-from grapevine.transport.message_stream import StreamClosed
+from grapevine.transport.streams import SlowNetwork, StreamClosed
 
 from .proxy import Proxy
 from .rig import KEYRING, PATIENCE_SECONDS, Member, Recorder, Rig, StubService, identity, loss_reasons

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 
 from grapevine.transport.base import Traffic
-from grapevine.transport.control import MAX_QUEUED, Goodbye, Outbox, Pings
+from grapevine.transport.control import MAX_QUEUED, ControlSender
 from grapevine.wire import gossip_pb2 as wire
 from tests.transport.memory import MemoryStream, memory_stream
 
 
-def make_outbox() -> tuple[Outbox, asyncio.Future[str], MemoryStream]:
+def make_outbox() -> tuple[ControlSender, asyncio.Future[str], MemoryStream]:
     """Return a queue for control messages, a future that is done when the connection ends, and the stream from which the remote peer
     reads."""
     local, remote = memory_stream(1)
@@ -20,19 +20,18 @@ def make_outbox() -> tuple[Outbox, asyncio.Future[str], MemoryStream]:
         if not down.done():
             down.set_result(reason)
 
-    return Outbox(local, down, Traffic(), on_overflow), down, remote
+    return ControlSender(local, down, Traffic(), on_overflow), down, remote
 
 
 async def test_the_link_ends_if_the_remote_peer_sends_requests_and_does_not_read_the_answers() -> None:
     """A peer answers each ping and each GOODBYE message. If the remote peer does not read the answers, the queue must not grow without
     limit."""
     outbox, down, _ = make_outbox()
-    writing = asyncio.create_task(outbox.run())
-    pings, goodbye = Pings(outbox.put, down, Traffic()), Goodbye(outbox.put, down)
+    writing = asyncio.create_task(outbox.keep_writing())
     for nonce in range(2 * MAX_QUEUED):
-        pings.receive(wire.Ping(nonce=nonce))
-        goodbye.receive(wire.Goodbye(frames=0))
+        outbox.on_ping(wire.Ping(nonce=nonce))
+        outbox.on_goodbye(wire.Goodbye(frames=0))
     async with asyncio.timeout(10):
         assert await down == "the remote peer does not read its control messages"
-    assert len(outbox) <= 2 * MAX_QUEUED
+    assert len(outbox.queue) <= 2 * MAX_QUEUED
     writing.cancel()

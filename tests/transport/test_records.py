@@ -93,7 +93,7 @@ async def test_invalid_records_are_dropped_and_counted(rig: Rig) -> None:
         to_wire([RECORD] * (MAX_IN_MESSAGE + 1)),
     ]
     for message in bad * MAX_MALFORMED:
-        vars(link)["_pings"]._send(wire.ControlMessage(members=message))
+        link.control.put(wire.ControlMessage(members=message))
     await b.recorder.until(lambda: len(b.recorder.dropped) == 4 * MAX_MALFORMED)
     assert set(b.recorder.dropped) == {"member"}
     assert b.recorder.members == [(0, RECORD)] * MAX_MALFORMED, "the valid records of a message are accepted"

@@ -12,10 +12,11 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from grpc.aio import StreamStreamCall
 
 from grapevine.gossip.coordination import Closed
 from grapevine.transport.base import ExchangeKey, LossReason
-from grapevine.transport.grpc import ClientStream, ServerStream
+from grapevine.transport.grpc import GrpcStream
 from tests.transport.memory import MemoryStream
 
 from .rig import Rig, identity, loss_reasons, outcome_of
@@ -350,8 +351,14 @@ async def test_a_refused_peer_gets_the_reason_even_if_the_other_one_stops_at_onc
 ) -> None:
     """A daemon stops when it refuses a peer. The refused peer must receive the reason, although it reads slowly here, as on a busy
     machine."""
-    stream = MemoryStream if rig.connection == "memory" else (ServerStream, ClientStream)[stopping]
-    monkeypatch.setattr(stream, "read", with_delay(stream.read))
+    kind: Any = MemoryStream if rig.connection == "memory" else GrpcStream
+    fast, slow = kind.read, with_delay(kind.read)
+
+    def read(stream: Any) -> Any:
+        is_of_refused_peer = kind is MemoryStream or isinstance(stream._call, StreamStreamCall) == bool(stopping)
+        return (slow if is_of_refused_peer else fast)(stream)
+
+    monkeypatch.setattr(kind, "read", read)
     members = [await rig.start(identity(i, lr=lr)) for i, lr in enumerate(("0.1", "0.2"))]
     members[0].transport.connect({1: members[1].address})
     first, second = members[stopping], members[1 - stopping]

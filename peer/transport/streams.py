@@ -1,12 +1,5 @@
-"""Emulates a slow network between processes on one machine, for example for `grapevine up --scenario wan`.
-
-The sender adds to each message the time `due` at which it arrives in the emulated network. The receiver waits until then:
-
-    start = max(now, when the uplink is free)        the uplink is the outgoing connection of a peer, which sends one vector after the other
-    due   = start + bytes / bandwidth + latency + Exp(jitter),  but not before the previous message of the stream
-
-Both peers use the monotonic clock of the machine, so they must run on the same one. Lost packets are not emulated.
-"""
+"""`MessageStream`: messages to and from another peer, over any kind of connection. `SlowStream` adds the delays of a slow network to
+one."""
 
 from __future__ import annotations
 
@@ -16,20 +9,40 @@ import random
 import struct
 import time
 from dataclasses import dataclass, field
+from typing import Protocol, TypeAlias
 
-from grapevine.transport.message_stream import Bytes, MessageStream
+Bytes: TypeAlias = bytes | memoryview
+
+
+class StreamClosed(Exception):
+    """A stream has ended. refused: if an invalid message ended it, the reason under which the daemon counts this message."""
+
+    def __init__(self, why: str, refused: str = "") -> None:
+        super().__init__(why)
+        self.refused = refused
+
+
+class MessageStream(Protocol):
+    """One end of a stream. At most one task may read and one may write at the same time. All methods raise `StreamClosed`."""
+
+    async def read(self) -> Bytes:
+        """Return the next message. Its memory is valid only until the next call."""
+
+    async def wait_for_room(self, num_bytes: int) -> None:
+        """Wait until the next `write` can copy a message of this size at once. The sender can then check whether it may still read it."""
+
+    async def write(self, *parts: Bytes) -> None:
+        """Send these parts as one message. Wait while the remote peer does not read, so that the data in transit is limited."""
+
 
 _DUE = struct.Struct("<d")
 
 
 @dataclass(slots=True)
 class SlowNetwork:
-    """The emulated network connection of one peer.
+    """The emulated network connection of one peer, for example for `grapevine up --scenario wan`. Lost packets are not emulated.
 
-    latency: how many seconds a message takes to the other peer.
-    jitter: the mean of an additional random delay, in seconds.
-    bandwidth: how many bytes per second the peer can send.
-    seed: determines the random delays."""
+    latency, jitter: the delay of a message in seconds, and the mean of an additional random one. bandwidth: in bytes per second."""
 
     latency: float
     jitter: float = 0.0
@@ -42,10 +55,7 @@ class SlowNetwork:
         self._random = random.Random(self.seed)
 
     def due(self, num_bytes: int, now: float, *, shares_uplink: bool) -> float:
-        """Return the time at which a message of `num_bytes` bytes arrives if the peer sends it now.
-
-        shares_uplink: whether the message waits until the peer has sent its earlier messages. False for control messages, because they are
-        small."""
+        """Return when a message arrives that is sent now. shares_uplink: whether it waits for earlier ones; control messages don't."""
         sent = now
         if shares_uplink and self.bandwidth < math.inf:
             sent = self._uplink_free = max(now, self._uplink_free) + num_bytes / self.bandwidth
@@ -53,9 +63,7 @@ class SlowNetwork:
 
 
 class SlowStream:
-    """One end of a message stream that delays each message as a slow network does. The other end must be of this class too.
-
-    network: computes the delays. shares_uplink: see `SlowNetwork.due`."""
+    """The sender adds the time of arrival to each message, and the receiver waits until then. Both must run on the same machine."""
 
     def __init__(self, stream: MessageStream, network: SlowNetwork, *, shares_uplink: bool) -> None:
         self._stream = stream
