@@ -12,12 +12,11 @@ from torch import Tensor
 from torch.utils.data import Dataset
 
 from grapevine.config import TIMING, Config, ConfigError, alike, flag, joined
-from grapevine.gossip.algorithm import Algorithm, Optimizer, PeerState, ScheduleOptions
+from grapevine.gossip.algorithm import MAX_FLOAT32_INTEGER, Algorithm, Optimizer, PeerState, ScheduleOptions
 from grapevine.gossip.algorithms import ALGORITHMS
 from grapevine.gossip.closing import Backups, ClosingPolicy, make_closing
 from grapevine.gossip.compression import WireFormat, wire_format
-from grapevine.gossip.counts import MAX_FLOAT32_INTEGER
-from grapevine.gossip.delivery import PRESETS
+from grapevine.gossip.deadlines import PRESETS
 from grapevine.gossip.host import RoundSettings
 from grapevine.gossip.wire_dtype import WireDtype
 from grapevine.methods import AsyncSGDOptions, HasParameterServer, MixingOptions, RandomGraphs, SyncSGDOptions

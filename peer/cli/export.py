@@ -14,8 +14,7 @@ from grapevine.cluster.console import Reporter
 from grapevine.cluster.crawl import Crawl
 from grapevine.config import ConfigError, validated
 from grapevine.exit_codes import ExitCode, Fatal
-from grapevine.gossip.members import Checkpoint
-from grapevine.gossip.start_state import choose_start
+from grapevine.gossip.members import Checkpoint, choose_start
 from grapevine.keyring import Keyring
 from grapevine.output import OutputFile
 from grapevine.state.checkpoints import CheckpointFile, files_of

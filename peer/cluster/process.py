@@ -19,7 +19,7 @@ from grapevine.config import Config, ConfigError
 from grapevine.daemon.peer import BoundPorts, MakeParts, Peer
 from grapevine.daemon.peer_parts import assemble, warm_up
 from grapevine.exit_codes import ExitCode, Fatal
-from grapevine.gossip.delivery import PRESETS
+from grapevine.gossip.deadlines import PRESETS
 from grapevine.keyring import Keyring, is_local
 from grapevine.logs import configure_logs_from
 from grapevine.loop.gradient_process import lower_priority

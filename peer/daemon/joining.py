@@ -17,8 +17,7 @@ from grapevine.daemon.control_links import ControlLinks
 from grapevine.daemon.peer_parts import Parts
 from grapevine.daemon.snapshots import Snapshots
 from grapevine.exit_codes import ExitCode, Fatal, SlotTaken
-from grapevine.gossip.members import MAX_CHECKPOINTS, Checkpoint, Member, State
-from grapevine.gossip.start_state import choose_start
+from grapevine.gossip.members import MAX_CHECKPOINTS, Checkpoint, Member, State, choose_start
 from grapevine.logs import event
 from grapevine.state.snapshot import BadSnapshot, Snapshot
 from grapevine.transport.client import PeerUnreachable

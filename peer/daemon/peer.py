@@ -31,7 +31,7 @@ from grapevine.event_loop import Interrupted, unless_stopped
 from grapevine.exit_codes import ExitCode, Fatal
 from grapevine.gossip.algorithm import RoundBroken
 from grapevine.gossip.coordination import Status
-from grapevine.gossip.delivery import PRESETS
+from grapevine.gossip.deadlines import PRESETS
 from grapevine.gossip.digest import Digest
 from grapevine.gossip.host import Stopped
 from grapevine.gossip.members import Member, State

@@ -1,2 +1,12 @@
-"""The training algorithms and the protocol between peers. This package does no I/O: it has no clock, socket, thread or log. Its functions
-get the time as an argument."""
+"""The training algorithms and the protocol between peers. This package has no clock, socket, thread or log. Time is an argument.
+
+Besides the terms of docs/reference/glossary.md, its modules use these:
+
+- [d] after a name is the shape of a vector. A model has d elements: p parameters, and then its float buffers.
+- Sample clock: the number of samples in all updates of the cluster so far. The learning rate depends on it.
+- Displacement: the change of a model by the local steps of one round.
+- Record: what a peer publishes about itself (members.py).
+- CLOSED message: reports that a peer has finished its batch of a round, or has closed the round (coordination.py).
+- Suspect: a peer that sent nothing before a deadline (deadlines.py).
+- View: the agreed set of peers that take part in a sum along the ring (views.py).
+- Origin: the random id of a process in a broadcast (broadcast.py)."""

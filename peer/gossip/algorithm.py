@@ -1,15 +1,13 @@
-"""The interface of a distributed training algorithm.
+"""The interface of a distributed training algorithm, and the operations on vectors that several algorithms use.
 
-Each algorithm implements one paper in one file of peer/gossip/algorithms/. Its `round` is a generator that yields effects, which are the
-actions that it asks its host to do (effects.py). The host (host.py) carries out each effect, and sends the answer
-back into the generator. docs/contributing/add-an-algorithm.md lists the steps to add an algorithm.
-"""
+Each algorithm implements one paper in one file of algorithms/. docs/contributing/add-an-algorithm.md lists the steps to add one."""
 
 from __future__ import annotations
 
+import enum
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Any, ClassVar, NamedTuple, Protocol, TypeAlias
@@ -19,54 +17,43 @@ from torch import Tensor
 
 from grapevine.gossip.broadcast import Broadcast
 from grapevine.gossip.compression import FP32, WireFormat, pieces
-from grapevine.gossip.delivery import Delivery
-from grapevine.gossip.effects import Accumulated, Answer, Effect
+from grapevine.gossip.effects import Accumulated, Effects
 from grapevine.gossip.outliers import Outliers
 from grapevine.methods import NO_OPTIONS, HasParameterServer, Options
 from grapevine.topology import FixedSchedule, RoundPlan, Schedule, Topology, star
+
+
+class Delivery(enum.StrEnum):
+    """Which lost messages an algorithm tolerates without wrong results."""
+
+    FRESHEST = "freshest"  # a vector may be lost or late, because the next one replaces it
+    EDGE_ATOMIC = "edge_atomic"  # an exchange between two neighbours counts on both ends or on neither
+    EVERY_MESSAGE = "every_message"  # no vector may be lost; otherwise the round is repeated
 
 
 class Optimizer(Protocol):
     """The optimizer that changes the model of a peer with the gradients."""
 
     def step(self, gradient: Tensor, samples_clock: int, scale: float = 1.0) -> None:
-        """Make one step with the mean gradient of a batch. The mean gradient is scale * gradient.
-
-        gradient [d]: usually the sum of the gradients of several samples. The method may overwrite it.
-        samples_clock: the number of samples in all updates of the cluster so far. The learning rate depends on it.
-        """
+        """Make one step with the mean gradient scale * gradient [d]. The method may overwrite `gradient`."""
 
     def learning_rate(self, samples_clock: int) -> float:
-        """Return the learning rate of a plain SGD step.
-
-        Only algorithms that need plain SGD (`plain_sgd`) may call this method, because other optimizers do not have a single learning rate.
-        samples_clock: the number of samples in all updates of the cluster so far.
-        """
+        """Return the learning rate of a plain SGD step. Only for algorithms with `plain_sgd`, as other optimizers have no single one."""
 
 
 @dataclass(slots=True)
 class PeerState:
     """The state of one peer that an algorithm reads and changes.
 
-    params [d]: the model of this peer, x_i. It contains the parameters and then the float buffers. It changes in place, and only between
-    two effects.
-    optimizer: applies gradients to `params`. With several local steps the trainer makes the steps, and the algorithm does not use this
-    optimizer.
-    batch_size: the number of samples in a full batch. A full round has batch_size * local_steps samples. With shared batches, it is the
-    number of samples that all peers together use for a step.
-    weighting: `samples` or `peers`, the option --weighting.
-    samples_clock: the number of samples in all updates of the cluster so far. The learning rate depends on it.
-    docs/contributing/architecture.md explains how each algorithm counts these samples.
+    params [d]: the model of this peer, x_i. It changes in place, and only between two effects.
+    optimizer: applies gradients to `params`. With several local steps the trainer makes the steps instead.
+    batch_size: a full round has batch_size * local_steps samples. With shared batches, it is the size of the batch of all peers together.
+    samples_clock: docs/contributing/architecture.md explains how each algorithm counts it.
     different_data: whether the peers train on different data, as with --partition shards.
-    wire: the format in which peers send vectors.
-    consensus_step: the option --consensus-step, gamma. It is the share of the difference to the neighbours that a round removes, for
-    formats that need it.
-    options: the options that only this algorithm has (peer/methods.py).
+    weighting, wire, consensus_step: the options --weighting, --wire-dtype and --consensus-step. options: those of this algorithm only.
     num_params: how many elements of `params` are parameters. None: all.
     num_elements: the size of the model in a simulation without gradients, where `params` is empty. None: the size of `params`.
-    learning_rate_factor: a function that returns the factor by which the learning-rate schedule multiplies the base learning rate. Its
-    argument is a number of samples like `samples_clock`.
-    """
+    learning_rate_factor: returns the factor of the learning-rate schedule for a sample clock."""
 
     peer: int
     num_peers: int
@@ -86,18 +73,13 @@ class PeerState:
     _origin: tuple[int, int] = (0, 0)  # the round from which `end_round` counts, and the sample clock at its beginning
 
     def continue_from(self, round: int, samples_clock: int) -> None:
-        """Set the sample clock (the number of samples in all updates so far) for the beginning of a round.
-
-        `end_round` counts on from this point, because rounds before it may have had another number of samples.
-        """
+        """Set the sample clock for the beginning of a round. `end_round` counts on from here, as earlier rounds may have other sizes."""
         self._origin, self.samples_clock = (round, samples_clock), samples_clock
 
     def end_round(self, round: int) -> None:
-        """Advance the sample clock (the number of samples in all updates so far) to the end of this round. This is for gossip algorithms.
+        """Advance the sample clock to the end of this round, as if all peers had finished a full batch in each round.
 
-        The clock advances as if all peers had finished a full batch in each round, because a peer does not receive the real numbers. All
-        peers have the same round number, so they compute the same learning rate without a message.
-        """
+        So the peers of a gossip algorithm compute the same learning rate without a message."""
         first, clock = self._origin
         self.samples_clock = clock + (round + 1 - first) * self.num_peers * self.batch_size * self.local_steps
 
@@ -113,15 +95,10 @@ class PeerState:
 class Update(NamedTuple):
     """The result of one round of one peer.
 
-    accumulated: the samples of this peer that are in the update of the model.
-    lost: the neighbours whose exchange was dropped, each with the reason.
-    num_received: the number of received vectors that were mixed or summed.
-    neighbor_distance: how far the neighbours' models x_j were from the model x_i of this peer before mixing: sqrt(mean of ||x_j - x_i||^2).
-    None if no vector was received.
-    dropped: the number of samples that this peer computed in vain, because they are in no update. `accumulated` does not contain them.
-    divisor: the number by which a sum over all peers was divided. It is a number of batches (weighting `samples`) or of steps (weighting
-    `peers`). 1 if each peer makes its own step.
-    """
+    accumulated: the samples of this peer that are in the update of the model. dropped: the number of those that it computed in vain.
+    lost: the neighbours whose exchange was dropped, with the reasons. num_received: the number of vectors that were mixed or summed.
+    neighbor_distance: sqrt(mean of ||x_j - x_i||^2) over the received models, before mixing. None if there are none.
+    divisor: the number of batches (weighting `samples`) or of steps (`peers`) by which a sum over all peers was divided."""
 
     accumulated: Accumulated
     lost: Mapping[int, str] = MappingProxyType({})
@@ -131,16 +108,15 @@ class Update(NamedTuple):
     divisor: float = 1.0
 
 
-RoundGenerator: TypeAlias = Generator[Effect, Answer, Update]
+RoundGenerator: TypeAlias = Effects[Update]
 
 
 @dataclass(frozen=True, slots=True)
 class ScheduleOptions:
-    """The input of `Algorithm.make_schedule`, which determines the neighbours of each peer in each round.
+    """The input of `Algorithm.make_schedule`. own: the options that only this algorithm has.
 
-    topology: the graph of the peers. own: the options that only this algorithm has.
-    varying: for a topology whose edges change from round to round, its schedule. `topology` is then the union of the edges of all rounds.
-    """
+    varying: for a topology whose edges change from round to round, its schedule. `topology` is then the union of the edges of all
+    rounds."""
 
     topology: Topology
     seed: int
@@ -149,11 +125,7 @@ class ScheduleOptions:
 
 
 class RoundBroken(Exception):
-    """The round can't be completed, because this peer has lost the link to a peer that the algorithm needs.
-
-    needs: describes the necessary peers in the error message. A sum along a ring needs none, because it is repeated without the lost
-    peer (views.py).
-    """
+    """The round can't be completed, because a peer was lost. needs: describes the necessary peers in the error message."""
 
     def __init__(self, peer: int, reason: str, needs: str = "every peer") -> None:
         super().__init__(f"peer {peer} was lost in the middle of a round ({reason})")
@@ -167,10 +139,7 @@ class RoundBroken(Exception):
 
 
 def remedy(algorithm: str, needs: str) -> str:
-    """Return the second half of an error message: what the user can do after the loss of a peer that the algorithm needs.
-
-    It recommends dpsgd and matcha, because these continue without any lost peer. needs: describes the necessary peers.
-    """
+    """Return what the user can do after the loss of a peer that the algorithm needs. dpsgd and matcha continue without any peer."""
     return f"{algorithm} needs {needs}: restart the run, or use dpsgd or matcha"
 
 
@@ -179,13 +148,10 @@ class Algorithm(ABC):
 
     name: ClassVar[str]
     delivery: ClassVar[Delivery] = Delivery.EDGE_ATOMIC
-    #: Whether peers send their vectors at the end of a round, after they have closed it. Then a vector proves that its sender has closed
-    #: this round. Otherwise peers send at the beginning of the round, and the vector proves only that its sender has closed the round
-    #: before.
+    #: Whether peers send their vectors after they have closed the round. Otherwise a vector proves only that the round before is closed.
     sends_after_close: ClassVar[bool]
 
-    #: Whether all peers make the same step, with the mean gradient of all samples of all peers. After several local steps, it is the mean
-    #: change of their models instead. Otherwise each peer makes a step with its own gradient.
+    #: Whether all peers make the same step, with the mean gradient or the mean displacement of all peers.
     sums_gradients: ClassVar[bool] = False
 
     #: Whether all peers take part in the same numbered rounds. Otherwise each peer numbers its own rounds and waits for no other peer.
@@ -203,8 +169,7 @@ class Algorithm(ABC):
     #: Kinds of --wire-dtype with which this algorithm converges. The first one is the default.
     wire_dtypes: ClassVar[tuple[str, ...]] = ("fp32",)
 
-    #: Whether mixing with neighbours keeps the mean of all peers' models. This must also be true when exchanges fail, as far as `delivery`
-    #: allows failures.
+    #: Whether mixing keeps the mean of all peers' models, also when exchanges fail as far as `delivery` allows.
     keeps_mean: ClassVar[bool] = True
 
     #: How many vectors of the model's size a peer sends to each neighbour in one message.
@@ -216,13 +181,11 @@ class Algorithm(ABC):
     #: Whether each step must be plain SGD, x <- x - eta g.
     plain_sgd: ClassVar[bool] = False
 
-    #: Whether the trainer makes the optimizer steps even with --local-steps 1, where otherwise the algorithm makes them. Then
-    #: `Accumulated.displacement` is never None.
+    #: Whether the trainer makes the optimizer steps even with --local-steps 1. Then `Accumulated.displacement` is never None.
     steps_locally: ClassVar[bool] = False
 
-    #: Names of the attributes (tensors and numbers) that checkpoints contain. A restarted peer continues with its own values. A peer that
-    #: joins copies those of a neighbour. An algorithm must be able to compute all other state again from the model, as at the beginning of
-    #: a run. Only the state in `edges` is an exception.
+    #: The attributes (tensors and numbers) that checkpoints contain, and that a joining peer copies from a neighbour. An algorithm must be
+    #: able to compute all other state again from the model, except for that in `edges`.
     saved_attributes: ClassVar[tuple[str, ...]] = ()
 
     def __init__(self, state: PeerState) -> None:
@@ -239,43 +202,30 @@ class Algorithm(ABC):
 
     @classmethod
     def make_schedule(cls, options: ScheduleOptions) -> Schedule:
-        """Return the schedule: for each round, the peers with which a peer exchanges vectors, and the mixing weights.
+        """Return the neighbours and mixing weights of all rounds. Raises TopologyError if the topology or the options do not suit.
 
-        The default is the schedule that the topology gives, without changes. It suits algorithms that converge with all symmetric, doubly
-        stochastic mixing weights. Raises TopologyError if the topology or the options do not suit this algorithm.
-        """
+        The default suits algorithms that converge with all symmetric, doubly stochastic mixing weights."""
         return FixedSchedule(options.topology) if options.varying is None else options.varying
 
     @abstractmethod
     def round(self, plan: RoundPlan) -> RoundGenerator:
-        """Run one round of the algorithm. This is a generator that yields effects, which are the actions that the host carries out.
-
-        plan: the neighbours of this peer in the round, and their weights. Raises RoundBroken if the link to a necessary peer is lost.
-        """
+        """Run one round, as a generator of effects. Raises RoundBroken if the link to a necessary peer is lost."""
 
     def edges(self) -> Mapping[Any, Any]:
         """Return the state that this peer has for each of its neighbours, as nested dicts and lists of tensors and numbers.
 
-        Each neighbour has the counterpart of this state. So a peer can use the state after a restart, but a new peer can't.
-        """
+        Each neighbour has the counterpart of this state. So a peer can use the state after a restart, but a new peer can't."""
         return {}
 
     def restore_edges(self, edges: Mapping[Any, Any]) -> None:  # noqa: B027, most algorithms have none
-        """Continue with the state of the neighbours that `edges` returned before a restart. Raises any exception if the state is
-        invalid."""
+        """Continue with the state that `edges` returned before a restart. Raises any exception if it is invalid."""
 
     def free_memory(self) -> None:  # noqa: B027, most algorithms need none
-        """Free memory that received broadcast messages take, without a change of the model.
-
-        The host calls this method on the event loop while `round` waits for an answer, or while this peer copies a state.
-        """
+        """Free memory that received broadcast messages take, without a change of the model. It is never called while `round` runs."""
 
     @property
     def samples_of_workers(self) -> Mapping[int, int]:
-        """For the parameter server of async-sgd: how many samples of each worker are in updates of the model. Empty for all other peers.
-
-        The server counts them, because a worker receives this information only with the next model.
-        """
+        """For the server of async-sgd: how many samples of each worker are in updates. A worker gets its number only later."""
         return {}
 
     def model_to_share(self) -> Tensor:
@@ -292,24 +242,15 @@ class Algorithm(ABC):
         return frozenset()
 
     def required_role(self, peer: int) -> str:
-        """Return what that peer is for this one (such as "its parameter server"), for error messages, if this peer can't continue without
-        it. Otherwise return ""."""
+        """Return "" if this peer can continue without that one. Otherwise return a text such as "its parameter server"."""
         return ""
 
     def waits_whole_round_for(self, peer: int) -> bool:
-        """Return whether this peer waits for the vector of that peer until the time-out of the whole round. Otherwise it waits only until a
-        shorter deadline, which adapts to the usual delay.
-
-        The wait also ends when the link to that peer is lost.
-        """
+        """Return whether the vector of that peer has time until the time-out of the round, and not only until an adaptive deadline."""
         return self.delivery is Delivery.EVERY_MESSAGE
 
     def contribution_scale(self, done: Accumulated) -> float:
-        """Return the factor by which the gradient sum of this peer is multiplied before a step.
-
-        With weighting `samples` it is 1 / batch size, so an unfinished batch gives a smaller step. With weighting `peers` it is 1 /
-        finished samples, so the step uses their mean gradient. It is 0 if this peer finished no samples.
-        """
+        """Return the factor for the gradient sum of this peer. With weighting `samples`, an unfinished batch gives a smaller step."""
         if done.num_samples == 0:
             return 0.0
         return 1.0 / (self.state.batch_size if self.state.weighting == "samples" else done.num_samples)
@@ -319,9 +260,9 @@ class ParameterServerAlgorithm(Algorithm):
     """The base class of the algorithms in which one peer, the parameter server, holds the model and sends it to the others, its workers."""
 
     options: HasParameterServer
-    delivery: ClassVar[Delivery] = Delivery.FRESHEST
-    has_parameter_server: ClassVar[bool] = True
-    keeps_mean: ClassVar[bool] = False
+    delivery = Delivery.FRESHEST
+    has_parameter_server = True
+    keeps_mean = False
 
     @classmethod
     def make_schedule(cls, options: ScheduleOptions) -> Schedule:
@@ -341,13 +282,22 @@ class ParameterServerAlgorithm(Algorithm):
     def _worker_round(self, plan: RoundPlan) -> RoundGenerator: ...
 
 
-def mix_(params: Tensor, self_weight: float, weights: Mapping[int, float], vectors: Mapping[int, Tensor]) -> None:
-    """Replace params [d] in place by a weighted sum of itself and of received vectors [d]: self_weight * params + sum over j of weights[j]
-    * vectors[j].
+def mixing_weights(plan: RoundPlan, received: Mapping[int, object]) -> tuple[float, dict[int, float]]:
+    """Return (the weight of this peer, the weights of the received vectors).
 
-    The terms are added in the order of the peer numbers, so the result does not depend on the order of arrival. The function works on
-    pieces that fit into the processor's cache.
-    """
+    After a failed exchange, both peers add the weight of the other one to their own. So the matrix stays symmetric and doubly
+    stochastic."""
+    kept = {j: w for j, w in zip(plan.neighbors, plan.weights, strict=True) if j in received}
+    if len(kept) == len(plan.neighbors):
+        return plan.self_weight, kept
+    returned = sum(w for j, w in zip(plan.neighbors, plan.weights, strict=True) if j not in received)
+    return plan.self_weight + returned, kept
+
+
+def mix_(params: Tensor, self_weight: float, weights: Mapping[int, float], vectors: Mapping[int, Tensor]) -> None:
+    """Replace params [d] by self_weight * params + sum over j of weights[j] * vectors[j], in pieces that fit into the cache.
+
+    The terms are added in the order of the peer numbers, so the result does not depend on the order of arrival."""
     order = sorted(vectors)
     for start, stop in pieces(params.numel()):
         piece = params[start:stop].mul_(self_weight)
@@ -356,11 +306,7 @@ def mix_(params: Tensor, self_weight: float, weights: Mapping[int, float], vecto
 
 
 def is_finite(vector: Tensor) -> bool:
-    """Return whether all elements of a vector [k] are finite. The function checks only their sum, because an infinite or NaN element makes
-    the sum infinite or NaN.
-
-    This needs one pass over the vector, and no memory for k booleans.
-    """
+    """Return whether all elements of a vector are finite. The sum shows this in one pass, and without memory for booleans."""
     return not vector.numel() or math.isfinite(float(vector.sum()))
 
 
@@ -371,3 +317,41 @@ def scaled(gradient: Tensor, factor: float) -> Tensor:
 
 def zeros(num_elements: int) -> Tensor:
     return torch.zeros(num_elements, dtype=torch.float32)
+
+
+# numbers of samples, which are sent as float32 elements at the end of a vector
+
+#: float32 represents all integers up to this one exactly. peer/assembly.py refuses options with larger rounds.
+MAX_FLOAT32_INTEGER = 1 << 24
+
+
+def read_count(sent: Tensor) -> int | None:
+    """Return the number of samples at the end of a received vector [d + 1]. Return None if it is invalid, or an element is not finite."""
+    return int(sent[-1]) if is_finite(sent) and is_count(float(sent[-1])) else None
+
+
+def is_count(number: float, peers: int = 1) -> bool:
+    """Return whether a received number can be the sum of the samples of so many peers."""
+    return 0 <= number <= peers * MAX_FLOAT32_INTEGER and number.is_integer()
+
+
+def write_clock(clock: int, digits: Tensor) -> None:
+    """Write a number below 2^48 into the first two elements of a float32 vector, as two digits in base 2^24."""
+    digits[0], digits[1] = divmod(clock, MAX_FLOAT32_INTEGER)
+
+
+def read_clock(digits: Tensor) -> int:
+    """Return the number that `write_clock` wrote, or -1 if the digits are invalid."""
+    high, low = float(digits[0]), float(digits[1])
+    if all(digit.is_integer() and 0 <= digit < MAX_FLOAT32_INTEGER for digit in (high, low)):
+        return int(high) * MAX_FLOAT32_INTEGER + int(low)
+    return -1
+
+
+def copy_model(parameter_server: int, sent: Tensor, params: Tensor) -> int:
+    """Copy the model from a message [model | sample clock | ...] of the server into `params`, and return the clock. Raises RoundBroken."""
+    d = params.numel()
+    if is_finite(sent) and (clock := read_clock(sent[d:])) >= 0:
+        params.copy_(sent[:d])
+        return clock
+    raise RoundBroken(parameter_server, "corrupt", needs="its parameter server")

@@ -49,43 +49,35 @@ SMALLEST_INT8: Final = 2.0**-118
 
 
 class WireFormat(ABC):
-    """The base class of the formats in which peers send vectors. A subclass encodes and decodes one piece [p] with p <= PIECE. This class
-    handles whole vectors."""
+    """A format for whole vectors. A subclass encodes and decodes one piece [p], with p <= PIECE, as the bytes `code`."""
 
-    #: How long the encoding takes, roughly, as a number of passes over the vector. The daemon moves expensive work from the event loop to a
-    #: thread.
+    #: Roughly how many passes over the vector the encoding takes. The daemon moves expensive work from the event loop to a thread.
     work: ClassVar[int] = 2
 
     def __init__(self, name: WireDtype) -> None:
         self.name = name
 
     @abstractmethod
-    def piece_bytes(self, p: int) -> int:
-        """Return how many bytes p elements need after the encoding, for a piece of a vector."""
+    def piece_bytes(self, p: int) -> int: ...
 
     @abstractmethod
-    def _encode(self, values: Tensor, code: Tensor) -> None:
-        """Encode one piece of a vector, values [p], into the bytes `code` [piece_bytes(p)]."""
+    def _encode(self, values: Tensor, code: Tensor) -> None: ...
 
     @abstractmethod
-    def _decode(self, code: Tensor, out: Tensor) -> None:
-        """Decode one piece of a vector from the valid bytes `code` [piece_bytes(p)] into `out` [p]."""
+    def _decode(self, code: Tensor, out: Tensor) -> None: ...
 
     @abstractmethod
     def _is_valid(self, code: Tensor, p: int) -> bool: ...
 
     def num_bytes(self, d: int) -> int:
-        """Return how many bytes a vector with d elements needs after the encoding. The result is exact."""
         whole, rest = divmod(d, PIECE)
         return whole * self.piece_bytes(PIECE) + (self.piece_bytes(rest) if rest else 0)
 
     def new_payload(self, d: int) -> Tensor:
-        """Return uninitialized memory for the encoded form of a vector with d elements."""
         return torch.empty(self.num_bytes(d), dtype=torch.uint8)
 
     def encode(self, vector: Tensor, payload: Tensor, minus: Tensor | None = None) -> Tensor:
-        """Encode a vector [d] into `payload` [num_bytes(d)], and return the payload. minus: a vector [d] that is subtracted before the
-        encoding. None: nothing is subtracted."""
+        """Encode a vector [d], or its difference to `minus`, into `payload` [num_bytes(d)]. Return the payload."""
         for start, stop in pieces(vector.numel()):
             values = vector[start:stop] if minus is None else vector[start:stop] - minus[start:stop]
             self._encode(values, self._code(payload, start, stop))
@@ -96,8 +88,7 @@ class WireFormat(ABC):
         return all(self._is_valid(self._code(payload, start, stop), stop - start) for start, stop in pieces(d))
 
     def decode_piece(self, payload: Tensor, start: int, out: Tensor) -> Tensor:
-        """Decode one piece of a valid payload into `out` [p], and return it. The piece contains the elements start:start + p of the vector.
-        start: a multiple of PIECE."""
+        """Decode the elements start:start + p of a valid payload into `out` [p], and return it. start: a multiple of PIECE."""
         self._decode(self._code(payload, start, start + out.numel()), out)
         return out
 
@@ -118,42 +109,35 @@ def pieces(d: int) -> Iterator[tuple[int, int]]:
         yield start, min(start + PIECE, d)
 
 
-class Float32(WireFormat):
-    """The format fp32, in which a vector is not encoded. So peers usually send the vector itself, and need only `num_bytes` of this class.
-    Tests compare the other formats with this one."""
+class _Plain(WireFormat):
+    """The formats that only convert each element to the type `number`."""
 
+    number: ClassVar[torch.dtype]
+
+    def piece_bytes(self, p: int) -> int:
+        return self.number.itemsize * p
+
+    def _encode(self, values: Tensor, code: Tensor) -> None:
+        code.view(self.number).copy_(values)
+
+    def _decode(self, code: Tensor, out: Tensor) -> None:
+        out.copy_(code.view(self.number))
+
+    def _is_valid(self, code: Tensor, p: int) -> bool:
+        return self.number is torch.float32 or _finite_bfloat16(code)
+
+
+class Float32(_Plain):
+    number = torch.float32
     work = 1
 
-    def piece_bytes(self, p: int) -> int:
-        return 4 * p
 
-    def _encode(self, values: Tensor, code: Tensor) -> None:
-        code.view(torch.float32).copy_(values)
-
-    def _decode(self, code: Tensor, out: Tensor) -> None:
-        out.copy_(code.view(torch.float32))
-
-    def _is_valid(self, code: Tensor, p: int) -> bool:
-        return True
-
-
-class BFloat16(WireFormat):
-    def piece_bytes(self, p: int) -> int:
-        return 2 * p
-
-    def _encode(self, values: Tensor, code: Tensor) -> None:
-        code.view(torch.bfloat16).copy_(values)
-
-    def _decode(self, code: Tensor, out: Tensor) -> None:
-        out.copy_(code.view(torch.bfloat16))
-
-    def _is_valid(self, code: Tensor, p: int) -> bool:
-        return _finite_bfloat16(code)
+class BFloat16(_Plain):
+    number = torch.bfloat16
 
 
 class _Blocks(WireFormat):
-    """The base class of the formats that divide a vector into blocks, and scale the numbers of each block by a common factor. number: the
-    type of the scaled numbers."""
+    """The formats that scale each block by a common factor, and then convert its elements to the type `number`."""
 
     number: ClassVar[torch.dtype]
 
@@ -167,9 +151,7 @@ class _Blocks(WireFormat):
 
     @abstractmethod
     def _scales(self, largest: Tensor) -> Tensor:
-        """Return the factor by which the numbers of each block are scaled. largest [blocks]: the largest absolute value in each block.
-
-        If such a value is not finite, the factor must not be finite either. Then the receivers refuse the payload."""
+        """Return the factor of each block, from its largest absolute value. If that is not finite, the factor must not be either."""
 
     @abstractmethod
     def _round_(self, multiples: Tensor) -> Tensor: ...
@@ -186,8 +168,6 @@ class _Blocks(WireFormat):
         self._encode_blocks(values[cut:].view(1, -1), scales[-1:], numbers[cut:].view(1, -1))
 
     def _encode_blocks(self, values: Tensor, scales: Tensor, numbers: Tensor) -> None:
-        """Scale the values of each block, and write the factors into `scales` [blocks] and the scaled values into `numbers`. values,
-        numbers: [blocks, elements]."""
         scales.copy_(self._scales(values.abs().amax(1)))
         inverse = torch.where(scales > 0, scales.reciprocal(), 0.0)
         numbers.copy_(self._round_(values * inverse[:, None]))
@@ -238,7 +218,6 @@ class TopK(WireFormat):
     work = 12
 
     def kept(self, p: int) -> int:
-        """Return how many elements of a piece with p elements are sent. The others are left out."""
         return math.ceil(self.name.fraction * p)
 
     def piece_bytes(self, p: int) -> int:
@@ -250,8 +229,7 @@ class TopK(WireFormat):
         return code[:at], code[at:]
 
     def _encode(self, values: Tensor, code: Tensor) -> None:
-        # `np.argpartition` is ten times as fast as `torch.topk`. It sorts NaN as the largest value, so a NaN is always sent and then
-        # refused.
+        # `np.argpartition` is ten times as fast as `torch.topk`. It sorts NaN as the largest value, so a NaN is sent and then refused.
         p, kept = values.numel(), self.kept(values.numel())
         where, numbers = self._parts(code, p)
         indices = where.numpy().view("<u2")

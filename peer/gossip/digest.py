@@ -1,6 +1,4 @@
-"""The digest: statistics that each peer publishes about itself, such as its speed and its training loss.
-
-They are part of the peer's record (members.py), and the status page shows them. The protocol makes no decision with them."""
+"""The digest: statistics in the record of a peer, such as its speed and its training loss. The web page shows them."""
 
 from __future__ import annotations
 
@@ -25,13 +23,7 @@ ALONE_ROUNDS = 5
 
 
 class Digest(NamedTuple):
-    """The statistics that one peer publishes about itself. proto/grapevine/v1/gossip.proto explains all fields.
-
-    closed_rounds: how many rounds ended for each reason (`CloseReason`).
-    waited_for: the peers for which this peer waited, each with the fraction of the time of recent rounds.
-    closed_by: the peers that were the first to close recent rounds, each with the fraction of these rounds.
-    waits_for: the peers for which the present round still waits.
-    further: figures without a field of their own."""
+    """proto/grapevine/v1/gossip.proto explains all fields."""
 
     seconds: float = 0.0
     samples: int = 0
@@ -64,18 +56,12 @@ NUMBERS = tuple(name for name, value in NO_DIGEST._asdict().items() if isinstanc
 
 
 def publish_every(num_slots: int) -> float:
-    """Return how many seconds a peer waits between two periodic records about itself. In a large cluster the time is longer, so that the
-    records do not fill the links.
-
-    num_slots: the maximum number of peers. The result is max(PUBLISH_SECONDS, num_slots / RECORDS_A_SECOND)."""
+    """Return the seconds between two periodic records of a peer. In a large cluster the time is longer, to spare the links."""
     return max(PUBLISH_SECONDS, num_slots / RECORDS_A_SECOND)
 
 
 def invalid_field(digest: Digest, num_slots: int) -> str | None:
-    """Check the statistics that another peer has sent. Return the name of a group of fields with an invalid value, or None if all are
-    valid.
-
-    The training loss may have any value, because it can become infinite or NaN when the training diverges."""
+    """Return the name of a group of fields with an invalid value, or None. The loss may have any value, as a training can diverge."""
     shares = (digest.computing, digest.waiting, digest.exchanging, digest.mixing, digest.finished_fraction)
     counts = (digest.samples, digest.max_staleness, digest.rounds_alone, *digest.closed_rounds.values())
     named = (*digest.waited_for, *digest.closed_by, *digest.waits_for)

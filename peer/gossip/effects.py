@@ -12,16 +12,14 @@ generator. So an algorithm needs no clock, socket or thread.
     Both                      (Accumulated, Inbox)
     Either                    EitherAnswer
     GetView                   View or None
-
-In the docstrings, [d] after a name is the shape of a vector. d is the number of elements of a peer's model.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Generator, Mapping
 from dataclasses import dataclass
 from types import MappingProxyType
-from typing import NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 import torch
 from torch import Tensor
@@ -29,20 +27,16 @@ from torch import Tensor
 
 @dataclass(frozen=True, slots=True)
 class Accumulate:
-    """Effect: compute the gradients of a batch and add them up. The trainer computes one part of the batch (a chunk) after the other, until
-    the closing policy (the rule for when a round ends) ends the round.
+    """Effect: add up the gradients of one chunk after the other, until the closing policy ends the round.
 
-    computes: False for a peer that computes no gradients. It only waits, and its batch counts as finished when all other peers have closed
-    the round.
-    """
+    computes: False for a peer that only waits. Its batch counts as finished when all other peers have closed the round."""
 
     computes: bool = True
 
 
 @dataclass(frozen=True, slots=True)
 class MakeSteps:
-    """Effect: let the training loop in another process make steps together with other machines (peer/sharing). The answer describes the
-    steps since the last answer."""
+    """Effect: let the training loop in another process make steps (peer/sharing). The answer describes those since the last answer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,15 +77,11 @@ class BatchGradient:
 class Exchange(NamedTuple):
     """Effect: send a vector to some peers, and receive a vector from some peers.
 
-    phase: the number of this exchange within the round, because a round can have several.
-    send[j] [k]: the vector for peer j. It must not change before the answer.
-    receive[j]: the number of elements of the vector that peer j sends.
-    atomic: whether the exchange with a neighbour counts only if both peers have received the vector of the other one. Otherwise both drop
-    it.
+    phase: the number of this exchange within the round.
+    send[j] [k]: the vector for peer j. It must not change before the answer. receive[j]: the number of elements that peer j sends.
+    atomic: whether the exchange with a neighbour counts only if both peers have received the vector of the other one.
     dtype: the type of all vectors of this exchange: float32, or uint8 if they are encoded (compression.py).
-    buffers[j]: the memory into which the host writes the vector of peer j. If the exchange fails, this memory contains only a part of the
-    vector. So buffers are only for exchanges without which the round can't continue, and never for atomic ones.
-    """
+    buffers[j]: the memory for the vector of peer j. A failed exchange leaves a part of the vector in it, so atomic ones have no buffers."""
 
     phase: int
     send: Mapping[int, Tensor]
@@ -99,6 +89,13 @@ class Exchange(NamedTuple):
     atomic: bool
     dtype: torch.dtype = torch.float32
     buffers: Mapping[int, Tensor] = MappingProxyType({})
+
+    @classmethod
+    def swap(cls, neighbors: Collection[int], vector: Tensor, phase: int = 0) -> Exchange:
+        """Return the atomic exchange in which each of these neighbours gets this vector, and sends one of the same size."""
+        return cls(
+            phase, dict.fromkeys(neighbors, vector), dict.fromkeys(neighbors, vector.numel()), True, vector.dtype
+        )
 
 
 class Gather(NamedTuple):
@@ -141,8 +138,7 @@ class Reply(NamedTuple):
 
 
 class Publish(NamedTuple):
-    """Effect: send a message to all peers. The `broadcast` of the algorithm delivers it in the background, so the answer, an empty `Inbox`,
-    comes at once."""
+    """Effect: send a message to all peers. The `broadcast` of the algorithm delivers it in the background."""
 
     message: bytes
 
@@ -155,26 +151,18 @@ class Both(NamedTuple):
 
 
 class Either(NamedTuple):
-    """Effect: compute the gradients of a batch, and receive vectors from other peers at the same time. The answer comes when the batch is
-    finished, or earlier when enough vectors have arrived.
+    """Effect: compute the gradients of a batch, and receive vectors meanwhile. The answer comes with the batch, or with enough vectors.
 
-    If the vectors come first, the computation continues in the background. The next `Either` then waits for the same batch and does not
-    start a new one.
-    """
+    If the vectors come first, the computation continues in the background. The next `Either` then waits for the same batch."""
 
     gather: Gather
 
 
 @dataclass(frozen=True, slots=True)
 class GetView:
-    """Effect: wait until the peers agree which of them take part in the next sum over all peers (views.py). The answer is a `View` of these
-    peers.
+    """Effect: wait until the peers agree on the `View` for the next sum. failed: why the last attempt in this round has failed.
 
-    The answer is None if another peer has already finished the sum, and the sum contains the contribution of this peer. The host has then
-    copied the state of that peer, so this peer does not repeat the sum.
-
-    failed: why the last attempt to compute the sum failed. None for the first attempt in a round.
-    """
+    The answer is None if another peer has finished the sum with the contribution of this one. The host has then copied its state."""
 
     failed: Exception | None = None
 
@@ -185,20 +173,13 @@ Effect: TypeAlias = (
 
 
 class Accumulated(NamedTuple):
-    """The answer to `Accumulate`: the gradients that the trainer of this peer has computed in a round. The tensors are valid until the next
-    round closes.
+    """The gradients that the trainer has computed in a round. The tensors are valid until the next round closes.
 
     grad_sum [d]: the sum of the gradients of all samples. For float buffers, such as the running means of BatchNorm, it contains their
     change with the opposite sign, because a step subtracts it. Empty if the trainer made the optimizer steps itself.
-    num_samples, num_chunks: how many samples and chunks are in the sum. A chunk is a part of a batch that is computed at once.
-    loss_sum: the sum of the training losses of these samples.
-    staleness: how old the gradient of each chunk is. This is the number of updates of the model between reading the parameters and applying
-    the gradient.
-    close_reason: why the round ended on this peer (closing.py).
-    displacement [d]: the change of the parameters since the beginning of the round, if the trainer made the optimizer steps itself. It is 0
-    if the trainer finished nothing. None if the algorithm makes the steps.
-    closed_at: when the trainer ended, in seconds on the host's clock.
-    """
+    loss_sum: the sum of the training losses of the samples. staleness: that of each chunk. close_reason: a `CloseReason`.
+    displacement [d]: 0 if the trainer finished nothing. None if the algorithm makes the steps.
+    closed_at: when the trainer ended, in seconds on the host's clock."""
 
     grad_sum: Tensor
     num_samples: int
@@ -215,8 +196,7 @@ class Accumulated(NamedTuple):
 
 
 class EitherAnswer(NamedTuple):
-    """The answer to `Either`. done: the gradients of the batch, or None if the trainer still computes them. inbox: the vectors that have
-    arrived."""
+    """done: the gradients of the batch, or None if the trainer still computes them. inbox: the vectors that have arrived."""
 
     done: Accumulated | None
     inbox: Inbox
@@ -224,10 +204,7 @@ class EitherAnswer(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """The peers that take part in a sum, in their order along the ring. Peers agree on a new view when one of them is lost or returns.
-
-    epoch: a number that is greater than in all earlier views. id: a number that no other view has.
-    """
+    """The peers of a sum, in their order along the ring. epoch: greater than in all earlier views. id: no other view has it."""
 
     epoch: int
     members: tuple[int, ...]
@@ -235,13 +212,14 @@ class View:
 
 
 class Inbox(NamedTuple):
-    """The answer to an exchange.
-
-    vectors: the received vectors, by the number of the peer that sent them. lost: the peers whose exchange was dropped, with the reasons.
-    """
+    """vectors: the received ones, by sender. lost: the peers whose exchange was dropped, with the reasons."""
 
     vectors: Mapping[int, Tensor]
     lost: Mapping[int, str] = MappingProxyType({})
 
 
 Answer: TypeAlias = Accumulated | BatchGradient | Inbox | tuple[Accumulated, Inbox] | EitherAnswer | View
+
+T = TypeVar("T")
+#: A part of a round: it yields effects, gets their answers, and returns a T.
+Effects: TypeAlias = Generator[Effect, Any, T]

@@ -58,8 +58,6 @@ class Exchanger:
     expected: the requests that have not arrived yet, by neighbour.
     arrivals: (neighbour, time) for the requests that have arrived since the last call of `inbox`."""
 
-    __slots__ = ("_algorithm", "_arrived", "_carrier", "_coordination", "_lost", "arrivals", "expected", "pending")
-
     def __init__(self, algorithm: Algorithm, coordination: Coordination, carrier: Carrier) -> None:
         self.pending: dict[int, PeerExchange] = {}
         self.expected: dict[int, PeerExchange] = {}

@@ -26,27 +26,22 @@ them.
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, ClassVar
 
 import torch
 from torch import Tensor
 
-from grapevine.gossip.algorithm import Algorithm, PeerState, RoundGenerator, Update, mix_
+from grapevine.gossip.algorithm import Algorithm, PeerState, RoundGenerator, Update, mix_, mixing_weights
 from grapevine.gossip.compression import PIECE, WireFormat, pieces
-from grapevine.gossip.delivery import mixing_weights
 from grapevine.gossip.effects import (
     Accumulate,
     Accumulated,
-    Answer,
-    BatchGradient,
     Both,
-    Effect,
-    EitherAnswer,
+    Effects,
     Exchange,
     Gather,
     Inbox,
-    View,
 )
 from grapevine.gossip.outliers import Outliers
 from grapevine.gossip.replicas import STAMP_BYTES, ReplicaMixing
@@ -61,14 +56,11 @@ class PlainMixing:
         self._outliers = outliers
 
     def exchange(self, plan: RoundPlan) -> Exchange:
-        """Return the exchange of this round: an effect that sends the model of this peer to its neighbours and receives theirs. The peer
-        must have neighbours in this round."""
-        sends = dict.fromkeys(plan.neighbors, self._x)
-        return Exchange(phase=0, send=sends, receive=dict.fromkeys(plan.neighbors, self._x.numel()), atomic=True)
+        """Return the exchange of the models with the neighbours of this round."""
+        return Exchange.swap(plan.neighbors, self._x)
 
     def mix_(self, plan: RoundPlan, inbox: Inbox, done: Accumulated) -> Update:
-        """Average the model of this peer with the received ones, in place. The order of the sum is that of the peer numbers, so the result
-        does not depend on the order of arrival. done: the computation of this round, for the result."""
+        """Average the model of this peer with the received ones, in place. done: the computation of this round, for the result."""
         accepted, lost = self._outliers.filter_inbox(self._x, inbox)
         self_weight, weights = mixing_weights(plan, accepted)
         mix_(self._x, self_weight, weights, accepted)
@@ -76,10 +68,7 @@ class PlainMixing:
 
 
 class RoundedMixing:
-    """Mixing with the formats bf16 and fp16.
-
-    All neighbours receive the same encoded model. This peer decodes it, too, so that both ends of an edge calculate with the same rounded
-    values."""
+    """Mixing with bf16 and fp16. This peer decodes its own payload too, so that both ends of an edge use the same rounded values."""
 
     def __init__(self, state: PeerState, outliers: Outliers) -> None:
         self._x = state.params
@@ -89,9 +78,7 @@ class RoundedMixing:
         self._scratch = torch.empty(2, min(PIECE, state.params.numel()))
 
     def exchange(self, plan: RoundPlan) -> Exchange:
-        sends = dict.fromkeys(plan.neighbors, self._wire.encode(self._x, self._payload))
-        sizes = dict.fromkeys(plan.neighbors, self._payload.numel())
-        return Exchange(phase=0, send=sends, receive=sizes, atomic=True, dtype=torch.uint8)
+        return Exchange.swap(plan.neighbors, self._wire.encode(self._x, self._payload))
 
     def mix_(self, plan: RoundPlan, inbox: Inbox, done: Accumulated) -> Update:
         lost, accepted = dict(inbox.lost), []
@@ -110,36 +97,27 @@ class RoundedMixing:
         return Update(done, lost, len(accepted), self._outliers.distance())
 
     def _decoded(self, payload: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
-        """Decode the model of this peer and that of a neighbour piece by piece. Yield both pieces [p]. They are valid until the next two
-        are requested.
-
-        payload: the encoded model of the neighbour."""
+        """Yield the decoded pieces of (the own model, that of a neighbour). They are valid until the next two are requested."""
         for start, stop in pieces(self._x.numel()):
             mine, theirs = self._scratch[0, : stop - start], self._scratch[1, : stop - start]
             yield self._wire.decode_piece(self._payload, start, mine), self._wire.decode_piece(payload, start, theirs)
 
 
 def payload_bytes(wire: WireFormat, d: int) -> int:
-    """Return how many bytes a peer sends to each neighbour in a round of a gossip algorithm. wire: the format. d: the number of elements of
-    the model."""
+    """Return how many bytes a peer with a model [d] sends to each neighbour in a round of a gossip algorithm."""
     return wire.num_bytes(d) + (STAMP_BYTES if wire.name.keeps_replicas else 0)
 
 
-def make_mixing(state: PeerState, outliers: Outliers) -> PlainMixing | RoundedMixing | ReplicaMixing:
-    if state.wire.name.kind == "fp32":
-        return PlainMixing(state, outliers)
-    return ReplicaMixing(state, outliers) if state.wire.name.keeps_replicas else RoundedMixing(state, outliers)
-
-
 class GossipAlgorithm(Algorithm):
-    """The base class of the algorithms in which peers average their models with those of their neighbours, in all formats of
-    --wire-dtype."""
+    """The base of the algorithms in which peers average their models with those of their neighbours."""
 
     wire_dtypes: ClassVar[tuple[str, ...]] = ("fp32", "bf16", "fp16", "int8", "top-k")
 
     def __init__(self, state: PeerState) -> None:
         super().__init__(state)
-        self.mixing = make_mixing(state, self.outliers)
+        wire = state.wire.name
+        kind = PlainMixing if wire.kind == "fp32" else ReplicaMixing if wire.keeps_replicas else RoundedMixing
+        self.mixing = kind(state, self.outliers)
 
     def edges(self) -> Mapping[Any, Any]:
         return self.mixing.edges() if isinstance(self.mixing, ReplicaMixing) else {}
@@ -150,10 +128,7 @@ class GossipAlgorithm(Algorithm):
 
 
 def gossip_round(algorithm: GossipAlgorithm, plan: RoundPlan) -> RoundGenerator:
-    """Run one round in which a peer computes a gradient and meanwhile exchanges its model with its neighbours. Then it averages the models
-    and applies the gradient.
-
-    plan: the neighbours in this round, and their weights. Without neighbours, the peer sends nothing and only applies its gradient."""
+    """Compute a gradient, and meanwhile exchange models with the neighbours. Then average the models, and apply the gradient."""
     exchange = algorithm.mixing.exchange(plan) if plan.neighbors else None
     done, inbox = yield from accumulate_during(exchange)
     update = algorithm.mixing.mix_(plan, inbox, done)
@@ -163,33 +138,23 @@ def gossip_round(algorithm: GossipAlgorithm, plan: RoundPlan) -> RoundGenerator:
 
 def accumulate_during(
     exchange: Exchange | Gather | None, *, computes: bool = True
-) -> Generator[Effect, Answer, tuple[Accumulated, Inbox]]:
+) -> Effects[tuple[Accumulated, Inbox]]:
     """Compute gradients during an exchange, and return the results of both. exchange: None if the peer has no neighbours in this round."""
     if exchange is None:
-        local = yield Accumulate(computes)
-        assert isinstance(local, Accumulated)
-        return local, Inbox({})
-    answer = yield Both(Accumulate(computes), exchange)
-    assert not isinstance(answer, Accumulated | BatchGradient | Inbox | EitherAnswer | View)
-    return answer
+        return (yield Accumulate(computes)), Inbox({})
+    done, inbox = yield Both(Accumulate(computes), exchange)
+    return done, inbox
 
 
 def adapt_then_combine(algorithm: GossipAlgorithm, plan: RoundPlan) -> RoundGenerator:
-    """Run one round in which a peer first applies its gradient, and then averages the result with its neighbours: x_i(k+1) = sum_j W_ij
-    (x_j(k) - lr * g_j(k)).
-
-    The exchange can begin only after the gradient is computed, so the two do not overlap."""
-    done = yield Accumulate()
-    assert isinstance(done, Accumulated)
+    """Apply the gradient, and only then exchange and average: x_i(k+1) = sum_j W_ij (x_j(k) - lr * g_j(k))."""
+    done: Accumulated = yield Accumulate()
     local_step(algorithm, plan, done)
     return (yield from mix_with_neighbors(algorithm, plan, done))
 
 
 def local_step(algorithm: Algorithm, plan: RoundPlan, done: Accumulated) -> None:
-    """Apply the result of this peer's computation to its model: the gradient, or the change that several local steps made. If the peer
-    finished no samples, the model does not change.
-
-    This also advances the number of samples on which the learning rate depends. done: the result of the computation."""
+    """Apply the gradient or the displacement of this peer to its model, and advance the sample clock."""
     state = algorithm.state
     state.end_round(plan.round)
     if done.displacement is not None:
@@ -199,13 +164,6 @@ def local_step(algorithm: Algorithm, plan: RoundPlan, done: Accumulated) -> None
 
 
 def mix_with_neighbors(algorithm: GossipAlgorithm, plan: RoundPlan, done: Accumulated) -> RoundGenerator:
-    """Exchange models with the neighbours of this round, and replace the model of this peer by the weighted average.
-
-    plan: the neighbours and their weights. Without neighbours, the peer sends nothing and keeps its model. done: the computation of this
-    round, for the result."""
-    inbox = Inbox({})
-    if plan.neighbors:
-        answer = yield algorithm.mixing.exchange(plan)
-        assert isinstance(answer, Inbox)
-        inbox = answer
+    """Exchange models with the neighbours of this round, and replace the model of this peer by the weighted average."""
+    inbox: Inbox = (yield algorithm.mixing.exchange(plan)) if plan.neighbors else Inbox({})
     return algorithm.mixing.mix_(plan, inbox, done)

@@ -24,7 +24,7 @@ from grapevine.exit_codes import ExitCode, Fatal
 from grapevine.gossip.algorithm import Algorithm, RoundBroken, RoundGenerator, Update, zeros
 from grapevine.gossip.closing import CloseReason
 from grapevine.gossip.coordination import Coordination
-from grapevine.gossip.delivery import DeadlineBounds, NeighborDeadlines
+from grapevine.gossip.deadlines import DeadlineBounds, NeighborDeadlines
 from grapevine.gossip.effects import (
     Accumulate,
     Accumulated,
@@ -116,19 +116,9 @@ class CatchUp:
 
 #: The driver also carries out the effects of other protocols. The result is the answer for the algorithm, with two exceptions.
 #: `ComputePart`: None if the trainer must compute the part as its next batch. `MakeSteps`: (the answer, the seconds of computation).
-Action: TypeAlias = (
-    Advance
-    | OpenBatch
-    | FinishChunk
-    | CloseBatch
-    | WaitForChange
-    | WaitForExchanges
-    | CatchUp
-    | Publish
-    | ComputePart
-    | AddUp
-    | MakeSteps
-)
+Delegated: TypeAlias = Publish | ComputePart | AddUp | MakeSteps
+Wait: TypeAlias = WaitForChange | WaitForExchanges
+Action: TypeAlias = Advance | OpenBatch | FinishChunk | CloseBatch | Wait | CatchUp | Delegated
 T = TypeVar("T")
 Actions: TypeAlias = Generator[Action, Any, T]
 
@@ -233,8 +223,7 @@ class Host:
         self.exchanger.cancel_all()
 
     def update_view(self, now: float) -> float | None:
-        """Continue the agreement on the members of the ring. Call this after each change of links or records. Return the time at which it
-        must be called again at the latest, or None."""
+        """Continue the agreement on the members of the ring, as in `Views.update`."""
         assert self.views is not None
         again_at = self.views.update(now)
         self.is_sum_broken = self.views.is_sum_broken
@@ -285,9 +274,8 @@ class Host:
             neighbors, has_left = self._schedule.links(plan.round, plan.peer), coordination.members.has_left
             step = step._replace(lost={j: "left" if has_left(j) else "link_down" for j in neighbors})
         total = self._now - self.began
-        timing = Timing(
-            self.began - self.origin, total, self.computing, self.accumulating, self.exchanging, self.mixing
-        )
+        began = self.began - self.origin
+        timing = Timing(began, total, self.computing, self.accumulating, self.exchanging, self.mixing)
         coordination.round += 1
         if views is not None:
             views.state_is_whole()
@@ -313,7 +301,7 @@ class Host:
             return self._get_view(effect)
         return self._delegate(effect)
 
-    def _delegate(self, effect: Publish | ComputePart | AddUp | MakeSteps) -> Actions[Answer]:
+    def _delegate(self, effect: Delegated) -> Actions[Answer]:
         """Let the driver carry out an effect of the broadcast or of shared batches, and count its time."""
         started = self._now
         result = yield effect
@@ -334,8 +322,7 @@ class Host:
     # gradients
 
     def _accumulate(self, effect: Accumulate) -> Actions[Accumulated]:
-        """Let the trainer compute gradients until the round closes, and return their sum. The closing policy (`--closing`) decides when
-        that is."""
+        """Let the trainer compute gradients until the closing policy ends the round, and return their sum."""
         coordination, views, opened_at = self._coordination, self.views, self._now
         coordination.open(opened_at)
         if effect.computes:
@@ -380,9 +367,7 @@ class Host:
         return done, (yield from finish)
 
     def _accumulate_or_gather(self, effect: Gather) -> Actions[EitherAnswer]:
-        """Let the trainer compute gradients until the batch is finished or enough requests have arrived, whichever is first.
-
-        If the requests were first, the trainer continues with the batch. The next call then waits for the same batch."""
+        """Let the trainer compute gradients until the batch is finished or enough requests have arrived, whichever is first."""
         exchanger = self.exchanger
         if self._opened_at is None:
             self._coordination.open(self._now)
@@ -425,10 +410,7 @@ class Host:
         return Inbox({}, self.exchanger.results(exchanges).lost)
 
     def _wait_for_pending(self) -> Actions[None]:
-        """Wait until the pending exchanges have ended.
-
-        Each one is cancelled at the deadline of its neighbour. All are cancelled if this peer must stop, or if a member of the ring was
-        lost."""
+        """Wait until the pending exchanges have ended. Cancel each at its deadline, and all after a stop or the loss of a ring member."""
         pending, started = self.exchanger.pending, self._now
         self._awaited = started, pending.keys
         until = started + self.settings.bounds.shortest  # most waits end before this time, so they need no deadlines
@@ -478,10 +460,7 @@ class Host:
     # the members of a ring (views.py)
 
     def _get_view(self, effect: GetView) -> Actions[View | None]:
-        """Wait until the peers agree on the members of the next sum, and return these members (the view).
-
-        Return None if this peer has copied a state that already contains the result. Raises Superseded if the others have finished the
-        round without its gradients."""
+        """Carry out `GetView`. Raises Superseded if the others have finished the round without the gradients of this peer."""
         views, started = self.views, self._now
         assert views is not None
         if effect.failed is not None:
@@ -524,8 +503,7 @@ class Host:
         return views.is_current
 
     def _catch_up(self, views: Views, *, ends_round: bool) -> Actions[bool]:
-        """Copy the state with which the members continue. Return whether this peer has it now. ends_round: whether it is the result of the
-        round in which this peer is, or else the state before the next round."""
+        """Copy the target state of the view, and return whether that succeeded. ends_round: whether it is the result of this round."""
         has_state: bool = yield CatchUp(views.target, views.target_round - ends_round, views.begin_copy())
         if not (has_state and ends_round):  # otherwise the end of the round does this
             views.state_is_whole()

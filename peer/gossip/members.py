@@ -1,24 +1,20 @@
-"""The records that the peers of a run publish about themselves, and how these records reach all peers. The functions get the time as an
-argument.
+"""The records that the peers of a run publish about themselves, how they reach all peers, and what follows from them.
 
-A run has a fixed number of places for peers, the slots, numbered from 0. The process that has a slot is called its member. It publishes a
-record about itself, and only this process changes the record. Peers forward the records of others.
+A run has a fixed number of slots. The process that has a slot is its member. Only this process changes its record; peers forward it. Of two
+records, the one with the greater (incarnation, version) is the newer one. A new process that takes a slot uses a greater incarnation than
+the process before, and it increases the version with each change.
 
-Of two records, the one with the greater (incarnation, version) is the newer one. A new process that takes a slot uses a greater incarnation
-than the process before. A process increases the version with each change of its record.
+A record contains the neighbours to which its member has no link. From the records, each peer computes which members it can reach. A member
+that it can't reach is lost. So no peer declares another one lost, and there are no false reports to correct.
 
-A record contains the neighbours to which its member has no connection. From the records, each peer computes which members it can reach over
-paths of connections. A member that it can't reach is lost. So no peer declares another one lost, and there are no false reports to correct.
-
-`Coordination` sends changes that decide who takes part to all neighbours at once. All other changes, such as the statistics of the last
-second, wait for the next periodic message. Periodic messages also repeat records that were not delivered.
-"""
+`Coordination` sends urgent changes at once. All others wait for the next periodic message, which also repeats undelivered records."""
 
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from itertools import islice
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 from grapevine.gossip.digest import MAX_AGE_SECONDS, MAX_COUNT, NO_DIGEST, Digest, invalid_field
@@ -40,8 +36,9 @@ MAX_EPOCH: Final = 1 << 20
 MAX_EPOCH_STEP: Final = 1 << 18
 #: Seconds for which a lost member keeps its slot. After that, a new machine can take the slot.
 SLOT_KEPT_SECONDS: Final = 30.0
-#: The maximum length of an address.
 MAX_ADDRESS: Final = 255
+
+_urgent_fields = attrgetter("proposal", "state", "broken_links", "address", "checkpoints", "start_clock")
 
 
 class State(enum.IntEnum):
@@ -55,22 +52,16 @@ class State(enum.IntEnum):
 
 
 class Checkpoint(NamedTuple):
-    """A checkpoint with which the run can begin.
-
-    round: the first round after the checkpoint. samples_clock: the number of samples in all updates of the cluster before this round."""
+    """A checkpoint with which the run can begin: the first round after it, and the sample clock before this round."""
 
     round: int
     samples_clock: int
 
 
 class Proposal(NamedTuple):
-    """Which peers should take part in the next sum over all peers, according to one peer. The peers agree on this before each sum
-    (views.py).
+    """The view that a peer proposes for the next sum, and its training state (views.py).
 
-    epoch: the number of the proposal. All peers that take part must have the same one.
-    members: a hash of the proposed peers.
-    samples_clock, round: how far the training state of this peer is: the number of samples in its updates, and the next round.
-    finished_in: the id of the view (the agreed set of peers) whose sum produced this state."""
+    members: a hash of the proposed peers. round: the next one. finished_in: the id of the view whose sum produced the state."""
 
     epoch: int = 0
     members: int = 0
@@ -80,17 +71,7 @@ class Proposal(NamedTuple):
 
 
 class Member(NamedTuple):
-    """The record that a peer publishes about itself.
-
-    slot: its number in the run. incarnation, version: together, they determine which of two records of a slot is the newer one.
-    process: a random number that distinguishes two processes that have the same slot one after the other.
-    address: "host:port" where the other peers can connect to it.
-    round: its current round. If it has left the run, the first round in which it does not take part.
-    broken_links: the neighbours to which it should have a connection but has none, in ascending order.
-    checkpoints: its checkpoints, until training begins.
-    start_clock: the sample clock (the number of samples in all updates) of the state with which the run began.
-    proposal: the set of peers that it proposes for the next sum, for algorithms that sum over all peers.
-    digest: its statistics. age_seconds: how old they were when the record was sent. The protocol makes no decision with these two."""
+    """The record of a peer. proto/grapevine/v1/gossip.proto explains all fields. The protocol makes no decision with the last two."""
 
     slot: int
     incarnation: int = 0
@@ -126,36 +107,24 @@ class Held(NamedTuple):
 
 
 class NewRecord(NamedTuple):
-    """A record of a peer that has replaced an older one. before: None if it is the first record for this slot (the number of the peer)."""
+    """A record that has replaced an older one. before: None if it is the first record of its slot."""
 
     before: Member | None
     after: Member
 
     @property
     def is_urgent(self) -> bool:
-        """Whether all peers must receive this change at once. This is so if it can change who takes part, who is reachable, or which peers
-        take part in the next sum.
-
-        Other changes, such as new statistics, wait for the next periodic message."""
+        """Whether all peers need this change at once, because it can change who takes part or who is reachable."""
         before, after = self
         if before is None or before.process != after.process or before.incarnation != after.incarnation:
             return True
         if before.has_left and after.has_left:
             return before.round != after.round
-        if before.proposal != after.proposal:
-            return True
-        return (
-            before.state is not after.state
-            or before.broken_links != after.broken_links
-            or before.address != after.address
-            or before.checkpoints != after.checkpoints
-            or before.start_clock != after.start_clock
-        )
+        return _urgent_fields(before) != _urgent_fields(after)
 
 
 def invalid_member_field(member: Member, num_slots: int) -> str | None:
-    """Check the record that another peer has sent. Return the name of a field with an invalid value, or None if all are valid. num_slots:
-    the maximum number of peers."""
+    """Return the name of a field of a received record that has an invalid value, or None."""
     links = member.broken_links
     checks = {
         "slot": 0 <= member.slot < num_slots,
@@ -174,20 +143,12 @@ def invalid_member_field(member: Member, num_slots: int) -> str | None:
 
 
 class Members:
-    """The newest record of each peer that this peer has received. For each connection, also which of these records must still be sent to
-    the neighbour.
+    """The newest record of each slot (`held`), and for each link the records that must still be sent on it.
 
-    A slot is the number of a peer in the run.
-
-    neighbors: a function that returns the peers with a permanent connection to a slot. They receive its record directly, so this peer does
-    not forward it to them. Empty if the graph changes from round to round.
-    all_train: whether a slot without a record takes part in the training. This is so in simulations, where all peers train from the
-    beginning. Otherwise such a slot is empty.
-    rival: a newer record for the slot of this process, which another process has written. So both processes use the same slot.
-
-    The memory is bounded by one record for each slot, and one slot number for each slot and connection."""
-
-    __slots__ = ("_held", "_unsent", "all_train", "neighbors", "num_slots", "rival", "slot")
+    neighbors: returns the peers with a permanent link to a slot. They receive its record directly, so this peer does not forward it to
+    them.
+    all_train: whether a slot without a record takes part, as in simulations. Otherwise such a slot is empty.
+    rival: a newer record for the slot of this process, which another process has written."""
 
     def __init__(self, slot: int, num_slots: int, *, process: int = 0, all_train: bool = False) -> None:
         self.slot = slot
@@ -196,20 +157,15 @@ class Members:
         self.neighbors: Callable[[int], Collection[int]] = lambda slot: ()
         self.rival: Member | None = None
         own = Member(slot, process=process, state=State.TRAINING if all_train else State.STARTING)
-        self._held: dict[int, Held] = {slot: Held(own, 0.0)}
+        self.held: dict[int, Held] = {slot: Held(own, 0.0)}
         self._unsent: dict[int, dict[int, None]] = {}  # link -> slots, in the order of their changes
 
     @property
-    def held(self) -> Mapping[int, Held]:
-        """The stored records by slot (the number of the peer), including the record of this peer."""
-        return self._held
-
-    @property
     def own(self) -> Member:
-        return self._held[self.slot].member
+        return self.held[self.slot].member
 
     def get(self, slot: int) -> Member | None:
-        held = self._held.get(slot)
+        held = self.held.get(slot)
         return None if held is None else held.member
 
     # changes
@@ -222,11 +178,7 @@ class Members:
         return NewRecord(before, after)
 
     def outrank_rival(self, now: float) -> NewRecord | None:
-        """Take over the slot (the number of this peer) from the process that wrote the record `rival`. Call this only after that process
-        has ended.
-
-        The record of this peer gets a greater incarnation, so that all peers accept it as the newer one. Return the change, or None without
-        a rival."""
+        """Take over the slot from the process of `rival`, with a greater incarnation. Return the change, or None without a rival."""
         rival, self.rival = self.rival, None
         if rival is None:
             return None
@@ -260,7 +212,7 @@ class Members:
 
     def _store(self, member: Member, now: float, sender: int) -> None:
         slot = member.slot
-        self._held[slot] = Held(member, now - member.age_seconds)
+        self.held[slot] = Held(member, now - member.age_seconds)
         up_to_date = {sender, slot}
         if slot != self.slot and member.state >= State.TRAINING:  # before that, it may not have all its links
             up_to_date.update(j for j in self.neighbors(slot) if not self.is_broken(slot, j))
@@ -270,31 +222,24 @@ class Members:
                 unsent[slot] = None
 
     def _send_past_broken_links(self, before: Member | None, after: Member) -> None:
-        """Mark some records as unsent for a neighbour, because this neighbour has just lost its connections to the peers that wrote them.
-
-        These peers had sent their records over these connections, and the last ones may be lost. after: the record in which the neighbour
-        reports the loss. before: its previous record."""
+        """If a neighbour reports new broken links, send it the records of these peers, because it may have missed the last ones."""
         unsent = self._unsent.get(after.slot)
         if unsent is not None and after.broken_links:
             had = before.broken_links if before is not None else ()
-            unsent.update(dict.fromkeys(slot for slot in after.broken_links if slot in self._held and slot not in had))
+            unsent.update(dict.fromkeys(slot for slot in after.broken_links if slot in self.held and slot not in had))
 
     # sending
 
     def link_up(self, peer: int) -> None:
-        """Mark all records as unsent for a neighbour with a new connection. This includes the record of its own slot, because the process
-        may be a new one."""
-        slots = (self.slot, *self._held)
-        self._unsent[peer] = dict.fromkeys(slot for slot in slots if self._held[slot].member.version)
+        """Mark all records as unsent for a new link. This includes that of the neighbour's own slot, as its process may be a new one."""
+        slots = (self.slot, *self.held)
+        self._unsent[peer] = dict.fromkeys(slot for slot in slots if self.held[slot].member.version)
 
     def link_down(self, peer: int) -> None:
         self._unsent.pop(peer, None)
 
     def unsent(self, peer: int, now: float, only: Collection[int] | None = None) -> list[Member]:
-        """Return the records that must be sent to that neighbour now, the oldest change first. The caller must call `sent` after it has
-        sent them.
-
-        only: the slots (numbers of peers) whose records may be in the result. None: all."""
+        """Return the records for the next message to a neighbour, the oldest change first. only: the permitted slots. None: all."""
         slots = (slot for slot in self._unsent.get(peer, ()) if only is None or slot in only)
         return [self._as_of(slot, now) for slot in islice(slots, MAX_IN_MESSAGE)]
 
@@ -302,11 +247,11 @@ class Members:
         """Record that these records were sent to that neighbour, so that `unsent` does not return them again."""
         unsent = self._unsent.get(peer, {})
         for member in members:
-            if self._held[member.slot].member.version == member.version:
+            if self.held[member.slot].member.version == member.version:
                 unsent.pop(member.slot, None)
 
     def _as_of(self, slot: int, now: float) -> Member:
-        member, published_at = self._held[slot]
+        member, published_at = self.held[slot]
         return member._replace(age_seconds=min(max(now - published_at, 0.0), MAX_AGE_SECONDS))
 
     # membership and reachability
@@ -320,7 +265,7 @@ class Members:
         return member is not None and member.has_left
 
     def runs(self, slot: int) -> bool:
-        """Return whether a process has this slot (the number of a peer) and forwards messages. This peer may be unable to reach it."""
+        """Return whether a process has this slot and forwards messages. This peer may be unable to reach it."""
         member = self.get(slot)
         return self.all_train if member is None else member.state < State.DRAINING
 
@@ -330,26 +275,45 @@ class Members:
         return (one is not None and j in one.broken_links) or (other is not None and i in other.broken_links)
 
     def reachable(
-        self,
-        links: Collection[int],
-        neighbors: Callable[[int], Collection[int]],
-        forwards: Callable[[int], bool],
+        self, links: Collection[int], neighbors: Callable[[int], Collection[int]], forwards: Callable[[int], bool]
     ) -> set[int]:
-        """Return the peers that this peer can reach over a path of working connections.
+        """Return the peers to which a path of working links leads, over peers for which `forwards` is true. links: those of this peer."""
+        found = [j for j in neighbors(self.slot) if j in links and forwards(j)]
+        reached = {self.slot, *found}
+        for i in found:  # it grows meanwhile
+            for j in neighbors(i):
+                if j not in reached and forwards(j) and not self.is_broken(i, j):
+                    reached.add(j)
+                    found.append(j)
+        return reached - {self.slot}
 
-        links: the peers to which this peer is connected. neighbors: a function that returns the neighbours of a peer in the graph.
-        forwards: a function that returns whether a peer forwards messages. A path can't lead over other peers."""
-        border = [j for j in neighbors(self.slot) if j in links and forwards(j)]
-        reached = {self.slot, *border}
-        while border:
-            border = list(
-                dict.fromkeys(
-                    j
-                    for i in border
-                    for j in neighbors(i)
-                    if j not in reached and forwards(j) and not self.is_broken(i, j)
-                )
-            )
-            reached.update(border)
-        reached.discard(self.slot)
-        return reached
+
+class StartState(NamedTuple):
+    """The state with which all peers begin. owner: the peer that sends its checkpoint to the others, or None if none needs it."""
+
+    round: int
+    samples_clock: int
+    owner: int | None
+
+
+def choose_start(
+    offers: Mapping[int, Sequence[Checkpoint]], *, common: bool, parameter_server: int | None
+) -> StartState:
+    """Return the checkpoint with which all peers begin. It depends only on their records, so all make the same choice.
+
+    offers: the checkpoints of each peer. The one with the greatest sample clock is chosen, and peers without one of the same round receive
+    it. So a run can continue with lost disks and with another number of peers. Without any, the run begins with a new model.
+    common: prefer the newest round of which all peers have a checkpoint. With `barrier`, the result is then as without the interruption.
+    parameter_server: if it has checkpoints, one of them is used, because only this peer has the state of the optimizer."""
+    if common:
+        rounds = set.intersection(*({own.round for own in offers[peer]} for peer in offers))
+        if rounds:
+            newest = max(rounds)
+            clocks = (own.samples_clock for peer in offers for own in offers[peer] if own.round == newest)
+            return StartState(newest, max(clocks), None)
+    owners = [parameter_server] if parameter_server is not None and offers.get(parameter_server) else sorted(offers)
+    found = [(own.samples_clock, -owner, own.round) for owner in owners for own in offers[owner]]
+    if not found:
+        return StartState(0, 0, None)
+    clock, owner, round = max(found)
+    return StartState(round, clock, -owner)

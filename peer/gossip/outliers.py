@@ -36,13 +36,9 @@ from torch import Tensor
 from grapevine.gossip.compression import pieces
 from grapevine.gossip.effects import Inbox
 
-#: A vector is refused if its distance is greater than this multiple of the usual distance (the median). `python bench/outliers.py` measures
-#: the distances in normal runs.
+#: `python bench/outliers.py` measures the distances in normal runs.
 MULTIPLE: Final = 16.0
-#: The usual distance is the median of this number of recent distances.
 RECENT: Final = 5
-
-#: A distance of up to this fraction of the vectors' norm is always accepted.
 SMALL: Final = 0.25
 #: A distance of up to this fraction of the vectors' norm counts as a rounding error.
 ROUNDING: Final = 1e-5
@@ -59,12 +55,9 @@ OUTLIER: Final = "outlier"
 
 @dataclass(slots=True)
 class _History:
-    """The distances between the vectors of this peer and those of one neighbour, in the last exchanges. Models and their changes have
-    separate histories.
+    """The recent accepted distances to one neighbour for one kind of vectors, and the number of refusals since then.
 
-    recent: the last distances that were accepted.
-    refusals: how many vectors in a row have been refused since then.
-    sizes: the norms of the two vectors (of this peer, of the neighbour), measured when there was no earlier distance."""
+    sizes: the norms of (the own vector, that of the neighbour), measured when there was no earlier distance."""
 
     recent: deque[float] = field(default_factory=lambda: deque(maxlen=RECENT))
     refusals: int = 0
@@ -72,29 +65,23 @@ class _History:
 
 
 class Outliers:
-    """Decides whether a received vector may be averaged with the vector of this peer. It refuses vectors that differ much more than
-    usual."""
+    """Decides whether a received vector may be averaged with the vector of this peer (`mine`)."""
 
     def __init__(self) -> None:
         self._histories: dict[int, dict[int, _History]] = {}  # by neighbour and kind
         self._accepted: list[float] = []
 
     def forget(self, peer: int) -> None:
-        """Delete the earlier distances to a neighbour's vectors. Call this before the first exchange over a new connection, because the
-        neighbour does the same."""
+        """Delete the earlier distances to a neighbour. Both ends call this before the first exchange over a new link."""
         self._histories.pop(peer, None)
 
     def distance(self) -> float | None:
-        """Return how far the accepted models of neighbours were from the model of this peer since the last call: the root mean square of
-        the distances. None if no model was accepted."""
+        """Return the root mean square distance of the models that were accepted since the last call, or None if there are none."""
         accepted, self._accepted = self._accepted, []
         return math.sqrt(sum(d * d for d in accepted) / len(accepted)) if accepted else None
 
     def filter_inbox(self, mine: Tensor, inbox: Inbox, kind: int = MODELS) -> tuple[dict[int, Tensor], dict[int, str]]:
-        """Decide which of the received vectors may be averaged with the vector of this peer. Return (these vectors [d] by peer, in the
-        order of the peer numbers; the other peers, with the reasons).
-
-        mine: the vector of this peer. kind: MODELS, or CHANGES for vectors that are changes of models."""
+        """Return (the accepted vectors, in the order of the peer numbers; the other peers, with the reasons)."""
         accepted, lost = {}, dict(inbox.lost)
         for peer in sorted(inbox.vectors):
             why = self.refusal(peer, mine, inbox.vectors[peer], kind)
@@ -105,8 +92,7 @@ class Outliers:
         return accepted, lost
 
     def refusal(self, peer: int, mine: Tensor, theirs: Tensor, kind: int = MODELS) -> str | None:
-        """Return why the vectors [d] of this peer and of a neighbour may not be averaged. None: they may. kind: MODELS, or CHANGES for
-        vectors that are changes of models."""
+        """Return why two vectors [d] may not be averaged, or None if they may."""
         if not mine.numel():  # a simulation without a model
             if kind == MODELS:
                 self._accepted.append(0.0)
@@ -115,10 +101,7 @@ class Outliers:
         return self.refusal_of_pieces(peer, cut, kind)
 
     def refusal_of_pieces(self, peer: int, vectors: Iterable[tuple[Tensor, Tensor]], kind: int = MODELS) -> str | None:
-        """Return why the vectors of this peer and of a neighbour may not be averaged. None: they may.
-
-        vectors: the pieces [p] of both vectors, as pairs (of this peer, of the neighbour), with p <= PIECE. kind: MODELS, or CHANGES for
-        vectors that are changes of models."""
+        """Return the same as `refusal`, for pairs of pieces (of this peer, of the neighbour)."""
         histories = self._histories.setdefault(peer, {})
         history = histories.setdefault(kind, _History())
         between, sizes = _SumOfSquares(), (_SumOfSquares(), _SumOfSquares())
@@ -141,8 +124,7 @@ class Outliers:
         return None
 
     def _is_far(self, distance: float, size: float, history: _History) -> bool:
-        """Return whether two vectors differ much more than usual, and store their distance for later decisions. size: the norm of the
-        vectors."""
+        """Return whether a distance is much greater than usual, and store it for later decisions. size: the norm of the vectors."""
         usual = median_low(history.recent) if history.recent else size
         is_far = distance > max(MULTIPLE * usual * (1 + history.refusals) ** 2, SMALL * size)
         history.refusals = history.refusals + 1 if is_far else 0
@@ -152,17 +134,13 @@ class Outliers:
 
 
 def _size(all_kinds: Iterable[_History]) -> float:
-    """Return the norm of the vectors, with which their distance is compared. The norms of all kinds of vectors are added, for this peer and
-    for the neighbour. The result is the smaller sum."""
+    """Add the norms of all kinds of vectors, for this peer and for the neighbour. Return the smaller sum."""
     sizes = [kind.sizes for kind in all_kinds]
     return min(sum(mine for mine, _ in sizes), sum(theirs for _, theirs in sizes))
 
 
 class _SumOfSquares:
-    """Adds up the squares of a vector's elements, piece by piece. The result has the same bits on every machine, so that two peers make the
-    same decision with it.
-
-    `torch.dot` and `torch.sum` do not guarantee this, because they add in an order that depends on the processor."""
+    """Adds up squares with the same bits on every machine. `torch.dot` and `torch.sum` add in an order that depends on the processor."""
 
     def __init__(self) -> None:
         self._sums: Tensor | None = None  # [p] of the first piece, the longest

@@ -1,5 +1,4 @@
-"""The encoding of the messages of the relay algorithm (relay_rule.py). A message contains the largest changes of the sender's model since
-its last message, and statistics of the sender.
+"""The encoding of the messages of relay (relay_rule.py): the largest changes of the sender's model, and statistics of the sender.
 
     progress  float64   the contribution of this process, as the number of samples that one machine alone needs for it
     speed     float32   the samples per second of this process
@@ -10,13 +9,10 @@ its last message, and statistics of the sender.
         size   uint32   the number of bytes of the positions
         scale  float32  change of a value = scale * code
         codes  int8     [k]
-        positions       [k] in ascending order. Each position is encoded as the gap to the one before, in one byte. A byte 255 adds 255 to
-                        the gap, and the gap continues in the next byte.
+        positions       [k], ascending. Each is the gap to the one before, in one byte. A byte 255 adds 255, and the gap continues.
 
-A message contains about one of FRACTION values, which is 0.25 % of the model's bytes, but at least LEAST_VALUES values (about 8 KB). The
-sender stores the other changes and sends them later. Whether a message is valid depends only on its bytes and on the layout of the model.
-So all peers accept or refuse the same messages.
-"""
+A message contains about one of FRACTION values, which is 0.25 % of the model's bytes, but at least LEAST_VALUES values (about 8 KB).
+Whether a message is valid depends only on its bytes and on the layout of the model. So all peers accept or refuse the same messages."""
 
 from __future__ import annotations
 
@@ -29,9 +25,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-#: A message contains one of this many values.
 FRACTION: Final = 240
-#: The minimum number of values in a message. A smaller model is sent completely.
 LEAST_VALUES: Final = 1 << 12
 #: The largest valid change of one value in a message. Larger changes are sent in several messages.
 LARGEST: Final = 1e4
@@ -50,8 +44,7 @@ NOTHING: Final = _PART.pack(0, 0, 0.0)
 
 
 class SparseChange(NamedTuple):
-    """Changes of some elements of a vector [d]: the positions of these elements [k], in ascending order, and the values [k] to add to
-    them."""
+    """The values [k] to add to some elements of a vector, and their positions [k] in ascending order."""
 
     positions: Tensor
     values: Tensor
@@ -65,7 +58,7 @@ _EMPTY: Final = SparseChange(torch.zeros(0, dtype=torch.int64), torch.zeros(0))
 
 
 class ModelChange(NamedTuple):
-    """A decoded message of the relay algorithm: the changes of the sender's model, and statistics of the sender."""
+    """A decoded message."""
 
     progress: float
     speed: float
@@ -75,10 +68,7 @@ class ModelChange(NamedTuple):
 
 
 def threshold(sample: Tensor, size: int) -> float:
-    """Return the smallest change that is sent now. It is chosen so that a message has the intended number of values. 0 if the message
-    contains all values.
-
-    sample [m]: random elements of the vector of all changes. size: the number of elements of this vector."""
+    """Return the smallest change to send now, or 0 for all. sample: random elements of the vector of `size` unsent changes."""
     most = max(size // FRACTION, LEAST_VALUES)
     if size <= most:
         return 0.0
@@ -87,21 +77,13 @@ def threshold(sample: Tensor, size: int) -> float:
 
 
 def limit_positions(positions: NDArray[np.int64], size: int) -> NDArray[np.int64]:
-    """Return the positions of the values to send. If there are more than twice as many as usual, return only every k-th one, so that the
-    message does not become too long.
-
-    This happens with optimizers that use only the signs of gradients, because all changes are then equally large. size: the number of
-    elements of the vector."""
+    """Thin out the positions if there are more than twice as many as usual. With optimizers that use only signs, all changes are equal."""
     most = 2 * max(size // FRACTION, LEAST_VALUES)
     return positions if len(positions) <= most else positions[:: -(-len(positions) // most)]
 
 
 def encode_part(positions: Tensor, values: Tensor) -> tuple[bytes, SparseChange]:
-    """Encode the changes of some elements of a vector. Return (the bytes, the changes as the receivers decode them), because the encoding
-    rounds them.
-
-    positions [k]: the positions of these elements, in ascending order. values [k]: their changes. If a change is infinite, the result
-    contains no changes."""
+    """Return (the bytes of these changes, the changes as the receivers decode them). If one is infinite, the result contains none."""
     most = float(values.abs().max()) if len(values) else 0.0
     scale = np.float32(min(most, LARGEST) / 127)
     if not scale > 0 or not most < math.inf:
@@ -115,17 +97,13 @@ def encode_part(positions: Tensor, values: Tensor) -> tuple[bytes, SparseChange]
 
 
 def encode(progress: float, speed: float, seconds: float, acknowledged: tuple[bytes, int], parts: bytes) -> bytes:
-    """Return the bytes of a message of the relay algorithm.
-
-    parts: the results of `encode_part` for the parameters and for the buffers, one after the other. The module docstring describes the
-    other values."""
+    """Return the bytes of a message. parts: the results of `encode_part` for the parameters and for the buffers."""
     seconds = min(seconds, MOST_SECONDS)  # a machine may have been suspended for days
     return _HEAD.pack(min(progress, MOST_SAMPLES), speed, seconds, *acknowledged) + parts
 
 
 def decode(body: bytes, sizes: tuple[int, int]) -> ModelChange | None:
-    """Return the message that these bytes encode, or None if the bytes are invalid. sizes: (the number of parameters, the number of float
-    buffers) of the model."""
+    """Return the message in these bytes, or None if they are invalid. sizes: the numbers of parameters and of float buffers."""
     at = _HEAD.size
     if len(body) < at:
         return None

@@ -46,21 +46,18 @@ NEWEST: Final = 0.1
 STARTED: Final = 20
 #: The largest delay of the messages that counts, in batches. So a single wrong message can't reduce the weight of the changes to almost 0.
 LONGEST_DELAY: Final = 16
-#: `step` processes this number of elements at a time, so that they stay in the processor's cache. This is faster, because the memory is the
-#: bottleneck with large models.
+#: `step` processes so many elements at a time. They stay in the processor's cache, and with large models the memory is the bottleneck.
 PIECE: Final = 1 << 17
 #: The number of random elements from which `step` estimates the threshold for the largest changes.
 SAMPLED: Final = 1 << 14
-#: The largest weight of a change. It matters if a very slow process trains on different data: its rare changes must not lead beyond the
-#: minimum of the loss.
+#: The rare changes of a very slow process with different data must not lead beyond the minimum of the loss. So weights have this limit.
 LARGEST_WEIGHT: Final = 4.0
 #: If another process reports a speed that is more than this many times the speed of this process, this limit is used instead.
 FASTEST: Final = 1000.0
-#: A process counts as inactive if no message from it arrives for a certain time: the first number times the usual interval between its
-#: messages, plus the second number in seconds.
+#: A process counts as inactive if it sends nothing for so many of its usual intervals, plus so many seconds.
 SILENCE: Final = (5.0, 2.0)
 
-#: Received messages as (origin, number, message). The origin is the id of the sender. Messages of the same origin are in order.
+#: Received messages as (origin, number, message). Messages of the same origin are in order.
 Arrived: TypeAlias = list[tuple[bytes, int, ModelChange]]
 
 
@@ -71,18 +68,9 @@ class VectorSizes(NamedTuple):
     num_buffers: int
 
 
-class _LastMessage(NamedTuple):
-    """The last message of another process, and when it arrived."""
-
-    change: ModelChange
-    received_at: float
-
-
 @dataclass(slots=True)
 class _Mean:
-    """A running mean. New values have a greater weight than old ones.
-
-    The first values have a greater weight than NEWEST, because there are few. count: the number of values so far."""
+    """A running mean. The newest value has the weight NEWEST, or a greater one while there are few values."""
 
     value: float = 0.0
     count: int = 0
@@ -93,17 +81,10 @@ class _Mean:
 
 
 class Relay:
-    """What one process stores for the relay algorithm, in which processes send each other the changes of their models.
+    """The state of one process. num_processes: at the beginning of the run. num_active: those that train now. Both include this one.
 
-    origin: the random id of this process. layout: the sizes of the parts of the model.
-    num_processes: the number of processes at the beginning of the run, including this one.
-    different_data: whether the processes train on different data.
-
-    pending [d]: the changes that this process has not sent yet.
     applied: for each origin, the number of the last message that is in the model. progress: for each origin, its contribution in samples.
-    weight: the factor by which the last change of this process was multiplied.
-    num_active: the number of processes that train now, including this one.
-    """
+    weight: the factor w of the last change of this process."""
 
     def __init__(self, origin: bytes, layout: VectorSizes, num_processes: int, *, different_data: bool = False) -> None:
         self.origin = origin
@@ -115,7 +96,7 @@ class Relay:
         self.num_active = num_processes
         self._num_processes = num_processes
         self._different_data = different_data
-        self._others: dict[bytes, _LastMessage] = {}
+        self._others: dict[bytes, tuple[ModelChange, float]] = {}  # the last message of each, and when it arrived
         self._delays: dict[bytes, _Mean] = {}  # for each other process: the delay of this process's changes, in batches
         self._sample_seconds = _Mean()  # the time for one sample
         self._step_seconds = 0.0  # the time between the last two steps
@@ -124,12 +105,9 @@ class Relay:
         self._sampled = [torch.randint(max(n, 1), (SAMPLED if n else 0,), generator=generator) for n in layout]
 
     def step(self, model: Tensor, before: Tensor, samples: int, arrived: Arrived, now: float) -> bytes:
-        """Process a finished batch of this process, and the messages that have arrived since the last batch. Return the message for the
-        other processes.
+        """Handle a finished batch, and the messages that have arrived since the last one. Return the message for the others.
 
-        model [d]: the model after the step of the optimizer. This method reduces the change of this step, and adds the changes of the
-        others. before [d]: the model before the step. samples: the number of samples of the batch. now: the time in seconds.
-        """
+        before, model [d]: before and after the step of the optimizer. The method reduces this step, and adds the changes of the others."""
         for origin, _, message in arrived:
             self._receive(origin, message, now)
         self._measure(samples, now)
@@ -145,12 +123,9 @@ class Relay:
         return relay_message.encode(*measured, self._acknowledgement(), changes)
 
     def _divide(self, sampled: Tensor, model: Tensor, before: Tensor, pending: Tensor) -> bytes:
-        """Multiply the change of the last step by its weight, and add it to `pending`. Remove the largest values from `pending`, and return
-        them in the encoding of a message.
+        """Weight the last step, and add it to `pending`. Remove the largest values from `pending`, and return their encoding.
 
-        sampled: positions of random elements, from which the smallest value to send is estimated. All vectors contain either the parameters
-        or the buffers.
-        """
+        All vectors contain either the parameters or the buffers. sampled: random positions, from which the threshold is estimated."""
         if not len(model):
             return relay_message.NOTHING
         change = model[sampled] - before[sampled]
@@ -168,8 +143,7 @@ class Relay:
 
     @property
     def samples_clock(self) -> int:
-        """The progress of all processes together, as the number of samples that one machine alone would need for it. The learning rate
-        depends on it."""
+        """The progress of all processes together, as the number of samples that one machine alone would need for it."""
         return round(sum(self.progress.values()))
 
     def continue_as(self, origin: bytes) -> None:
@@ -187,12 +161,7 @@ class Relay:
             self.applied[origin] = number
 
     def add_early(self, vector: Tensor, arrived: Arrived) -> None:
-        """Add the changes in these messages to a vector [d] before the current batch has ended, so that the messages need no memory any
-        more.
-
-        The vector is not the model, because the model must not change now. The caller must add the vector to the model after the next
-        `step`.
-        """
+        """Add these messages to a vector [d] during a batch, to free their memory. The caller adds it to the model after `step`."""
         self.progress |= {origin: message.progress for origin, _, message in arrived}
         self.add(vector, arrived)
 
@@ -205,39 +174,36 @@ class Relay:
         self.progress[origin] = change.progress
         if origin == self.origin:  # after a copy of a state, a process can receive its own messages
             return
-        self._others[origin] = _LastMessage(change, now)
+        self._others[origin] = change, now
         known, number = change.acknowledged
         if known == self.origin:
             batches = max(self.applied[self.origin] - number, 0) / 2  # the acknowledgement takes as long as the message
             self._delays.setdefault(origin, _Mean()).add(min(batches, LONGEST_DELAY))
 
     def _acknowledgement(self) -> tuple[bytes, int]:
-        """Return (the id of another process, the number of its last message that this process has applied). Each message contains such a
-        pair, and the other processes take turns in it. Each of them computes from it how late its messages arrive."""
+        """Return (another origin, the number of its last applied message). The others take turns, and compute their delays from it."""
         if not self._others:
             return bytes(len(self.origin)), 0
         origin = [*self._others][self.applied[self.origin] % len(self._others)]
         return origin, self.applied.get(origin, 0)
 
     def _measure(self, samples: int, now: float) -> None:
-        """Measure the speed of this process. now: the time at which the batch ended."""
         if self._stepped_at is not None and now > self._stepped_at:
             self._step_seconds = now - self._stepped_at
             self._sample_seconds.add(self._step_seconds / samples)
         self._stepped_at = now
 
     def _speeds(self, now: float) -> list[float]:
-        """Return the speeds of all active processes in samples per second. The first one is that of this process; 0 if it is unknown.
+        """Return the samples per second of all active processes, the own speed first (0 if unknown).
 
-        At the beginning, processes that have not sent a message yet count with the average speed.
-        """
+        At the beginning, processes that have not sent a message yet count with the average speed."""
         for origin, (change, received_at) in list(self._others.items()):
             if now > received_at + SILENCE[0] * change.seconds + SILENCE[1]:
                 del self._others[origin]
                 self._delays.pop(origin, None)
         own = 1 / self._sample_seconds.value if self._sample_seconds.count else 0.0
         most = FASTEST * own or math.inf
-        speeds = [own, *(min(other.change.speed, most) for other in self._others.values())]
+        speeds = [own, *(min(change.speed, most) for change, _ in self._others.values())]
         unknown = max(self._num_processes - len(speeds), 0) if self.applied[self.origin] < STARTED else 0
         return speeds + [fmean(speeds)] * unknown
 

@@ -41,14 +41,7 @@ STAMP_BYTES: Final = 8
 
 @dataclass(slots=True)
 class _Edge:
-    """What a peer stores for the edge to one neighbour. A replica is an approximate copy of a peer's model, which both ends of the edge
-    have.
-
-    own_replica, neighbor_replica [d]: the copies of this peer's model and of the neighbour's model.
-    payload: the message of this peer in this round. It begins with the stamp.
-    stamp: a number that identifies the present values of the two replicas. If the stamps of the two ends differ, their replicas differ,
-    too.
-    """
+    """The replicas [d] of one edge, their stamp, and the payload of this peer in this round."""
 
     own_replica: Tensor
     neighbor_replica: Tensor
@@ -62,10 +55,7 @@ class _Edge:
 
 
 class ReplicaMixing:
-    """Mixing with the formats int8 and top-k. Peers send only the compressed change of their models.
-
-    The two peers of an edge add the sent and the received changes to their replicas. Then each peer moves its model towards its neighbours:
-    x_i <- x_i + gamma sum_j W_ij (replica of x_j - replica of x_i). gamma is the option --consensus-step.
+    """Mixing with int8 and top-k: x_i <- x_i + gamma sum_j W_ij (replica of x_j - replica of x_i), with gamma = --consensus-step.
 
     The replicas of an edge are created when its two peers first exchange. They begin with the first model of each peer."""
 
@@ -102,12 +92,9 @@ class ReplicaMixing:
         return Update(done, lost, num_received, self._outliers.distance())
 
     def _mix_with(self, j: int, theirs: Tensor, weight: float) -> str | None:
-        """Finish an exchange with neighbour j, and move the model x [d] of this peer towards the model of the neighbour.
+        """Add both payloads to the replicas, and move the model towards that of neighbour j. Return None, or why it did not move.
 
-        First, the changes in both messages of this round are added to the replicas of the two models. Then x becomes x + weight * (replica
-        of the neighbour's model - replica of the own model).
-        theirs: the message of the neighbour. Return None, or the reason why x did not change. After `restarted` and `corrupt`, both ends
-        reset their replicas to zeros. After `outlier`, the replicas stay valid."""
+        After `restarted` and `corrupt`, both ends reset their replicas. After `outlier`, the replicas stay valid."""
         edge, x = self._edges[j], self._x
         if not torch.equal(edge.payload[:STAMP_BYTES], theirs[:STAMP_BYTES]):
             why: str | None = "restarted"
@@ -120,34 +107,24 @@ class ReplicaMixing:
             self._outliers.forget(j)  # after a reset, the replicas differ by more than before
         elif why is None:
             for start, stop in pieces(x.numel()):
-                between = torch.sub(
-                    edge.neighbor_replica[start:stop], edge.own_replica[start:stop], out=self._scratch[: stop - start]
-                )
-                x[start:stop].add_(between, alpha=weight)
+                mine, other = edge.own_replica[start:stop], edge.neighbor_replica[start:stop]
+                x[start:stop].add_(torch.sub(other, mine, out=self._scratch[: stop - start]), alpha=weight)
         return why
 
     def _update(self, edge: _Edge, theirs: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
-        """Add the changes in both messages of this round to the stored copies of the two models, piece by piece. Yield each new piece [p]
-        of (the copy of this peer's model, the copy of the neighbour's model).
-
-        theirs: the message of the neighbour.
-        """
+        """Add both payloads to the replicas, piece by piece. Yield each new piece of (the own replica, that of the neighbour)."""
         for start, stop in pieces(edge.own_replica.numel()):
-            scratch, pair = (
-                self._scratch[: stop - start],
-                (edge.own_replica[start:stop], edge.neighbor_replica[start:stop]),
-            )
+            scratch = self._scratch[: stop - start]
+            pair = edge.own_replica[start:stop], edge.neighbor_replica[start:stop]
             for replica, payload in zip(pair, (edge.payload, theirs), strict=True):
                 replica.add_(self._wire.decode_piece(payload[STAMP_BYTES:], start, scratch))
             yield pair
         edge.stamp = (edge.stamp + 1) % (1 << 64)
 
     def edges(self) -> Mapping[Any, Any]:
-        """Return all replicas by neighbour, for a checkpoint. The tensors are the replicas themselves, and not copies of them."""
         return {j: [edge.own_replica, edge.neighbor_replica, edge.stamp] for j, edge in self._edges.items()}
 
     def restore_edges(self, edges: Mapping[Any, Any]) -> None:
-        """Continue with the replicas that `edges` returned before a restart."""
         for j, (mine, theirs, stamp) in edges.items():
             edge = self._edges[j] = self._new_edge()
             edge.own_replica.copy_(mine)

@@ -1,7 +1,4 @@
-"""The report of a finished round, and the function that lets an algorithm continue its round.
-
-Only `advance` may change the model of a peer. Metrics, log, status page and summary are all computed from the reports.
-"""
+"""The report of a finished round, from which metrics, log, web page and summary are computed. Also `advance`."""
 
 from __future__ import annotations
 
@@ -38,15 +35,9 @@ class Timing(NamedTuple):
 
 
 class RoundReport(NamedTuple):
-    """The report of one finished round of one peer.
+    """The report of one round of one peer. `Accumulated`, `Update`, `Coordination` and `RoundPlan` explain the fields.
 
-    close_reason: why the round ended, a value of `CloseReason`.
-    closed_by, waited_for: the first peer that closed the round, and the peers for which this peer waited, as in `Coordination`.
-    num_chunks, num_samples, loss_sum, staleness: what this peer computed, as in `Accumulated`.
-    num_received, lost, neighbor_distance, dropped: the results of the exchanges, as in `Update`.
-    active_matchings: which groups of edges were used in this round, as in `RoundPlan`.
-    weight: how much the data of this peer counted in the update of the model (`data_weight`).
-    """
+    weight: how much the data of this peer counted in the update of the model (`data_weight`)."""
 
     peer: int
     round: int
@@ -91,22 +82,13 @@ class RoundReport(NamedTuple):
 
 
 def data_weight(update: Update, state: PeerState) -> float:
-    """Return how much the data of this peer count in the update of the model in one round, in comparison with other peers and rounds.
-
-    With weighting `samples`, this is the number of batches, which can be a fraction. With weighting `peers`, it is the number of steps, and
-    an unfinished batch counts as a whole one. If the update divides a sum over all peers by a number, the result is divided by the same
-    number.
-    """
+    """Return the batches of this peer, divided by `Update.divisor`. With weighting `peers`, an unfinished one counts as whole."""
     batches = update.accumulated.num_samples / state.batch_size
     return (batches if state.weighting == "samples" else math.ceil(batches)) / update.divisor
 
 
 def advance(generator: RoundGenerator, answer: Answer | None) -> Effect | Update:
-    """Run the generator of a round until it yields the next effect (an action that its host carries out), or to its end. Return the effect,
-    or the result of the round.
-
-    answer: the answer to the last effect. None starts the generator. Raises RoundBroken if the round can't be completed.
-    """
+    """Run a round until its next effect, or to its end. Only this function may change the model. answer: None starts the round."""
     try:
         return next(generator) if answer is None else generator.send(answer)
     except StopIteration as end:

@@ -1,4 +1,4 @@
-"""The agreement of the peers on who takes part in the next sum along the ring (ring.py). The functions get the time as an argument.
+"""The agreement of the peers on who takes part in the next sum along the ring (ring.py).
 
 The members of a run are its present peers. A sum is wrong if two members assume different sets of members. So they first agree on a view:
 an epoch number, and the members that form the ring in this epoch. While the members stay the same, no further messages are necessary.
@@ -26,8 +26,7 @@ from grapevine.gossip.effects import View
 from grapevine.gossip.members import Proposal, State
 from grapevine.topology.schedule import digest_of
 
-#: The set of members must stay the same for this number of seconds before a member proposes it. All neighbours of a dead peer detect its
-#: death at nearly the same time. With this delay, they need only one epoch.
+#: A member proposes a set only after it has stayed the same for this time. So the death of a peer needs only one epoch.
 SETTLE_SECONDS: Final = 0.05
 #: The set must stay the same for this longer time if at least half of the members of the last view are missing. Then this peer itself was
 #: probably disconnected or suspended, and will have its links again soon. Until then it must not train alone.
@@ -35,12 +34,9 @@ MINORITY_SECONDS: Final = 5.0
 
 
 class StateId(NamedTuple):
-    """Identifies a training state. If peers have different states, all continue with the greatest one.
+    """Identifies a training state. If peers have different ones, all continue with the greatest. See `Proposal`.
 
-    samples_clock: the number of samples in all updates that led to the state. finished_in: the id of the view (the agreed set of peers)
-    whose sum produced the state.
-    The id does not contain the round. After a network partition, peers may continue with the same state in a later round, because no peer
-    returns to an earlier round."""
+    It does not contain the round. After a network partition, peers may continue with the same state in a later round."""
 
     samples_clock: int = 0
     finished_in: int = 0
@@ -51,13 +47,10 @@ def state_of(proposal: Proposal) -> StateId:
 
 
 class Views:
-    """What one peer stores for the agreement on the members of the next sum. A view is the agreed set of peers. The host must call `update`
-    after each change of the records or connections.
+    """The agreement, for one peer. The host must call `update` after each change of the records or links.
 
-    state: a function that returns the id of the training state of this peer.
-    view: the current view. None until the peers agree.
-    target, target_round: the state and the round with which the peers of the view continue.
-    sources: the peers that have this state.
+    state: returns the id of the training state of this peer. view: None until the peers agree.
+    target, target_round: the state and the round with which the peers of the view continue. sources: the peers that have this state.
     is_current: whether this peer has this state. Otherwise it must copy the state.
     is_assumed: whether the view is that of `assume_all`. Set this to False when a link is lost or another peer makes a proposal."""
 
@@ -87,12 +80,10 @@ class Views:
         self.is_current = self.is_assumed = True
 
     def begin_round(self) -> None:
-        """Handle the beginning of a round, in which this peer has a new vector for the sum. An earlier vector for the same round must have
-        been dropped before."""
+        """Handle the beginning of a round. An earlier contribution to the same round must have been dropped before."""
         self._contributed.clear()
 
     def begin_sum(self) -> View:
-        """Begin a sum over all peers of the current view (the agreed set of peers), and return the view."""
         view = self.view
         assert view is not None
         assert self.is_current
@@ -101,16 +92,14 @@ class Views:
         return view
 
     def sum_failed(self, now: float) -> None:
-        """Handle a sum that can't be finished, for instance because a peer was lost. The vector that this peer adds must be unchanged, so
-        that the sum can be repeated."""
+        """Handle a sum that can't be finished. The contribution of this peer must be unchanged, so that the sum can be repeated."""
         if not self.is_sum_broken:  # otherwise another member has already begun a later epoch
             self._has_failed, self._since = True, now
         self._summing_from = self.view = None
         self.is_assumed = False
 
     def begin_copy(self) -> list[int]:
-        """Record that this peer begins to copy the state of another one. Until the copy is complete, it proposes no members for the next
-        sum. Return the peers from which to copy, or none if this peer has the state already and only needs the round."""
+        """Make no proposals until the copy is complete. Return the peers from which to copy; none if this peer only needs the round."""
         self._is_copying = True
         if self._state() == self.target:
             return []
@@ -126,8 +115,7 @@ class Views:
 
     @property
     def is_sum_broken(self) -> bool:
-        """Whether the current sum can't be finished any more, because one of its peers has already proposed another set of peers and does
-        not have the result."""
+        """Whether the current sum can't be finished, because one of its peers has proposed another view and does not have the result."""
         before, view = self._summing_from, self._agreed
         if before is None or view is None:
             return False
@@ -136,16 +124,14 @@ class Views:
         return any(p[:2] != own[:2] and state_of(p) <= before for p in proposals)
 
     def contains_contribution(self) -> bool:
-        """Return whether the state with which all peers continue already contains the vector that this peer added to the sum. Then it must
-        not be added again."""
+        """Return whether the target state already contains the contribution of this peer, which must then not be added again."""
         is_later = self.target.samples_clock > self._state().samples_clock
         return is_later and self.target.finished_in in self._contributed
 
     # the agreement
 
     def update(self, now: float) -> float | None:
-        """Propose which peers should take part in the next sum, if that is due, and update `view`. Return the time at which the host must
-        call this method again at the latest. None: only after the next change."""
+        """Make a proposal if that is due, and update `view`. Return when to call this again at the latest. None: after the next change."""
         if self.is_assumed:
             return None
         coordination = self._coordination
@@ -176,7 +162,7 @@ class Views:
         return None
 
     def _agree(self) -> None:
-        """Set `view`, the agreed set of peers, if all of these peers have proposed the same set as this one."""
+        """Set `view` if all wanted peers have made the same proposal as this one."""
         own = self._coordination.members.own.proposal
         if self._agreed is None:
             proposals = {slot: self._proposal(slot) for slot in self._wanted}
@@ -194,17 +180,13 @@ class Views:
             self.is_current = (self._state(), self._coordination.round) == (self.target, self.target_round)
 
     def _is_minority(self) -> bool:
-        """Return whether at least half of the peers of the last view (the agreed set of peers) are missing. Then this peer itself was
-        probably disconnected.
-
-        Peers that have left the run regularly do not count. Before the first view, all known peers count."""
+        """Return whether at least half of the last view, or else of all known peers, is missing. Peers that have left do not count."""
         members = self._coordination.members
         before = [slot for slot in self._last or members.held if not members.has_left(slot)]
         return len(before) > 1 and 2 * len(set(before).intersection(self._wanted)) <= len(before)
 
     def _reachable_ring(self) -> tuple[int, ...]:
-        """Return the peers that can form a ring now, in ascending order. Neighbours in the ring need a connection. If it is broken between
-        two of them, the ring leaves out one of the two."""
+        """Return the peers that can form a ring now. If the link between two neighbours in it is broken, leave out one of the two."""
         coordination = self._coordination
         members, round = coordination.members, coordination.round
         ring = sorted(j for j in {coordination.peer, *coordination.connected()} if members.takes_part(j, round))

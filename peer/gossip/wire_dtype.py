@@ -1,7 +1,4 @@
-"""The option `--wire-dtype`: the format in which peers send vectors, such as `bf16`.
-
-This module only reads the value of the option. It does not import torch, so that the command line starts quickly. compression.py encodes
-and decodes the vectors."""
+"""The value of the option `--wire-dtype`. Unlike compression.py, it does not import torch, so that the command line starts quickly."""
 
 from __future__ import annotations
 
@@ -15,8 +12,7 @@ KINDS = ("fp32", "bf16", "fp16", "int8", "top-k")
 
 @dataclass(frozen=True, slots=True)
 class WireDtype:
-    """A value of the option --wire-dtype. kind: the format, one of KINDS. fraction: the fraction of a vector's elements that the format
-    top-k sends, in (0, 1]. 1 for the other formats."""
+    """kind: one of KINDS. fraction: the part of a vector's elements that top-k sends, in (0, 1]."""
 
     kind: str
     fraction: float = 1.0
@@ -26,16 +22,12 @@ class WireDtype:
 
     @property
     def keeps_replicas(self) -> bool:
-        """Whether gossip algorithms send only the change of a vector since the last message, because this format would lose too much of a
-        whole vector.
-
-        The receivers add the changes to a copy of the vector, the replica (replicas.py)."""
+        """Whether gossip algorithms send only changes (replicas.py), because this format would lose too much of a whole vector."""
         return self.kind in ("int8", "top-k")
 
     @classmethod
     def parse(cls, text: str) -> WireDtype:
-        """Return the format that a text such as `top-k:0.1` describes. Raises ValueError with an error message for the user if the text is
-        invalid."""
+        """Return the format that a text such as `top-k:0.1` describes. Raises ValueError with a message for the user."""
         kind, colon, fraction = text.strip().partition(":")
         if kind not in KINDS:
             raise ValueError(f"unknown format {text!r}; {suggest(kind, KINDS)}")

@@ -183,7 +183,8 @@ class GrpcTransport(Transport):
     async def _report_tls_error(self, channel: grpc.aio.Channel, peer: int, address: str) -> None:
         """Notify the listener why TLS fails on a channel. gRPC reports the reason only as the error of a call, so make one."""
         try:
-            await channel.unary_unary(STATUS)(b"", timeout=self._handshake_seconds)
+            status: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(STATUS)
+            await status(b"", timeout=self._handshake_seconds)
         except grpc.aio.AioRpcError as error:
             refusal = refusal_of(address, error.details() or "")
             if refusal is not None and peer not in self._tls_refused:

@@ -12,7 +12,7 @@ import torch
 from grapevine.config import ConfigError, validated
 from grapevine.daemon.peer import Peer
 from grapevine.exit_codes import ExitCode, Fatal
-from grapevine.gossip.delivery import PRESETS, DeadlineBounds
+from grapevine.gossip.deadlines import PRESETS, DeadlineBounds
 from grapevine.gossip.round import RoundReport
 from grapevine.training.task import TaskError
 from tests.daemon.rig import Rig, config, grpc_transport

@@ -11,7 +11,7 @@ import torch
 
 from grapevine.assembly import BAD_INPUT, make_model, make_optimizer, make_schedule, make_wire
 from grapevine.exit_codes import ExitCode, Fatal
-from grapevine.gossip.delivery import PRESETS
+from grapevine.gossip.deadlines import PRESETS
 from grapevine.gossip.host import Action
 from grapevine.gossip.round import RoundReport
 from grapevine.sim.simulator import Simulation

@@ -12,7 +12,7 @@ import pytest
 from torch import Tensor
 
 from grapevine.daemon.peer import Peer
-from grapevine.gossip.delivery import PRESETS, DeadlineBounds
+from grapevine.gossip.deadlines import PRESETS, DeadlineBounds
 from grapevine.gossip.members import Member, State
 from grapevine.transport.base import ExchangeKey, LossReason, Transport
 from grapevine.transport.exchange import byte_view

@@ -9,8 +9,8 @@ from numpy.typing import NDArray
 
 from grapevine.assembly import make_schedule, make_shares
 from grapevine.config import Config
+from grapevine.gossip.algorithm import Delivery
 from grapevine.gossip.algorithms import ALGORITHMS
-from grapevine.gossip.delivery import Delivery
 from grapevine.training.data import SampleStream
 from grapevine.training.flat import FlatModel
 from grapevine.training.task import build_model

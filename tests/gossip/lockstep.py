@@ -13,9 +13,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 import torch
 from torch import Tensor
 
-from grapevine.gossip.algorithm import Algorithm, PeerState, RoundGenerator, Update
+from grapevine.gossip.algorithm import Algorithm, Delivery, PeerState, RoundGenerator, Update
 from grapevine.gossip.compression import wire_format
-from grapevine.gossip.delivery import Delivery
 from grapevine.gossip.effects import (
     Accumulate,
     Accumulated,

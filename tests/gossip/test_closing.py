@@ -121,7 +121,7 @@ def test_a_wrong_message_counts_at_most_for_the_window(messages: list[tuple[int,
     for origin, round in messages:
         known.record(origin, round, own_round)
     assert not known.closed(own_round + 11)
-    for origin, newest in known.newest().items():
+    for origin, newest in known.newest.items():
         assert newest <= max(round for o, round in messages if o == origin)
 
 

@@ -14,10 +14,9 @@ import torch
 from torch import Tensor
 
 from grapevine.config import validated
-from grapevine.gossip.algorithm import Algorithm, RoundBroken, ScheduleOptions
+from grapevine.gossip.algorithm import Algorithm, Delivery, RoundBroken, ScheduleOptions
 from grapevine.gossip.algorithms import ALGORITHMS
 from grapevine.gossip.algorithms.ring_all_reduce import RingAllReduce
-from grapevine.gossip.delivery import Delivery
 from grapevine.methods import METHODS, LocalStepsOptions
 from grapevine.topology import Schedule, build
 from tests.gossip.lockstep import LockstepHost

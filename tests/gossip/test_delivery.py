@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from grapevine.gossip.delivery import DeadlineBounds, NeighborDeadlines, mixing_weights
-from grapevine.gossip.suspects import Suspects
+from grapevine.gossip.algorithm import mixing_weights
+from grapevine.gossip.deadlines import DeadlineBounds, NeighborDeadlines, Suspects
 from grapevine.topology import FixedSchedule, RoundPlan, build
 
 

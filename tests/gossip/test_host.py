@@ -13,7 +13,7 @@ from torch import Tensor
 
 from grapevine.assembly import make_algorithm, make_policy, make_schedule
 from grapevine.gossip.coordination import Closed, Coordination
-from grapevine.gossip.delivery import DeadlineBounds
+from grapevine.gossip.deadlines import DeadlineBounds
 from grapevine.gossip.effects import Accumulated, Exchange
 from grapevine.gossip.host import (
     Action,

@@ -21,7 +21,7 @@ from grapevine.gossip.algorithms.diloco import DiLoCo
 from grapevine.gossip.algorithms.noloco import NoLoCo
 from grapevine.gossip.algorithms.ring_all_reduce import RingAllReduce
 from grapevine.gossip.algorithms.slowmo import SlowMo
-from grapevine.gossip.outer_round import OuterAlgorithm
+from grapevine.gossip.ring import OuterAlgorithm
 from grapevine.methods import Options
 from grapevine.topology import RandomPairsSchedule
 from tests.gossip.lockstep import Gradients, LockstepHost

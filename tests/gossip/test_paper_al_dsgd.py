@@ -101,7 +101,7 @@ class WrongHeader(ALDSGD):
         answer: Answer | None = None
         while True:
             try:
-                step = score.send(answer)  # type: ignore[arg-type]
+                step = score.send(answer)
             except StopIteration as end:
                 return cast(Update, end.value)
             if isinstance(step, Exchange) and plan.peer == 0:

@@ -9,10 +9,17 @@ import torch
 from torch import Tensor
 
 from grapevine import methods
-from grapevine.gossip.algorithm import PeerState, RoundBroken, Update
+from grapevine.gossip.algorithm import (
+    MAX_FLOAT32_INTEGER,
+    PeerState,
+    RoundBroken,
+    Update,
+    copy_model,
+    read_count,
+    write_clock,
+)
 from grapevine.gossip.algorithms.async_sgd import MAX_UNREPORTED, AsyncSGD
 from grapevine.gossip.algorithms.sync_sgd import SyncSGD
-from grapevine.gossip.counts import MAX_FLOAT32_INTEGER, copy_model, read_count, write_clock
 from grapevine.gossip.effects import Accumulate, Accumulated, Both, Exchange, Gather, Inbox, Reply
 from grapevine.gossip.round import advance
 from tests.gossip.lockstep import PlainSGD

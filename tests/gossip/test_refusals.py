@@ -11,9 +11,8 @@ import pytest
 from grapevine.assembly import BAD_INPUT, make_schedule, make_wire
 from grapevine.config import CHOICE_OPTIONS, Config, choices, flag
 from grapevine.daemon.peer_parts import Parts, assemble
-from grapevine.gossip.algorithm import Algorithm, RoundBroken
+from grapevine.gossip.algorithm import Algorithm, Delivery, RoundBroken
 from grapevine.gossip.algorithms import ALGORITHMS
-from grapevine.gossip.delivery import Delivery
 from grapevine.gossip.wire_dtype import KINDS
 from grapevine.methods import CHOICES, METHODS, HasParameterServer, LocalStepsOptions
 from grapevine.sim.simulator import Simulation

@@ -6,8 +6,7 @@ from collections.abc import Mapping, Sequence
 
 import pytest
 
-from grapevine.gossip.members import Checkpoint
-from grapevine.gossip.start_state import StartState, choose_start
+from grapevine.gossip.members import Checkpoint, StartState, choose_start
 
 
 @pytest.mark.parametrize(

@@ -17,14 +17,13 @@ import pytest
 import torch
 from torch import Tensor
 
-from grapevine.gossip.algorithm import Algorithm, RoundBroken
+from grapevine.gossip.algorithm import Algorithm, Delivery, RoundBroken
 from grapevine.gossip.algorithms import ALGORITHMS
 from grapevine.gossip.algorithms.choco_sgd import ChocoSGD
 from grapevine.gossip.algorithms.dpsgd import DPSGD
 from grapevine.gossip.algorithms.matcha import Matcha
 from grapevine.gossip.algorithms.ring_all_reduce import RingAllReduce
 from grapevine.gossip.compression import PIECE, pieces, wire_format
-from grapevine.gossip.delivery import Delivery
 from grapevine.gossip.effects import Accumulate, Accumulated, Exchange, GetView, Inbox, View
 from grapevine.gossip.gossip_round import GossipAlgorithm
 from grapevine.gossip.round import advance

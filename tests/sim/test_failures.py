@@ -15,13 +15,13 @@ import torch
 
 from grapevine.exit_codes import ExitCode
 from grapevine.gossip.algorithms import ALGORITHMS
-from grapevine.gossip.closing import CLOSINGS
 from grapevine.gossip.coordination import Status
 from grapevine.gossip.ring import RingAlgorithm
 from grapevine.sim.simulate import simulate
 from grapevine.sim.simulator import Simulation
 from grapevine.training.stragglers import TraceEnded
 from tests.daemon.rig import TASK, config
+from tests.gossip import CLOSINGS
 
 
 def play(tmp_path: Path, scenario: str, **options: object) -> Simulation:

@@ -15,7 +15,6 @@ from torch import Tensor
 from grapevine.assembly import make_model, make_optimizer, make_shares
 from grapevine.cluster import live
 from grapevine.exit_codes import ExitCode
-from grapevine.gossip.closing import CLOSINGS
 from grapevine.methods import AsyncSGDOptions
 from grapevine.sim.simulate import simulate
 from grapevine.sim.simulator import Simulation
@@ -23,6 +22,7 @@ from grapevine.training.chunk import LocalGradientWorker
 from grapevine.training.data import SampleStream
 from grapevine.training.task import load_task
 from tests.daemon.rig import config
+from tests.gossip import CLOSINGS
 
 
 def one_machine(settings: dict[str, object], rounds: int) -> Tensor:

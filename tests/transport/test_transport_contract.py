@@ -17,6 +17,7 @@ from grpc.aio import StreamStreamCall
 from grapevine.gossip.coordination import Closed
 from grapevine.transport.base import ExchangeKey, LossReason
 from grapevine.transport.grpc import GrpcStream
+from grapevine.wire import gossip_pb2 as wire
 from tests.transport.memory import MemoryStream
 
 from .rig import Rig, identity, loss_reasons, outcome_of
@@ -72,7 +73,7 @@ async def test_an_exchange_ignores_a_vote_for_a_vector_that_was_not_sent(rig: Ri
     y, inbox, is_received = torch.ones(9), torch.zeros(9), asyncio.Event()
     at_a = a.transport.exchange(1, K(0, 0), None, inbox, atomic=True, on_received=is_received.set)
     at_b = b.open(0, K(0, 0), y, torch.zeros(BIG))
-    b.transport._links[0].send_vote(K(0, 0))
+    b.transport._links[0].control.put(wire.ControlMessage(vote=wire.Vote(round=0, phase=0)))
     b.transport.send_closed(0, Closed(1, 0))
     await a.recorder.until(lambda: bool(a.recorder.closed))
     async with asyncio.timeout(10):

@@ -16,8 +16,7 @@ import pytest
 
 from grapevine.config import Config
 from grapevine.daemon.peer import BoundPorts, Peer
-from grapevine.gossip.members import Checkpoint
-from grapevine.gossip.start_state import choose_start
+from grapevine.gossip.members import Checkpoint, choose_start
 from grapevine.state.checkpoints import files_of
 from grapevine.state.snapshot import read
 from tests.daemon.rig import config

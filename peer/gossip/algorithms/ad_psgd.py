@@ -32,14 +32,19 @@ addition to the model and the gradient of every peer: the message, a received ve
 
 from __future__ import annotations
 
-from typing import ClassVar
-
 import torch
 from torch import Tensor
 
-from grapevine.gossip.algorithm import Algorithm, PeerState, RoundGenerator, ScheduleOptions, Update, zeros
-from grapevine.gossip.counts import MAX_FLOAT32_INTEGER
-from grapevine.gossip.effects import Accumulated, Either, EitherAnswer, Exchange, Gather, Inbox, Reply
+from grapevine.gossip.algorithm import (
+    MAX_FLOAT32_INTEGER,
+    Algorithm,
+    PeerState,
+    RoundGenerator,
+    ScheduleOptions,
+    Update,
+    zeros,
+)
+from grapevine.gossip.effects import Accumulated, Either, Exchange, Gather, Inbox, Reply
 from grapevine.gossip.outliers import CORRUPT
 from grapevine.topology import PairSchedule, RoundPlan, Schedule
 
@@ -48,11 +53,11 @@ UNAVAILABLE = ("suspect", "left", "link_down")
 
 
 class ADPSGD(Algorithm):
-    name: ClassVar[str] = "ad-psgd"
-    sends_after_close: ClassVar[bool] = False
-    has_rounds: ClassVar[bool] = False
-    moves_while_computing: ClassVar[bool] = True
-    saved_attributes: ClassVar[tuple[str, ...]] = ("_gradients",)
+    name = "ad-psgd"
+    sends_after_close = False
+    has_rounds = False
+    moves_while_computing = True
+    saved_attributes = ("_gradients",)
 
     def __init__(self, state: PeerState) -> None:
         super().__init__(state)
@@ -71,19 +76,15 @@ class ADPSGD(Algorithm):
         num_received, averagings_at_start = 0, self._averagings
         requests = Gather(dict.fromkeys(plan.requesters, size), enough=1, any_round=True, atomic=True)
         while done is None:
-            answer = yield Either(requests)
-            assert isinstance(answer, EitherAnswer)
-            done, inbox = answer
+            done, inbox = yield Either(requests)
             lost.update(inbox.lost)
             for j, neighbor_message in list(inbox.vectors.items())[:1]:  # the next answer contains the others again
-                reply_result = yield Reply({j: self._current_message()})
-                assert isinstance(reply_result, Inbox)
+                reply_result: Inbox = yield Reply({j: self._current_message()})
                 lost.update(reply_result.lost)
                 if j not in reply_result.lost:
                     num_received += self._average(j, neighbor_message, lost)
         for j in (*plan.neighbors, *plan.alternatives):
-            exchanged = yield Exchange(0, {j: self._current_message()}, {j: size}, atomic=True)
-            assert isinstance(exchanged, Inbox)
+            exchanged: Inbox = yield Exchange.swap([j], self._current_message())
             lost.update(exchanged.lost)
             for neighbor_message in exchanged.vectors.values():
                 num_received += self._average(j, neighbor_message, lost)
@@ -99,33 +100,26 @@ class ADPSGD(Algorithm):
         return Update(done, lost, num_received, self.outliers.distance())
 
     def _current_message(self) -> Tensor:
-        """Return the message that this peer sends to a neighbour: its present model and the numbers of gradients of all peers, [d + N]."""
+        """Return [x_i | counts]."""
         self._message[: self.state.params.numel()].copy_(self.state.params)
         return self._message
 
     def _average(self, peer: int, neighbor_message: Tensor, lost: dict[int, str]) -> bool:
-        """Replace the model of this peer by the mean of it and the neighbour's model. Also take over newer numbers of gradients from the
-        message. Return whether this was done.
+        """Average the model with that of a neighbour, and take over newer counts. Return False if the neighbour was added to `lost`.
 
-        If one of the two messages is invalid, or the models differ too much, add the neighbour to `lost` with the reason. Both ends have
-        both messages, so both make the same decision.
-        """
+        Both ends have both messages, so both make the same decision."""
         x = self.state.params
         is_valid = self._has_valid_counts(self._message) and self._has_valid_counts(neighbor_message)
-        refusal = (
-            self.outliers.refusal(peer, self._message[: x.numel()], neighbor_message[: x.numel()])
-            if is_valid
-            else CORRUPT
-        )
+        mine, theirs = self._message[: x.numel()], neighbor_message[: x.numel()]
+        refusal = self.outliers.refusal(peer, mine, theirs) if is_valid else CORRUPT
         if refusal is not None:
             lost[peer] = refusal
             return False
-        torch.add(x, neighbor_message[: x.numel()], out=x).mul_(0.5)
+        x.add_(theirs).mul_(0.5)
         torch.maximum(self._gradients, neighbor_message[x.numel() :], out=self._gradients)
         self._averagings += 1
         return True
 
     def _has_valid_counts(self, message: Tensor) -> bool:
-        """Return whether a message contains valid numbers of gradients."""
         counts = message[self.state.params.numel() :]
         return bool(((counts >= 0) & (counts <= MAX_FLOAT32_INTEGER)).all())

@@ -28,12 +28,20 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from typing import ClassVar, Final
+from typing import Final
 
 from torch import Tensor
 
-from grapevine.gossip.algorithm import Algorithm, PeerState, RoundGenerator, ScheduleOptions, Update, mix_, zeros
-from grapevine.gossip.delivery import mixing_weights
+from grapevine.gossip.algorithm import (
+    Algorithm,
+    PeerState,
+    RoundGenerator,
+    ScheduleOptions,
+    Update,
+    mix_,
+    mixing_weights,
+    zeros,
+)
 from grapevine.gossip.effects import Accumulate, Accumulated, Exchange, Inbox
 from grapevine.gossip.gossip_round import local_step
 from grapevine.gossip.outliers import CORRUPT
@@ -47,10 +55,10 @@ NUM_GRAPHS: Final = 3
 
 
 class ALDSGD(Algorithm):
-    name: ClassVar[str] = "al-dsgd"
-    sends_after_close: ClassVar[bool] = True
-    keeps_mean: ClassVar[bool] = False
-    saved_attributes: ClassVar[tuple[str, ...]] = ("loss",)
+    name = "al-dsgd"
+    sends_after_close = True
+    keeps_mean = False
+    saved_attributes = ("loss",)
 
     def __init__(self, state: PeerState) -> None:
         super().__init__(state)
@@ -63,8 +71,7 @@ class ALDSGD(Algorithm):
         return AlternatingSchedule(tuple(FixedSchedule(graph) for graph in relabelled_graphs(options)))
 
     def round(self, plan: RoundPlan) -> RoundGenerator:
-        done = yield Accumulate()
-        assert isinstance(done, Accumulated)
+        done: Accumulated = yield Accumulate()
         local_step(self, plan, done)
         self._update_loss(done)
         if not plan.neighbors:
@@ -72,20 +79,14 @@ class ALDSGD(Algorithm):
 
         self._sent_model.copy_(self.state.params)
         self._header[0], self._header[1] = self.loss, len(plan.neighbors)
-        sends = dict.fromkeys(plan.neighbors, self._payload)
-        inbox = yield Exchange(0, sends, dict.fromkeys(plan.neighbors, self._payload.numel()), atomic=True)
-        assert isinstance(inbox, Inbox)
+        inbox: Inbox = yield Exchange.swap(plan.neighbors, self._payload)
         vectors, lost = self.outliers.filter_inbox(self._sent_model, self._valid_models(inbox))
         weights = self.weights(plan, {j: inbox.vectors[j] for j in vectors})
         mix_(self.state.params, weights.pop(plan.peer), weights, vectors)
         return Update(done, lost, len(vectors), self.outliers.distance())
 
     def weights(self, plan: RoundPlan, received: Mapping[int, Tensor]) -> dict[int, float]:
-        """Return the weights with which this peer averages its own model and the received ones. They include the additional weight of the
-        two leaders: the model with the lowest loss, and the one of the peer with the most neighbours.
-
-        received[j]: the message of neighbour j, [x_j | loss | degree].
-        """
+        """Return the weights of the own model and the received ones, with those of the leaders. received[j]: [x_j | loss | degree]."""
         i = plan.peer
         self_weight, weights = mixing_weights(plan, received)
         headers = {j: (float(vector[-2]), float(vector[-1])) for j, vector in {**received, i: self._payload}.items()}
@@ -100,24 +101,15 @@ class ALDSGD(Algorithm):
         return weights_of_models
 
     def _update_loss(self, done: Accumulated) -> None:
-        """Update the smoothed training loss of this peer with the samples of this round. The peers choose a leader with it."""
         if done.num_samples:
             mean = done.loss_sum / done.num_samples
             self.loss = mean if math.isinf(self.loss) else SMOOTHING * self.loss + (1.0 - SMOOTHING) * mean
 
     def _valid_models(self, inbox: Inbox) -> Inbox:
-        """Return the received models [d] without the loss and the degree (number of neighbours) that follow them. Drop an exchange if these
-        two numbers are invalid in one of its two messages.
-
-        Both ends of an edge have the same two messages, so both make the same decision.
-        """
-        valid = {
-            j
-            for j, payload in inbox.vectors.items()
-            if self._is_valid_header(self._payload) and self._is_valid_header(payload)
-        }
-        models = {j: inbox.vectors[j][:-2] for j in valid}
-        return Inbox(models, {**inbox.lost, **dict.fromkeys(inbox.vectors.keys() - valid, CORRUPT)})
+        """Return the received models [d]. Both ends drop an exchange if the loss or the degree is invalid in one of its two messages."""
+        is_valid = self._is_valid_header(self._payload)
+        models = {j: sent[:-2] for j, sent in inbox.vectors.items() if is_valid and self._is_valid_header(sent)}
+        return Inbox(models, {**inbox.lost, **dict.fromkeys(inbox.vectors.keys() - models.keys(), CORRUPT)})
 
     def _is_valid_header(self, payload: Tensor) -> bool:
         loss, degree = payload[-2:].tolist()

@@ -30,28 +30,35 @@ worker, which also holds the answer. It also has one for the gradient that it ap
 from __future__ import annotations
 
 from collections import Counter, defaultdict, deque
-from collections.abc import Generator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import ClassVar, NamedTuple
+from typing import NamedTuple
 
 from torch import Tensor
 
 from grapevine import methods
-from grapevine.gossip.algorithm import ParameterServerAlgorithm, PeerState, RoundBroken, RoundGenerator, Update, zeros
+from grapevine.gossip.algorithm import (
+    ParameterServerAlgorithm,
+    PeerState,
+    RoundBroken,
+    RoundGenerator,
+    Update,
+    copy_model,
+    read_clock,
+    read_count,
+    write_clock,
+    zeros,
+)
 from grapevine.gossip.closing import CloseReason
-from grapevine.gossip.counts import copy_model, read_clock, read_count, write_clock
-from grapevine.gossip.effects import Accumulate, Accumulated, Answer, Effect, Exchange, Gather, Inbox, Reply
+from grapevine.gossip.effects import Accumulate, Accumulated, Effects, Exchange, Gather, Inbox, Reply
 from grapevine.topology import RoundPlan
 
 
 @dataclass(slots=True)
 class _WorkerRecord:
-    """What the parameter server stores about one process of a worker.
+    """What the server stores about one process of a worker.
 
-    num_answered: how many gradients of the worker the server has answered.
-    samples_used: how many samples of the worker are in updates of the model.
-    num_updates: how many updates were in the model that the worker received last. None for a restarted worker before its first gradient.
-    """
+    num_updates: how many updates were in the model that the worker received last. None for a restarted worker before its first gradient."""
 
     num_answered: int = 0
     samples_used: int = 0
@@ -59,8 +66,7 @@ class _WorkerRecord:
 
 
 class _QueuedGradient(NamedTuple):
-    """A gradient of a worker that waits in the server's queue. num_updates: how many updates were in the model for which the worker
-    computed it."""
+    """num_updates: how many updates were in the model for which the worker computed this gradient."""
 
     peer: int
     worker: _WorkerRecord
@@ -74,10 +80,7 @@ MAX_UNREPORTED = 1000
 
 
 class _SentGradients:
-    """The gradients that a worker has sent to the parameter server, but that the server has not reported as used yet.
-
-    max_waiting: how many such gradients are possible. If there are more, an answer of the server must be invalid.
-    """
+    """The gradients that a worker has sent, but that the server has not reported as used yet. More than `max_waiting` are impossible."""
 
     def __init__(self, max_waiting: int) -> None:
         self._max_waiting = max_waiting
@@ -91,15 +94,10 @@ class _SentGradients:
             self._samples_sent += done.num_samples
 
     def take_used(self, samples_used: int, done: Accumulated) -> Accumulated | None:
-        """Remove and return the gradients that the server has used since its last answer. Return None if the server reports an invalid
-        number.
+        """Remove and return the gradients that the server has used since its last answer, or None if `samples_used` is invalid.
 
-        samples_used: how many samples of this worker are in updates since the start, as the server reports it.
-        done: the work of the current round, whose close reason the result gets.
-
-        The server uses a worker's gradients in the order of sending, so their number of samples identifies them. If the server refused one
-        of them, this class counts the wrong gradients until later ones make up for the missing samples.
-        """
+        The server uses gradients in the order of sending, so the number of samples identifies them. If it refused one, this class counts
+        the wrong gradients until later ones make up for the missing samples. done: the work of this round, for its close reason."""
         if not self._samples_used <= samples_used <= self._samples_sent:
             return None
         chunks, loss_sum, previously_used = 0, 0.0, self._samples_used
@@ -115,9 +113,9 @@ class _SentGradients:
 
 class AsyncSGD(ParameterServerAlgorithm):
     options: methods.AsyncSGDOptions
-    name: ClassVar[str] = "async-sgd"
-    sends_after_close: ClassVar[bool] = False
-    has_rounds: ClassVar[bool] = False
+    name = "async-sgd"
+    sends_after_close = False
+    has_rounds = False
 
     def __init__(self, state: PeerState) -> None:
         super().__init__(state)
@@ -142,16 +140,14 @@ class AsyncSGD(ParameterServerAlgorithm):
     # the worker's side
 
     def _worker_round(self, plan: RoundPlan) -> RoundGenerator:
-        answer = yield Accumulate()
-        assert isinstance(answer, Accumulated)
-        state, done, d = self.state, answer, self.state.params.numel()
+        done: Accumulated = yield Accumulate()
+        state, d = self.state, self.state.params.numel()
         self._message.zero_()
         if done.num_samples:
             self._message[:d].copy_(done.grad_sum)
             self._message[d] = done.num_samples
         self._sent_gradients.add(done)
-        inbox = yield Exchange(0, {self._server: self._message}, {self._server: self._size}, atomic=False)
-        assert isinstance(inbox, Inbox)
+        inbox: Inbox = yield Exchange(0, {self._server: self._message}, {self._server: self._size}, atomic=False)
         for reason in inbox.lost.values():
             raise RoundBroken(self._server, reason, needs="its parameter server")
         received = inbox.vectors[self._server]
@@ -173,23 +169,17 @@ class AsyncSGD(ParameterServerAlgorithm):
             is_due = len(self._queue) > self.options.simulate_staleness
             staleness = self._step(self._queue.popleft()) if is_due else 0
             self._write_answer(worker, message)
-            reply_result = yield Reply({worker: message}, waits=False)
-            assert isinstance(reply_result, Inbox)
+            reply_result: Inbox = yield Reply({worker: message}, waits=False)
             lost.update(self._reset_lost(reply_result.lost))
             if is_due:
                 done = Accumulated(zeros(0), 0, 0, 0.0, (staleness,), str(CloseReason.GRADIENT))
                 return Update(done, lost, num_received=1)
 
-    def _receive(self, plan: RoundPlan, lost: dict[int, str]) -> Generator[Effect, Answer, tuple[int, Tensor]]:
-        """Wait for the next gradient from any worker. Return (the worker, its message).
-
-        Workers that were lost meanwhile are added to `lost`. But the server accepts their gradients again in each round, so that they can
-        take part after a restart.
-        """
+    def _receive(self, plan: RoundPlan, lost: dict[int, str]) -> Effects[tuple[int, Tensor]]:
+        """Return (a worker, its next message). Add lost workers to `lost`, but accept them again in each round, as they may restart."""
         while True:
             stamps = {j: self._workers[j].num_answered for j in plan.neighbors}
-            inbox = yield Gather(dict.fromkeys(plan.neighbors, self._size), enough=1, stamps=stamps)
-            assert isinstance(inbox, Inbox)
+            inbox: Inbox = yield Gather(dict.fromkeys(plan.neighbors, self._size), enough=1, stamps=stamps)
             lost.update(self._reset_lost(inbox.lost))
             for worker, message in inbox.vectors.items():
                 return worker, message
@@ -207,8 +197,7 @@ class AsyncSGD(ParameterServerAlgorithm):
         return newly_lost
 
     def _enqueue(self, worker: int, message: Tensor) -> bool:
-        """Copy the gradient from a worker's message into the queue of the server, if the message contains one. Return whether the message
-        is valid."""
+        """Queue the gradient in a worker's message, if it contains one. Return whether the message is valid."""
         d = self.state.params.numel()
         count = read_count(message[: d + 1])
         if count:
@@ -219,8 +208,7 @@ class AsyncSGD(ParameterServerAlgorithm):
         return count is not None
 
     def _step(self, queued: _QueuedGradient) -> int:
-        """Update the model with a gradient from the queue. Return its staleness: the number of updates since the model for which it was
-        computed."""
+        """Update the model with a gradient from the queue, and return its staleness."""
         state, staleness = self.state, self._updates - queued.num_updates
         divisor = state.batch_size if state.weighting == "samples" else queued.num_samples
         staleness_divisor = max(staleness, 1) if self.options.staleness_aware_lr else 1
@@ -233,7 +221,6 @@ class AsyncSGD(ParameterServerAlgorithm):
         return staleness
 
     def _write_answer(self, worker: int, message: Tensor) -> None:
-        """Write the server's answer to a worker, which contains the current model, into `message`."""
         state, d = self.state, self.state.params.numel()
         message[:d].copy_(state.params)
         write_clock(state.samples_clock, message[d:])

@@ -24,18 +24,16 @@ Each peer sends one payload of the format and 8 bytes to each neighbour per roun
 
 from __future__ import annotations
 
-from typing import ClassVar
-
 from grapevine.gossip.algorithm import RoundGenerator
 from grapevine.gossip.gossip_round import GossipAlgorithm, adapt_then_combine
 from grapevine.topology import RoundPlan
 
 
 class ChocoSGD(GossipAlgorithm):
-    name: ClassVar[str] = "choco-sgd"
-    sends_after_close: ClassVar[bool] = True
-    wire_dtypes: ClassVar[tuple[str, ...]] = ("int8", "top-k")
-    supports_varying_topology: ClassVar[bool] = True
+    name = "choco-sgd"
+    sends_after_close = True
+    wire_dtypes = ("int8", "top-k")
+    supports_varying_topology = True
 
     def round(self, plan: RoundPlan) -> RoundGenerator:
         return adapt_then_combine(self, plan)

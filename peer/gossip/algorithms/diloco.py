@@ -10,20 +10,18 @@ and the outer optimizer has Nesterov momentum:
 eta = `--outer-lr` (0.7) and mu = `--outer-momentum` (0.9) are those of the paper. With eta = 1 and mu = 0, the method is local SGD. The
 inner optimizer is `--optimizer`, and AdamW in the paper. It keeps its state from round to round, and peers never exchange this state.
 
-peer/gossip/outer_round.py describes traffic and memory.
+`OuterAlgorithm` describes traffic and memory.
 """
 
 from __future__ import annotations
 
-from typing import ClassVar
-
 from torch import Tensor
 
-from grapevine.gossip.outer_round import OuterAlgorithm
+from grapevine.gossip.ring import OuterAlgorithm
 
 
 class DiLoCo(OuterAlgorithm):
-    name: ClassVar[str] = "diloco"
+    name = "diloco"
 
     def outer_step(self, x: Tensor, total: Tensor, scale: float, clock: int) -> None:
         momentum = self.options.outer_momentum

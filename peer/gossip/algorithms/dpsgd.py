@@ -7,17 +7,15 @@ they compute the gradient. The graph is fixed, a new random one every R rounds, 
 
 from __future__ import annotations
 
-from typing import ClassVar
-
 from grapevine.gossip.algorithm import RoundGenerator
 from grapevine.gossip.gossip_round import GossipAlgorithm, gossip_round
 from grapevine.topology import RoundPlan
 
 
 class DPSGD(GossipAlgorithm):
-    name: ClassVar[str] = "dpsgd"
-    sends_after_close: ClassVar[bool] = False
-    supports_varying_topology: ClassVar[bool] = True
+    name = "dpsgd"
+    sends_after_close = False
+    supports_varying_topology = True
 
     def round(self, plan: RoundPlan) -> RoundGenerator:
         return gossip_round(self, plan)

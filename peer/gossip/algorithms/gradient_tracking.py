@@ -28,12 +28,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar, Final
+from typing import Any, Final
 
 from torch import Tensor
 
-from grapevine.gossip.algorithm import Algorithm, PeerState, RoundGenerator, Update, mix_, scaled, zeros
-from grapevine.gossip.delivery import mixing_weights
+from grapevine.gossip.algorithm import Algorithm, PeerState, RoundGenerator, Update, mix_, mixing_weights, scaled, zeros
 from grapevine.gossip.effects import Accumulated, Exchange, Inbox
 from grapevine.gossip.gossip_round import accumulate_during
 from grapevine.gossip.outliers import CHANGES, OUTLIER
@@ -45,14 +44,7 @@ COUNT_MODULUS: Final = 1 << 24  # float32 is exact up to this number; the count 
 
 @dataclass(slots=True)
 class _EdgeFlow:
-    """How much the exchanges with one neighbour have changed the tracker of this peer in total. The tracker is its estimate of the mean
-    gradient of all peers.
-
-    If the neighbour stops, this total is subtracted again.
-    z [p]: the total, z_ij in the formulas.
-    count: how many exchanges with the neighbour counted.
-    missed: how many exchanges in a row were dropped.
-    """
+    """z [p]: z_ij. count: how many exchanges with the neighbour counted. missed: how many in a row were dropped."""
 
     z: Tensor
     count: int = 0
@@ -60,11 +52,11 @@ class _EdgeFlow:
 
 
 class GradientTracking(Algorithm):
-    name: ClassVar[str] = "gradient-tracking"
-    sends_after_close: ClassVar[bool] = False
-    vectors_in_payload: ClassVar[int] = 2
-    supports_varying_topology: ClassVar[bool] = True
-    plain_sgd: ClassVar[bool] = True
+    name = "gradient-tracking"
+    sends_after_close = False
+    vectors_in_payload = 2
+    supports_varying_topology = True
+    plain_sgd = True
 
     def __init__(self, state: PeerState) -> None:
         super().__init__(state)
@@ -104,15 +96,10 @@ class GradientTracking(Algorithm):
             if j not in self._flows:
                 self._flows[j] = _EdgeFlow(zeros(self.tracker.numel()))
             self._counts[j] = self._flows[j].count
-        sends = dict.fromkeys(plan.neighbors, self._payload)
-        return Exchange(0, sends, dict.fromkeys(plan.neighbors, self._payload.numel()), atomic=True)
+        return Exchange.swap(plan.neighbors, self._payload)
 
     def _accept(self, inbox: Inbox) -> tuple[dict[int, Tensor], dict[int, str]]:
-        """Decide which of the received messages count. Return (these messages, in the order of the peer numbers; the neighbours whose
-        exchanges are dropped, with the reasons).
-
-        Both ends of an exchange have the same two messages, so both make the same decision.
-        """
+        """Return (the messages that count, in the order of the peer numbers; the dropped exchanges). Both ends make the same decision."""
         received, lost, d, p = {}, dict(inbox.lost), self._x.numel(), self.tracker.numel()
         for j in sorted(inbox.vectors):
             payload = inbox.vectors[j]
@@ -128,23 +115,15 @@ class GradientTracking(Algorithm):
         return received, lost
 
     def _mix_trackers(self, plan: RoundPlan, received: Mapping[int, Tensor], lost: Mapping[int, str]) -> None:
-        """Average the tracker of this peer with those of its neighbours. The tracker is its estimate of the mean gradient of all peers.
-
-        For each neighbour, the method also adds up how much this changes the tracker. If a neighbour has stopped or restarted, it subtracts
-        this total from the tracker again.
-        """
+        """Average the trackers, and update each z_ij. If a neighbour has stopped or restarted, subtract its z_ij from the tracker."""
         d, p, y = self._x.numel(), self.tracker.numel(), self.tracker
         weights = dict(zip(plan.neighbors, plan.weights, strict=True))
         for j, vector in received.items():
             flow = self._flows[j]
             flow.count, flow.missed = (flow.count + 1) % COUNT_MODULUS, 0
             flow.z.add_(vector[d : d + p], alpha=weights[j]).sub_(y, alpha=weights[j])
-        mix_(
-            y,
-            1.0 - sum(weights[j] for j in received),
-            weights,
-            {j: vector[d : d + p] for j, vector in received.items()},
-        )
+        trackers = {j: vector[d : d + p] for j, vector in received.items()}
+        mix_(y, 1.0 - sum(weights[j] for j in received), weights, trackers)
         for j, reason in lost.items():
             flow = self._flows[j]
             flow.missed += reason != OUTLIER  # an outlier shows that the neighbour is running
@@ -154,11 +133,7 @@ class GradientTracking(Algorithm):
                 flow.count = 0
 
     def _step(self, plan: RoundPlan, done: Accumulated) -> None:
-        """Update the tracker (the estimate of the mean gradient of all peers) with the new gradient of this peer, and make an optimizer
-        step with the tracker.
-
-        This is y_i <- y_i + g_i(k) - g_i(k-1).
-        """
+        """Compute y_i <- y_i + g_i(k) - g_i(k-1), and make an optimizer step with y_i."""
         state, tracker = self.state, self.tracker
         state.end_round(plan.round)
         direction = scaled(done.grad_sum, self.contribution_scale(done))

@@ -13,8 +13,6 @@ its own step and sends nothing.
 
 from __future__ import annotations
 
-from typing import ClassVar
-
 from grapevine import methods
 from grapevine.gossip.algorithm import RoundGenerator, ScheduleOptions
 from grapevine.gossip.gossip_round import GossipAlgorithm, gossip_round
@@ -22,8 +20,8 @@ from grapevine.topology import MatchaSchedule, RoundPlan, Schedule
 
 
 class Matcha(GossipAlgorithm):
-    name: ClassVar[str] = "matcha"
-    sends_after_close: ClassVar[bool] = False
+    name = "matcha"
+    sends_after_close = False
 
     @classmethod
     def make_schedule(cls, options: ScheduleOptions) -> Schedule:

@@ -30,15 +30,21 @@ the model y [d] during the local steps. Connections to all N - 1 others stay ope
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import ClassVar
 
 import torch
 from torch import Tensor
 
 from grapevine import methods
-from grapevine.gossip.algorithm import Algorithm, PeerState, RoundGenerator, ScheduleOptions, Update, zeros
+from grapevine.gossip.algorithm import (
+    Algorithm,
+    PeerState,
+    RoundGenerator,
+    ScheduleOptions,
+    Update,
+    mixing_weights,
+    zeros,
+)
 from grapevine.gossip.compression import PIECE, pieces
-from grapevine.gossip.delivery import mixing_weights
 from grapevine.gossip.effects import Exchange, Inbox
 from grapevine.gossip.gossip_round import accumulate_during
 from grapevine.gossip.outliers import CHANGES
@@ -47,10 +53,10 @@ from grapevine.topology import RandomPairsSchedule, RoundPlan, Schedule, Topolog
 
 class NoLoCo(Algorithm):
     options: methods.NoLoCoOptions
-    name: ClassVar[str] = "noloco"
-    sends_after_close: ClassVar[bool] = False
-    steps_locally: ClassVar[bool] = True
-    saved_attributes: ClassVar[tuple[str, ...]] = ("_delta",)
+    name = "noloco"
+    sends_after_close = False
+    steps_locally = True
+    saved_attributes = ("_delta",)
 
     def __init__(self, state: PeerState) -> None:
         super().__init__(state)
@@ -67,20 +73,15 @@ class NoLoCo(Algorithm):
         return RandomPairsSchedule(n, options.seed)
 
     def round(self, plan: RoundPlan) -> RoundGenerator:
-        x, d = self.state.params, self.state.params.numel()
-        sizes = dict.fromkeys(plan.neighbors, d)
-        slow_weights = Exchange(phase=0, send=dict.fromkeys(plan.neighbors, x), receive=sizes, atomic=True)
-        done, inbox = yield from accumulate_during(slow_weights if plan.neighbors else None)
+        x = self.state.params
+        done, inbox = yield from accumulate_during(Exchange.swap(plan.neighbors, x) if plan.neighbors else None)
         received, lost = self.outliers.filter_inbox(x, inbox)
         self._add_consensus_term(plan, received)
 
         own_displacement, received = done.displacement, {}
         assert own_displacement is not None
         if plan.neighbors:
-            second_inbox = yield Exchange(
-                phase=1, send=dict.fromkeys(plan.neighbors, own_displacement), receive=sizes, atomic=True
-            )
-            assert isinstance(second_inbox, Inbox)
+            second_inbox: Inbox = yield Exchange.swap(plan.neighbors, own_displacement, phase=1)
             received, second_lost = self.outliers.filter_inbox(own_displacement, second_inbox, CHANGES)
             lost |= second_lost
         self._step(plan, own_displacement, received)
@@ -88,10 +89,7 @@ class NoLoCo(Algorithm):
         return Update(done, lost, len(plan.neighbors) - len(lost), self.outliers.distance())
 
     def _add_consensus_term(self, plan: RoundPlan, received: Mapping[int, Tensor]) -> None:
-        """Use the received models to reduce the difference between this peer and its partner. For parameters, the difference becomes a part
-        of the next step: delta <- alpha delta + gamma sum_j W_ij (x_j - x_i).
-
-        Float buffers change at once: x_i <- x_i + sum_j W_ij (x_j - x_i)."""
+        """Parameters: delta <- alpha delta + gamma sum_j W_ij (x_j - x_i). Float buffers: x_i <- x_i + sum_j W_ij (x_j - x_i)."""
         x, p = self.state.params, self.state.num_parameters
         _, weights = mixing_weights(plan, received)
         self._delta.mul_(self.options.outer_momentum)
@@ -109,10 +107,7 @@ class NoLoCo(Algorithm):
                 piece[num_params:].add_(change)
 
     def _step(self, plan: RoundPlan, own_displacement: Tensor, received: Mapping[int, Tensor]) -> None:
-        """Make the step of this round with the displacements D: the changes that the local steps made to the models of this peer and its
-        partner.
-
-        Parameters: delta <- delta + beta sum_j W_ij D_j and x <- x + delta. Float buffers change by sum_j W_ij D_j."""
+        """Parameters: delta <- delta + beta sum_j W_ij D_j and x <- x + delta. Float buffers change by sum_j W_ij D_j."""
         x, p, lr = self.state.params, self.state.num_parameters, self.options.outer_lr
         own, weights = mixing_weights(plan, received)
         for weight, displacement in [(own, own_displacement), *((weights[j], received[j]) for j in sorted(received))]:

@@ -20,8 +20,6 @@ Memory in addition to D-PSGD: m_i [p].
 
 from __future__ import annotations
 
-from typing import ClassVar
-
 from grapevine.gossip.algorithm import PeerState, RoundGenerator, scaled, zeros
 from grapevine.gossip.effects import Accumulate, Accumulated
 from grapevine.gossip.gossip_round import GossipAlgorithm, mix_with_neighbors
@@ -31,20 +29,19 @@ BETA = MU = 0.9
 
 
 class QGDSGDm(GossipAlgorithm):
-    name: ClassVar[str] = "qg-dsgdm"
-    sends_after_close: ClassVar[bool] = True
-    wire_dtypes: ClassVar[tuple[str, ...]] = ("fp32", "bf16", "fp16")
-    supports_varying_topology: ClassVar[bool] = True
-    plain_sgd: ClassVar[bool] = True
-    saved_attributes: ClassVar[tuple[str, ...]] = ("momentum",)
+    name = "qg-dsgdm"
+    sends_after_close = True
+    wire_dtypes = ("fp32", "bf16", "fp16")
+    supports_varying_topology = True
+    plain_sgd = True
+    saved_attributes = ("momentum",)
 
     def __init__(self, state: PeerState) -> None:
         super().__init__(state)
         self.momentum = zeros(state.num_parameters)
 
     def round(self, plan: RoundPlan) -> RoundGenerator:
-        done = yield Accumulate()
-        assert isinstance(done, Accumulated)
+        done: Accumulated = yield Accumulate()
         state, momentum = self.state, self.momentum
         params = state.params[: momentum.numel()]
         state.end_round(plan.round)

@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from secrets import token_bytes
-from typing import ClassVar, Final
+from typing import Final
 
 import torch
 from torch import Tensor
@@ -21,7 +21,6 @@ from torch import Tensor
 from grapevine.gossip import relay_message
 from grapevine.gossip.algorithm import Algorithm, PeerState, RoundGenerator, Update
 from grapevine.gossip.broadcast import ORIGIN_BYTES, Broadcast, Data
-from grapevine.gossip.delivery import Delivery
 from grapevine.gossip.effects import Accumulate, Accumulated, Publish
 from grapevine.gossip.relay_message import ModelChange
 from grapevine.gossip.relay_rule import Arrived, Relay, VectorSizes
@@ -33,11 +32,10 @@ MAX_WAITING_MESSAGES: Final = 64
 
 
 class RelaySGD(Algorithm):
-    name: ClassVar[str] = "relay"
-    delivery: ClassVar[Delivery] = Delivery.EDGE_ATOMIC
-    sends_after_close: ClassVar[bool] = False
-    has_rounds: ClassVar[bool] = False
-    saved_attributes: ClassVar[tuple[str, ...]] = ("origins",)
+    name = "relay"
+    sends_after_close = False
+    has_rounds = False
+    saved_attributes = ("origins",)
 
     def __init__(self, state: PeerState) -> None:
         super().__init__(state)
@@ -51,10 +49,7 @@ class RelaySGD(Algorithm):
         self._early_changes: Tensor | None = None  # the sum of the changes that are not in the model yet
 
     def _receive(self, message: Data) -> bool:
-        """Store a message of another peer until the current batch has ended. Return whether the message is valid.
-
-        The event loop calls this method, also while `round` runs on another thread.
-        """
+        """Store a message until the batch has ended, and return whether it is valid. `round` may run on another thread meanwhile."""
         change = relay_message.decode(message.body, self.relay.layout)
         if change is None:
             return False
@@ -62,8 +57,7 @@ class RelaySGD(Algorithm):
         return True
 
     def take_arrived(self) -> Arrived:
-        """Return the messages of other peers that have arrived since the last call. Their changes are not in the model yet. Remove them
-        from the queue."""
+        """Remove and return the messages whose changes are not in the model yet."""
         return [self._arrived.popleft() for _ in range(len(self._arrived))]  # more messages may arrive during this line
 
     def free_memory(self) -> None:
@@ -75,28 +69,20 @@ class RelaySGD(Algorithm):
 
     @property
     def origins(self) -> dict[str, list[float]]:
-        """For each process that has sent messages: how many of them are in this model, and the progress of that process. The key is its
-        random id, the origin."""
+        """For each origin: how many of its messages are in this model, and its progress."""
         relay = self.relay
         return {origin.hex(): [number, relay.progress.get(origin, 0.0)] for origin, number in relay.applied.items()}
 
     @origins.setter
     def origins(self, value: dict[str, list[float]]) -> None:
-        relay = self.relay
-        state_by_origin = {
-            bytes.fromhex(origin): (int(number), float(progress)) for origin, (number, progress) in value.items()
-        }
-        if any(
-            len(o) != ORIGIN_BYTES or number < 0 or not 0 <= at < math.inf
-            for o, (number, at) in state_by_origin.items()
-        ):
+        applied = {bytes.fromhex(origin): int(number) for origin, (number, _) in value.items()}
+        progress = {bytes.fromhex(origin): float(samples) for origin, (_, samples) in value.items()}
+        if not all(len(o) == ORIGIN_BYTES and applied[o] >= 0 and 0 <= progress[o] < math.inf for o in applied):
             raise ValueError("invalid origins")
-        relay.applied = {origin: number for origin, (number, _) in state_by_origin.items()}
-        relay.progress = {origin: progress for origin, (_, progress) in state_by_origin.items()}
+        self.relay.applied, self.relay.progress = applied, progress
 
     def model_to_share(self) -> Tensor:
-        """Return the part of the model that is equal on all peers which have received the same messages. It does not contain the changes
-        that this peer has not sent."""
+        """Return the model without the unsent changes. It is equal on all peers that have received the same messages."""
         model = self.state.params - self.relay.pending
         return model if self._early_changes is None else model.add_(self._early_changes)
 
@@ -125,8 +111,7 @@ class RelaySGD(Algorithm):
 
     def round(self, plan: RoundPlan) -> RoundGenerator:
         state, x = self.state, self.state.params
-        done = yield Accumulate()
-        assert isinstance(done, Accumulated)
+        done: Accumulated = yield Accumulate()
         if not done.num_samples:
             return Update(done)
         self._before.copy_(x)

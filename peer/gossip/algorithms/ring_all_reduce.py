@@ -11,8 +11,6 @@ of gradients. With the weighting `samples`, x <- x + sum D / N, because a peer t
 
 from __future__ import annotations
 
-from typing import ClassVar
-
 from grapevine.gossip.algorithm import RoundGenerator, Update, scaled
 from grapevine.gossip.effects import Accumulate, Accumulated
 from grapevine.gossip.ring import RingAlgorithm
@@ -20,19 +18,16 @@ from grapevine.topology import RoundPlan
 
 
 class RingAllReduce(RingAlgorithm):
-    name: ClassVar[str] = "ring-all-reduce"
+    name = "ring-all-reduce"
 
     def round(self, plan: RoundPlan) -> RoundGenerator:
-        answer = yield Accumulate()
-        assert isinstance(answer, Accumulated)
-        state, done = self.state, answer
-
-        by_samples = state.weighting == "samples"
+        done: Accumulated = yield Accumulate()
+        state, by_samples = self.state, self.state.weighting == "samples"
         own_displacement = done.displacement
         sums = done.grad_sum if own_displacement is None else own_displacement
         if own_displacement is None and not by_samples and done.num_samples:
             sums = scaled(sums, 1.0 / done.num_samples)
-        total, weight = yield from self.sum(sums, done.num_samples if by_samples else float(done.num_samples > 0))
+        total, weight = yield from self.sum(sums, done)
 
         num_members = len(self.ring.view.members)
         if weight == 0:

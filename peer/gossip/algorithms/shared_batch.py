@@ -7,13 +7,11 @@ The protocol is in peer/sharing. The result is that of one machine, only sooner.
 from __future__ import annotations
 
 import math
-from typing import ClassVar
 
 import torch
 from torch import Tensor
 
-from grapevine.gossip.algorithm import Algorithm, PeerState, RoundGenerator, ScheduleOptions, Update
-from grapevine.gossip.delivery import Delivery
+from grapevine.gossip.algorithm import Algorithm, Delivery, PeerState, RoundGenerator, ScheduleOptions, Update
 from grapevine.gossip.effects import Accumulated, AddUp, BatchGradient, ComputePart, MakeSteps
 from grapevine.topology import FixedSchedule, RoundPlan, Schedule, build
 
@@ -23,13 +21,13 @@ class SharedBatch(Algorithm):
 
     position: how many samples all batches so far had, including those that were dropped. Every peer has the same number."""
 
-    name: ClassVar[str] = "shared-batch"
-    delivery: ClassVar[Delivery] = Delivery.EVERY_MESSAGE
-    sends_after_close: ClassVar[bool] = False
-    sums_gradients: ClassVar[bool] = True
-    has_rounds: ClassVar[bool] = False
-    shares_batches: ClassVar[bool] = True
-    saved_attributes: ClassVar[tuple[str, ...]] = ("position",)
+    name = "shared-batch"
+    delivery = Delivery.EVERY_MESSAGE
+    sends_after_close = False
+    sums_gradients = True
+    has_rounds = False
+    shares_batches = True
+    saved_attributes = ("position",)
 
     def __init__(self, state: PeerState) -> None:
         super().__init__(state)
@@ -42,11 +40,9 @@ class SharedBatch(Algorithm):
 
     def round(self, plan: RoundPlan) -> RoundGenerator:
         state = self.state
-        done = yield ComputePart(self.position, state.batch_size)
-        assert isinstance(done, Accumulated)
+        done: Accumulated = yield ComputePart(self.position, state.batch_size)
         weight = self._weight(done.num_samples)
-        batch = yield AddUp(self._mean_gradient(done), weight)
-        assert isinstance(batch, BatchGradient)
+        batch: BatchGradient = yield AddUp(self._mean_gradient(done), weight)
         if batch.weight:
             state.optimizer.step(batch.gradient, state.samples_clock)
         state.samples_clock += round(batch.weight)
@@ -82,6 +78,5 @@ class ScriptSteps(SharedBatch):
     """Shared batches for a training loop in another process, which has the model and makes the steps."""
 
     def round(self, plan: RoundPlan) -> RoundGenerator:
-        done = yield MakeSteps()
-        assert isinstance(done, Accumulated)
+        done: Accumulated = yield MakeSteps()
         return Update(done if done.loss_sum else done._replace(loss_sum=math.nan))  # most loops report no loss

@@ -12,22 +12,20 @@ With alpha = 1 and beta = 0, the method is local SGD.
 The code stores v = -lr u. This gives the same steps, also if the learning rate changes between rounds: v <- beta lr(k) / lr(k-1) v + D and
 x <- x + alpha v. Any `--optimizer` can make the local steps. It keeps its state from round to round.
 
-peer/gossip/outer_round.py describes traffic and memory.
+`OuterAlgorithm` describes traffic and memory.
 """
 
 from __future__ import annotations
 
-from typing import ClassVar
-
 from torch import Tensor
 
 from grapevine.gossip.algorithm import PeerState
-from grapevine.gossip.outer_round import OuterAlgorithm
+from grapevine.gossip.ring import OuterAlgorithm
 
 
 class SlowMo(OuterAlgorithm):
-    name: ClassVar[str] = "slowmo"
-    saved_attributes: ClassVar[tuple[str, ...]] = (*OuterAlgorithm.saved_attributes, "_last_rate")
+    name = "slowmo"
+    saved_attributes = (*OuterAlgorithm.saved_attributes, "_last_rate")
 
     def __init__(self, state: PeerState) -> None:
         super().__init__(state)

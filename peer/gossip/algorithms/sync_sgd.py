@@ -31,16 +31,24 @@ worker, and the sum).
 
 from __future__ import annotations
 
-from collections.abc import Generator, Mapping
-from typing import ClassVar
+from collections.abc import Mapping
 
 from torch import Tensor
 
 from grapevine import methods
-from grapevine.gossip.algorithm import ParameterServerAlgorithm, PeerState, RoundBroken, RoundGenerator, Update, zeros
+from grapevine.gossip.algorithm import (
+    ParameterServerAlgorithm,
+    PeerState,
+    RoundBroken,
+    RoundGenerator,
+    Update,
+    copy_model,
+    read_count,
+    write_clock,
+    zeros,
+)
 from grapevine.gossip.closing import CloseReason
-from grapevine.gossip.counts import copy_model, read_count, write_clock
-from grapevine.gossip.effects import Accumulate, Accumulated, Answer, Effect, Exchange, Gather, Inbox, Reply
+from grapevine.gossip.effects import Accumulate, Accumulated, Effects, Exchange, Gather, Inbox, Reply
 from grapevine.gossip.gossip_round import accumulate_during
 from grapevine.topology import RoundPlan
 
@@ -52,9 +60,9 @@ NO_WORK = Accumulated(zeros(0), 0, 0, 0.0, (), str(CloseReason.MISSED))
 
 class SyncSGD(ParameterServerAlgorithm):
     options: methods.SyncSGDOptions
-    name: ClassVar[str] = "sync-sgd"
-    sends_after_close: ClassVar[bool] = True
-    sums_gradients: ClassVar[bool] = True
+    name = "sync-sgd"
+    sends_after_close = True
+    sums_gradients = True
 
     def __init__(self, state: PeerState) -> None:
         super().__init__(state)
@@ -79,16 +87,13 @@ class SyncSGD(ParameterServerAlgorithm):
         if self._model_round is None:
             self._model_round = plan.round
         if self._model_round == plan.round:
-            answer = yield Accumulate()
-            assert isinstance(answer, Accumulated)
-            done = answer
+            done = yield Accumulate()
         if done.num_samples and self._is_usable(done):
             self._message[:-1].copy_(_contribution(done))
             self._message[-1] = done.num_samples
         else:
             self._message.zero_()
-        inbox = yield Exchange(0, {self._server: self._message}, {self._server: self._sizes[1]}, atomic=False)
-        assert isinstance(inbox, Inbox)
+        inbox: Inbox = yield Exchange(0, {self._server: self._message}, {self._server: self._sizes[1]}, atomic=False)
         for reason in inbox.lost.values():
             if reason not in REASONS_TO_CONTINUE:
                 raise RoundBroken(self._server, reason, needs="its parameter server")
@@ -103,8 +108,7 @@ class SyncSGD(ParameterServerAlgorithm):
         return Update(done.without_samples(), inbox.lost, len(inbox.vectors), dropped=done.num_samples)
 
     def _read_answer(self, message: Tensor, round: int) -> bool:
-        """Copy the new model and the number of samples in all updates from the server's answer. Return whether the server has used the
-        gradient of this peer."""
+        """Copy the model and the sample clock from the server's answer. Return whether it has used the gradient of this peer."""
         state, d = self.state, self.state.params.numel()
         state.samples_clock = copy_model(self._server, message, state.params)
         self._model_round = round + 1
@@ -127,22 +131,14 @@ class SyncSGD(ParameterServerAlgorithm):
         used = self._step(self._select(done, valid))
         divisor = self._divisor(used, state.samples_clock - previous_clock)
         self._message[: state.params.numel()].copy_(state.params)
-        reply_result = yield Reply(
-            dict.fromkeys((j for j in plan.neighbors if j in received or j not in lost), self._message)
-        )
-        assert isinstance(reply_result, Inbox)
+        reply_result: Inbox = yield Reply({j: self._message for j in plan.neighbors if j in received or j not in lost})
         lost.update(reply_result.lost)
         if used[state.peer] or not done.num_samples:
             return Update(done, lost, len(valid), divisor=divisor)
         return Update(done.without_samples(), lost, len(valid), dropped=done.num_samples)
 
     def _divisor(self, used: Tensor, num_samples: int) -> float:
-        """Return the number by which the sum of all contributions to a step was divided, for `Update.divisor`. It is a number of batches or
-        of steps.
-
-        used: [N], 1 for each peer whose work is in the step.
-        num_samples: how many samples are in the step.
-        """
+        """Return `Update.divisor` for a step with so many samples. used [N]: 1 for each peer whose work is in the step."""
         state = self.state
         if state.weighting == "peers":
             return float(used.sum()) or 1.0
@@ -150,19 +146,13 @@ class SyncSGD(ParameterServerAlgorithm):
 
     def _gather(
         self, expected: Mapping[int, int], done: Accumulated, lost: dict[int, str]
-    ) -> Generator[Effect, Answer, Mapping[int, Tensor]]:
-        """Wait for the gradients of the workers, and return them in the order of arrival. Workers that were lost meanwhile are added to
-        `lost`.
-
-        With backup workers, the method returns as soon as it has enough gradients. Otherwise it waits for all workers.
-        expected: the number of elements that each worker sends. done: the gradient of the server itself.
-        """
+    ) -> Effects[Mapping[int, Tensor]]:
+        """Return the gradients of all workers, or with backup workers just enough, in the order of arrival. Add lost workers to `lost`."""
         backups = self.options.backup_workers
         needed = self._num_gradients - (done.num_samples > 0 and self._is_usable(done))
         num_awaited = needed
         while True:
-            inbox = yield Gather(expected, num_awaited if backups else None)
-            assert isinstance(inbox, Inbox)
+            inbox: Inbox = yield Gather(expected, num_awaited if backups else None)
             lost.update(inbox.lost)
             expected = {j: size for j, size in expected.items() if j not in lost}
             num_empty = sum(float(sent[-1]) == 0 for sent in inbox.vectors.values())
@@ -176,11 +166,7 @@ class SyncSGD(ParameterServerAlgorithm):
         return not self.options.backup_workers or done.num_samples >= state.batch_size * state.local_steps
 
     def _select(self, done: Accumulated, valid: Mapping[int, tuple[Tensor, int]]) -> dict[int, tuple[Tensor, int]]:
-        """Choose the gradients that are used for the common step. Return for each chosen peer its vector [d] and the number of samples in
-        it.
-
-        done: the work of the server itself. valid: all valid gradients of workers, in the order of arrival.
-        """
+        """Return (vector [d], number of samples) for each peer whose work is used. done: that of the server. valid: that of the workers."""
         received = [(j, vector, count) for j, (vector, count) in valid.items() if count]
         if done.num_samples and self._is_usable(done):
             received.insert(0, (self.state.peer, _contribution(done), done.num_samples))
@@ -189,8 +175,7 @@ class SyncSGD(ParameterServerAlgorithm):
         return {j: (vector, count) for j, vector, count in sorted(received, key=lambda row: row[0])}
 
     def _step(self, selected: Mapping[int, tuple[Tensor, int]]) -> Tensor:
-        """Make the common step of all peers with the chosen gradients, and write the numbers that the server's answer contains besides the
-        model. Return a vector [N]: 1 for each peer whose gradient was used, 0 for the others."""
+        """Make the step, and write the numbers of the answer. Return [N]: 1 for each peer whose gradient was used."""
         state, d = self.state, self.state.params.numel()
         total, metadata = self._message[:d], self._message[d:].zero_()
         total.zero_()
