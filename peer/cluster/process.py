@@ -26,7 +26,7 @@ from grapevine.loop.gradient_process import lower_priority
 from grapevine.scenario import Scenario
 from grapevine.transport.grpc import GrpcTransport
 from grapevine.transport.grpc_channel import listen_error
-from grapevine.transport.streams import SlowNetwork
+from grapevine.transport.message_stream import SlowNetwork
 
 try:
     import resource

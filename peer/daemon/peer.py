@@ -141,7 +141,7 @@ class Peer:
                 self.runner,
                 self.snapshots,
                 self.transport,
-                can_rest=not parts.algorithm.state.different_data,  # otherwise, steps would lose the data of resting peers
+                can_rest=not parts.algorithm.state.different_data,  # steps would lose the data of resting peers
                 min_samples=parts.min_samples,
                 is_local=is_local(config.listen) and parts.scenario.network is None,
             )
@@ -220,8 +220,7 @@ class Peer:
         return self.summary()
 
     def request_stop(self, reason: str, *, is_complete: bool = False, has_failed: bool = False) -> None:
-        """End the training soon, and leave the run. is_complete: whether it has reached its goal. has_failed: whether the reason is an
-        error."""
+        """End the training soon, and leave the run. is_complete: the goal is reached. has_failed: the reason is an error."""
         self._is_complete |= is_complete
         self._has_failed |= has_failed
         self._stop_requested.set()
@@ -269,24 +268,7 @@ class Peer:
         try:
             if task_steps is not None:
                 await task_steps.begin(len(control.coordination.ready()), is_late=self._joining.is_late)
-            limit = max_rounds(self.config, self.peer)
-            self._check_samples()  # a checkpoint may have reached this limit already
-            while (limit is None or control.round < limit) and not self.stop_reason:
-                self.control.neighbors.connect(control.round)
-                report = await self.runner.run_round()
-                if report is None:
-                    continue
-                self.metrics.round(report)
-                self.monitor.round(report)
-                self._log_refused(report)
-                if task_steps is not None:
-                    await task_steps.round_ended()
-                self._check_samples()
-                is_last = control.round == limit or bool(self.stop_reason)
-                await self.snapshots.between_rounds(self._checkpoints, is_last=is_last)
-                await self.snapshots.copy_if_behind()
-            if control.round == limit:
-                self._reach_limit(f"{control.round} rounds are done")
+            await self._run_rounds()
             self._raise_fatal()
         except Stopped:
             self._raise_fatal()
@@ -308,6 +290,26 @@ class Peer:
             await self._stop_trainer()
             # The trainer has computed the gradients of these samples, but no finished round contains them. Count them as abandoned.
             trainer.revoke(trainer.samples.applied - self.runner.totals.samples)
+
+    async def _run_rounds(self) -> None:
+        control, limit = self.control, max_rounds(self.config, self.peer)
+        self._check_samples()  # a checkpoint may have reached this limit already
+        while (limit is None or control.round < limit) and not self.stop_reason:
+            control.neighbors.connect(control.round)
+            report = await self.runner.run_round()
+            if report is None:
+                continue
+            self.metrics.round(report)
+            self.monitor.round(report)
+            self._log_refused(report)
+            if self.runner.task_steps is not None:
+                await self.runner.task_steps.round_ended()
+            self._check_samples()
+            is_last = control.round == limit or bool(self.stop_reason)
+            await self.snapshots.between_rounds(self._checkpoints, is_last=is_last)
+            await self.snapshots.copy_if_behind()
+        if control.round == limit:
+            self._reach_limit(f"{control.round} rounds are done")
 
     def _log_refused(self, report: RoundReport) -> None:
         """Log the vectors that have arrived from neighbours in this round, but were not used because they were damaged or too different."""

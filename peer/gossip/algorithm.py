@@ -115,8 +115,7 @@ RoundGenerator: TypeAlias = Effects[Update]
 class ScheduleOptions:
     """The input of `Algorithm.make_schedule`. own: the options that only this algorithm has.
 
-    varying: for a topology whose edges change from round to round, its schedule. `topology` is then the union of the edges of all
-    rounds."""
+    varying: the schedule of a topology whose edges change from round to round. `topology` then has the edges of all rounds."""
 
     topology: Topology
     seed: int
@@ -285,8 +284,7 @@ class ParameterServerAlgorithm(Algorithm):
 def mixing_weights(plan: RoundPlan, received: Mapping[int, object]) -> tuple[float, dict[int, float]]:
     """Return (the weight of this peer, the weights of the received vectors).
 
-    After a failed exchange, both peers add the weight of the other one to their own. So the matrix stays symmetric and doubly
-    stochastic."""
+    After a failed exchange, both peers add the weight of the other one to their own. So the matrix stays doubly stochastic."""
     kept = {j: w for j, w in zip(plan.neighbors, plan.weights, strict=True) if j in received}
     if len(kept) == len(plan.neighbors):
         return plan.self_weight, kept

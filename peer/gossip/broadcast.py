@@ -181,7 +181,6 @@ class Broadcast:
         self.counts: dict[bytes, int] = {origin: 0}
         self.links: dict[int, NeighborState] = {}
         self.copy_from: int | None = None
-        self.duplicates = 0
         self._apply = apply
         self._log: dict[tuple[bytes, int], bytes] = {}  # oldest first
         self._log_bytes = 0
@@ -311,11 +310,8 @@ class Broadcast:
         link.counts[origin] = max(link.counts.get(origin, 0), number)
         if self._parents.get(origin, link.peer) != link.peer or origin == self.origin:
             self._frames.append((link.peer, Prune(origin)))
-        if number <= have:
-            self.duplicates += 1
-            return
-        if number > have + 1 or origin == self.origin:
-            return  # the parent will send the missing messages
+        if number != have + 1 or origin == self.origin:
+            return  # it is a duplicate, or the parent will send the missing messages
         if not self._apply(message):
             raise InvalidFrame("it sent an invalid change")
         late = self._late.get(origin)

@@ -205,8 +205,7 @@ class Coordination:
 
     @property
     def is_undisturbed(self) -> bool:
-        """Whether all peers have trained from the beginning, and none is lost, has left or is suspected. This saves simulations much
-        work."""
+        """Whether all peers have trained from the beginning, and none is lost or suspected. This saves simulations much work."""
         members = self.members
         return members.all_train and len(members.held) == 1 and not members.own.broken_links and not self.suspects
 

@@ -123,15 +123,10 @@ class Gather(NamedTuple):
 
 
 class Reply(NamedTuple):
-    """Effect: reply to the peers from which a `Gather` receives vectors. Peer j receives the vector send[j] [k], even if its own vector has
-    not arrived.
+    """Effect: send each peer j of a `Gather` the vector send[j] [k], even if its own vector has not arrived.
 
-    The answer is an `Inbox` without vectors. Its `lost` contains the peers that have not received the reply. An atomic exchange with such a
-    peer counts on neither end.
-
-    waits: True: the answer comes when all vectors are sent, and the vectors must not change before. False: the answer comes at once, and
-    the vector send[j] must not change until peer j sends its next vector.
-    """
+    The answer is an `Inbox` without vectors. Its `lost` contains the peers that have not received the reply.
+    waits: whether the answer comes only when all vectors are sent. Otherwise send[j] must not change until peer j sends its next vector."""
 
     send: Mapping[int, Tensor]
     waits: bool = True

@@ -1,28 +1,10 @@
-"""One round of the gossip algorithms, which average models with neighbours. A round has two parts, in one or the other order: an optimizer
-step of the peer, and the mixing with its neighbours.
+"""The parts of a round of the gossip algorithms: an optimizer step of the peer, and the mixing with its neighbours, in either order.
 
-`gossip_round` is the round of D-PSGD and MATCHA (Lian et al. 2017, arXiv 1705.09056, algorithm 1). These two algorithms differ only in the
-plan, which contains the neighbours and their weights:
-
-    x_i(k+1) = W_ii x_i(k) + sum_j W_ij x_j(k) - lr * g_i(k)
-
-g_i(k) is the gradient at x_i(k), before mixing. So peers exchange x_i(k) while they compute the gradient. With local steps, the trainer
-makes the steps and returns the changed model y. The last term is then y - x_i(k).
-
-`adapt_then_combine` makes the step before the mixing. Other algorithms combine the functions at the end of this file in their own way.
-
-**Formats** (option --wire-dtype). W are the mixing weights of the round. Q(x) is the vector x after encoding and decoding, which changes it
-a little.
+The mixing depends on `--wire-dtype`. W are the weights of the round, and Q(x) is the vector x after encoding and decoding:
 
     fp32         x_i <- W_ii x_i + sum_j W_ij x_j
-    bf16, fp16   x_i <- x_i + sum_j W_ij (Q(x_j) - Q(x_i)). The own vector is rounded, too. So one end of an edge adds what the other end
-                 subtracts, and the mean of all peers does not change, except for float32 rounding.
-    int8, top-k  CHOCO-SGD (Koloskova, Stich, Jaggi 2019, arXiv 1902.00340; Koloskova, Lin, Stich, Jaggi 2019, arXiv 1907.09356). It sends
-                 only the changes of a vector. Here, each edge has its own copies of the two vectors (replicas.py), and not each peer.
-
-A peer decodes a received vector in pieces that fit into the processor's cache, compares them with its own vector (outliers.py), and adds
-them.
-"""
+    bf16, fp16   x_i <- x_i + sum_j W_ij (Q(x_j) - Q(x_i)). One end of an edge adds what the other subtracts, so the mean is kept.
+    int8, top-k  only the changes of a vector are sent, as in CHOCO-SGD (replicas.py)"""
 
 from __future__ import annotations
 

@@ -1,9 +1,7 @@
 """Ring all-reduce: the peers add up their vectors along a ring, and all of them get the sum. Also the base classes of its algorithms.
 
-The present peers (members) form the ring in the order of their numbers. Before the sum, they agree on a view, which is the set of members
-(views.py). If a member is lost during a sum, the others repeat the sum in the next view, with the same vectors. Below, N is the number of
-members of the view, and i is the position of a peer in it. All peers end with the same bits, because each element is summed in a fixed
-order that does not depend on the order of arrival.
+The N members of a view form the ring in the order of their numbers, and i is a position in it. If a member is lost, the others repeat the
+sum in the next view, with the same vectors. All peers end with the same bits, because each element is summed in a fixed order.
 
 **Large vectors** are divided into shards (Patarasu & Yuan 2009). Each peer sends to the next one and receives from the previous one. The
 vector [d + 1] contains the sums and then the weight. It has N shards. The first phase, reduce-scatter, takes N - 1 steps. After them, peer

@@ -28,8 +28,8 @@ from grapevine.transport.handshake import (
 )
 from grapevine.transport.handshake import Identity as Identity
 from grapevine.transport.link import Link
+from grapevine.transport.message_stream import MessageStream, SlowNetwork, SlowStream, StreamClosed
 from grapevine.transport.records import to_wire
-from grapevine.transport.streams import MessageStream, SlowNetwork, SlowStream, StreamClosed
 from grapevine.wire import gossip_pb2 as wire
 
 if TYPE_CHECKING:

@@ -18,7 +18,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from grapevine.transport.streams import MessageStream
+from grapevine.transport.message_stream import MessageStream
 from grapevine.wire import gossip_pb2 as wire
 
 MAX_QUEUED: Final = 1024

@@ -34,8 +34,8 @@ from grapevine.transport.exchange import byte_view
 from grapevine.transport.grpc_channel import listen_error, open_channel, refusal_of, server_credentials, server_options
 from grapevine.transport.handshake import Handshake, Identity
 from grapevine.transport.local import LocalConnection, LocalSocket, connect_local
+from grapevine.transport.message_stream import Bytes, SlowNetwork, StreamClosed
 from grapevine.transport.records import to_wire, valid_members
-from grapevine.transport.streams import Bytes, SlowNetwork, StreamClosed
 from grapevine.wire import gossip_pb2 as wire
 
 CONTROL: Final = f"/{PACKAGE_SERVICE}/Control"

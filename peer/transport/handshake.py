@@ -15,7 +15,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from grapevine.certificates import peer_name
-from grapevine.transport.streams import Bytes
+from grapevine.transport.message_stream import Bytes
 from grapevine.wire import gossip_pb2 as wire
 
 PROTOCOL: Final = 10

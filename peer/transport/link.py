@@ -33,8 +33,8 @@ from grapevine.transport.codec import HEADER_BYTES, ExchangeKey, Frame, Malforme
 from grapevine.transport.control import ControlSender, Traffic
 from grapevine.transport.exchange import ExchangeHandle, LossReason
 from grapevine.transport.handshake import Handshake, parse_control
+from grapevine.transport.message_stream import MessageStream, StreamClosed
 from grapevine.transport.records import from_wire
-from grapevine.transport.streams import MessageStream, StreamClosed
 from grapevine.wire import gossip_pb2 as wire
 
 if TYPE_CHECKING:

@@ -27,7 +27,7 @@ from typing import Any, Final
 
 from grapevine.transport.codec import FRAME_BYTES, HEADER_BYTES
 from grapevine.transport.handshake import MAX_CONTROL_BYTES
-from grapevine.transport.streams import Bytes, StreamClosed
+from grapevine.transport.message_stream import Bytes, StreamClosed
 
 CAN_SHARE: Final = hasattr(os, "memfd_create")
 #: How long a peer waits until the other one has opened its segment.

@@ -12,7 +12,7 @@ import torch
 
 from grapevine.transport import base
 from grapevine.transport.base import FLUSH_SECONDS
-from grapevine.transport.streams import MessageStream
+from grapevine.transport.message_stream import MessageStream
 from tests.daemon.rig import Rig, config
 from tests.transport.memory import MemoryNetwork, MemoryStream
 

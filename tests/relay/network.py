@@ -62,6 +62,7 @@ class Network:
         self._next_ticks: dict[bytes, float] = {}
         self.copies_missing_states = False
         self.num_copies = 0
+        self.duplicates = 0  # how many messages arrived at a process that had them already
         self.silent_links: set[frozenset[int]] = set()
 
     def at(self, time: float, callback: Callable[[], None]) -> None:
@@ -146,7 +147,9 @@ class Network:
             if self.up.get(frozenset((i, j))) == link_id:
                 frame = decode(data)
                 assert frame is not None
-                self.nodes[j].broadcast.receive(i, frame, self.now)
+                broadcast = self.nodes[j].broadcast
+                self.duplicates += isinstance(frame, Data) and frame.number <= broadcast.counts.get(frame.origin, 0)
+                broadcast.receive(i, frame, self.now)
                 self.flush(j)
 
         return deliver
@@ -163,9 +166,6 @@ class Network:
             self.now = max(self.now, event.at)
             event.callback()
         self.now = until
-
-    def duplicates(self) -> int:
-        return sum(node.broadcast.duplicates for node in self.nodes.values())
 
     def steps(self, begin: float, end: float, every: float, publishers: Iterable[int]) -> None:
         """Let each of these processes publish a message about every `every` seconds, from time `begin` to time `end`."""

@@ -51,7 +51,7 @@ def test_every_process_receives_every_message_once() -> None:
     network.run(5.0)
     assert_equal(network)
     published = sum(next(iter(network.nodes.values())).broadcast.counts.values())
-    assert network.duplicates() == 0
+    assert network.duplicates == 0
     assert network.sent[Data] == 7 * published
 
 
@@ -110,10 +110,10 @@ def test_states_are_equal_after_random_faults(seed: int) -> None:
     assert_equal(network)
     network.steps(25.0, 28.0, 0.1, network.nodes)
     network.run(26.5)  # the first messages may still travel on the old paths
-    before = network.duplicates()
+    before = network.duplicates
     network.run(30.0)
     assert_equal(network)
-    assert network.duplicates() == before
+    assert network.duplicates == before
 
 
 def test_a_process_that_was_disconnected_for_too_long_copies_a_state() -> None:

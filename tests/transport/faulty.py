@@ -12,7 +12,7 @@ import random
 from dataclasses import dataclass, field
 
 from grapevine.transport.codec import FRAME_BYTES, ExchangeKey, Frame, decode, encode_header
-from grapevine.transport.streams import Bytes, MessageStream
+from grapevine.transport.message_stream import Bytes, MessageStream
 from tests.transport.memory import MemoryStream
 
 

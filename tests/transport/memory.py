@@ -16,7 +16,7 @@ from grapevine.transport.base import Listener, Transport
 from grapevine.transport.client import PeerClient, PeerUnreachable
 from grapevine.transport.grpc import PeerService
 from grapevine.transport.handshake import Handshake, Identity
-from grapevine.transport.streams import Bytes, MessageStream, StreamClosed
+from grapevine.transport.message_stream import Bytes, MessageStream, StreamClosed
 from grapevine.wire.gossip_pb2 import StatusReply
 
 HELLO_SECONDS: Final = 5.0

@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from grapevine.transport.streams import SlowNetwork, SlowStream
+from grapevine.transport.message_stream import SlowNetwork, SlowStream
 from tests.transport.memory import memory_stream
 
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from grapevine.transport.base import Identity
 from grapevine.transport.handshake import PROTOCOL, Refusal, check_hello, check_protocol, parse_control
-from grapevine.transport.streams import StreamClosed
+from grapevine.transport.message_stream import StreamClosed
 from grapevine.wire import gossip_pb2 as wire
 from tests.transport.memory import MemoryNetwork, memory_stream
 

@@ -32,7 +32,7 @@ from grapevine.transport.local import (
     LocalSocket,
     connect_local,
 )
-from grapevine.transport.streams import SlowNetwork, StreamClosed
+from grapevine.transport.message_stream import SlowNetwork, StreamClosed
 
 from .proxy import Proxy
 from .rig import KEYRING, PATIENCE_SECONDS, Member, Recorder, Rig, StubService, identity, loss_reasons

@@ -20,7 +20,7 @@ from grapevine.gossip.ring import RingAlgorithm
 from grapevine.gossip.round import RoundReport
 from grapevine.sharing.planning import RETRY_COST
 from grapevine.statistics.figures import PeerSummary
-from grapevine.transport.streams import MessageStream, SlowNetwork, SlowStream
+from grapevine.transport.message_stream import MessageStream, SlowNetwork, SlowStream
 from tests.transport.faulty import FaultyStream, FaultyWiring
 from tests.transport.memory import MemoryNetwork, MemoryStream, MemoryTransport
 from tests.virtual.loop import Process, VirtualLoop

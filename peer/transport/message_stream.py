@@ -1,5 +1,4 @@
-"""`MessageStream`: messages to and from another peer, over any kind of connection. `SlowStream` adds the delays of a slow network to
-one."""
+"""`MessageStream`: messages to and from another peer, over any kind of connection. `SlowStream` emulates a slow network on one."""
 
 from __future__ import annotations
 
