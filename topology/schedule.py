@@ -10,7 +10,7 @@ import json
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 import numpy as np
 
@@ -138,44 +138,32 @@ def partners_in(pairs: Iterable[Edge]) -> dict[int, int]:
     return {i: j for pair in pairs for i, j in (pair, pair[::-1])}
 
 
-class FixedLinks:
-    """The part of a `Schedule` whose connections stay the same in all rounds."""
-
-    if TYPE_CHECKING:
-
-        @property
-        def topology(self) -> Topology: ...
-
-    def control_graph(self, round: int) -> Topology:
-        return self.topology
-
-    def links(self, round: int, peer: int) -> tuple[int, ...]:
-        return self.topology.neighbors(peer)
-
-
 @dataclass(frozen=True)
-class _OnTopology(FixedLinks):
-    topology: Topology
-
-    @property
-    def num_peers(self) -> int:
-        return self.topology.num_peers
-
-
-@dataclass(frozen=True)
-class FixedSchedule(_OnTopology):
+class FixedSchedule:
     """A schedule in which the peers have the same neighbours in every round, with Metropolis weights."""
+
+    topology: Topology
 
     @cached_property
     def _first_plans(self) -> dict[int, RoundPlan]:
         """The plans that were requested so far, by peer. A peer needs only its own, so the whole mixing matrix is never computed."""
         return {}
 
+    @property
+    def num_peers(self) -> int:
+        return self.topology.num_peers
+
     def plan(self, round: int, peer: int) -> RoundPlan:
         first = self._first_plans.get(peer)
         if first is None:
             first = self._first_plans[peer] = make_plan(0, peer, metropolis_row(self.topology, peer))
         return RoundPlan(round, peer, first.neighbors, first.weights, first.self_weight)
+
+    def control_graph(self, round: int) -> Topology:
+        return self.topology
+
+    def links(self, round: int, peer: int) -> tuple[int, ...]:
+        return self.topology.neighbors(peer)
 
     def digest(self) -> str:
         return digest_of("fixed", self.topology.digest())
@@ -242,11 +230,12 @@ def _random_graph(schedule: RandomGraphSchedule, number: int) -> Topology:
 
 
 @dataclass(frozen=True)
-class MatchaSchedule(_OnTopology):
+class MatchaSchedule:
     """The schedule of MATCHA (matcha.py). The constructor raises TopologyError for an invalid budget.
 
     With B_j(k) = 1 if matching j is active in round k, and 0 otherwise, the mixing matrix is W(k) = I - alpha sum_j B_j(k) L_j."""
 
+    topology: Topology
     budget: float
     seed: int = 0
 
@@ -265,10 +254,20 @@ class MatchaSchedule(_OnTopology):
         """Return the indices of the matchings that are active in this round."""
         return _active(self.seed, round, self.solution.activation_probabilities)
 
+    @property
+    def num_peers(self) -> int:
+        return self.topology.num_peers
+
     def plan(self, round: int, peer: int) -> RoundPlan:
         active = self.active(round)
         partners = [self._partner[j][peer] for j in active if peer in self._partner[j]]
         return make_plan(round, peer, dict.fromkeys(partners, self.solution.alpha), active)
+
+    def control_graph(self, round: int) -> Topology:
+        return self.topology
+
+    def links(self, round: int, peer: int) -> tuple[int, ...]:
+        return self.topology.neighbors(peer)
 
     def digest(self) -> str:
         solution = self.solution
@@ -319,14 +318,19 @@ def _active(seed: int, round: int, probabilities: tuple[float, ...]) -> tuple[in
 
 
 @dataclass(frozen=True)
-class PairSchedule(_OnTopology):
+class PairSchedule:
     """A schedule for algorithms without common rounds: after each batch, a peer averages its vector with one random neighbour.
 
     In its own round k, peer i chooses a random neighbour of higher id. Peers without such a neighbour choose nobody, and are only chosen by
     others. So a peer waits only for peers of higher id, and peers can never wait for each other in a circle (a deadlock).
     """
 
+    topology: Topology
     seed: int
+
+    @property
+    def num_peers(self) -> int:
+        return self.topology.num_peers
 
     def plan(self, round: int, peer: int) -> RoundPlan:
         neighbors = self.topology.neighbors(peer)
@@ -336,6 +340,12 @@ class PairSchedule(_OnTopology):
         chosen = higher.pop(int(stable_uniform(self.seed, "pair", peer, round) * len(higher)))
         higher.sort(key=lambda j: stable_uniform(self.seed, "instead", peer, round, j))
         return RoundPlan(round, peer, (chosen,), (0.5,), 0.5, alternatives=tuple(higher), requesters=lower)
+
+    def control_graph(self, round: int) -> Topology:
+        return self.topology
+
+    def links(self, round: int, peer: int) -> tuple[int, ...]:
+        return self.topology.neighbors(peer)
 
     def digest(self) -> str:
         return digest_of("pairs", self.topology.digest(), self.seed)

@@ -20,7 +20,7 @@ from typing import Protocol
 from grapevine.topology.base_graph import base_graph
 from grapevine.topology.graph import Matching, Topology, TopologyError, build, check_num_peers
 from grapevine.topology.randomness import stable_seed, stable_uniform
-from grapevine.topology.schedule import FixedLinks, RoundPlan, Schedule, digest_of, make_plan, partners_in
+from grapevine.topology.schedule import RoundPlan, Schedule, digest_of, make_plan, partners_in
 
 
 class VaryingSchedule(Schedule, Protocol):
@@ -52,7 +52,7 @@ def build_varying(name: str, num_peers: int, *, seed: int = 0, k: int | None = N
 
 
 @dataclass(frozen=True)
-class PeriodicSchedule(FixedLinks):
+class PeriodicSchedule:
     """A schedule that repeats a sequence of graphs. In round k, the edges are rounds[k mod len(rounds)], as (i, j, weight)."""
 
     name: str
@@ -65,7 +65,7 @@ class PeriodicSchedule(FixedLinks):
         return len(self.rounds)
 
     @cached_property
-    def topology(self) -> Topology:
+    def _union(self) -> Topology:
         edges = {(i, j) for weights in self.rounds for i, j, _ in weights}
         return Topology(self.name, self.num_peers, tuple(sorted(edges)))
 
@@ -83,12 +83,18 @@ class PeriodicSchedule(FixedLinks):
     def plan(self, round: int, peer: int) -> RoundPlan:
         return self._plans[round % len(self.rounds)][peer]._replace(round=round)
 
+    def control_graph(self, round: int) -> Topology:
+        return self._union
+
+    def links(self, round: int, peer: int) -> tuple[int, ...]:
+        return self._union.neighbors(peer)
+
     def digest(self) -> str:
         return digest_of("periodic", self.num_peers, self.rounds)
 
 
 @dataclass(frozen=True)
-class EquiDynSchedule(FixedLinks):
+class EquiDynSchedule:
     """A schedule in which each peer exchanges with at most one other peer in a round: OU-EquiDyn with eta = 1/2 (Song, Li, Jin, Shi, Yan,
     Yin, Yuan 2022, arXiv 2210.07881).
 
@@ -133,7 +139,7 @@ class EquiDynSchedule(FixedLinks):
         return 1 - 4 * w * (1 - w) * slowest / len(self.basis)
 
     @cached_property
-    def topology(self) -> Topology:
+    def _union(self) -> Topology:
         n = self.num_peers
         edges = {(min(i, j), max(i, j)) for i in range(n) for u in self.basis if (j := (i + u) % n) != i}
         return Topology(self.name, n, tuple(sorted(edges)))
@@ -145,6 +151,12 @@ class EquiDynSchedule(FixedLinks):
     def plan(self, round: int, peer: int) -> RoundPlan:
         partner = _equidyn_round(self.num_peers, self.basis, self.seed, round)[1].get(peer)
         return make_plan(round, peer, {} if partner is None else {partner: self.weight})
+
+    def control_graph(self, round: int) -> Topology:
+        return self._union
+
+    def links(self, round: int, peer: int) -> tuple[int, ...]:
+        return self._union.neighbors(peer)
 
     def digest(self) -> str:
         return digest_of("equidyn", self.num_peers, self.basis, self.seed)
@@ -185,7 +197,7 @@ def pairs_of_shift(n: int, u: int, start: int) -> Matching:
 
 
 @dataclass(frozen=True)
-class RandomPairsSchedule(FixedLinks):
+class RandomPairsSchedule:
     """A schedule in which the peers exchange vectors in random pairs, with new pairs in each round. All pairs are equally likely. With an
     odd number of peers, one has no partner."""
 
@@ -193,12 +205,18 @@ class RandomPairsSchedule(FixedLinks):
     seed: int = 0
 
     @cached_property
-    def topology(self) -> Topology:
+    def _union(self) -> Topology:
         return build("complete", self.num_peers)
 
     def plan(self, round: int, peer: int) -> RoundPlan:
         partner = _random_pairs(self.num_peers, self.seed, round).get(peer)
         return make_plan(round, peer, {} if partner is None else {partner: 0.5})
+
+    def control_graph(self, round: int) -> Topology:
+        return self._union
+
+    def links(self, round: int, peer: int) -> tuple[int, ...]:
+        return self._union.neighbors(peer)
 
     def digest(self) -> str:
         return digest_of("random pairs", self.num_peers, self.seed)
