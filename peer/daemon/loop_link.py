@@ -69,7 +69,7 @@ class LoopLink:
     def _read(self) -> None:
         try:
             message = channel.receive(self._connection)
-        except (EOFError, OSError):
+        except (EOFError, OSError, ValueError):
             self.close()
             self._on_finished(False)
             return

@@ -36,8 +36,8 @@ LATE_SECONDS: Final = 0.5
 #: A rounded vector has a segment for each of so many elements, but not more than the limit.
 SEGMENT_ELEMENTS: Final = 1 << 21
 MAX_SEGMENTS: Final = 8
-#: The errors of the rounding are kept for so many sizes of vectors, for instance those of several optimizers.
-MAX_SIZES: Final = 4
+#: The errors of the rounding are kept for so many kinds of vectors, for instance those of several optimizers.
+MAX_KINDS: Final = 8
 
 
 class _Segment:
@@ -84,16 +84,17 @@ class VectorSum:
         self._total = torch.zeros(0)
         self._opened: list[tuple[ExchangeHandle, bool]] = []  # in the last sum, each with whether it receives
         self._working: asyncio.Future[Tensor] | None = None  # in a thread
-        self._kind: object = None  # of the last sums
-        self._segments: dict[tuple[int, int], list[_Segment]] = {}  # for each size of the vector
-        self._waits: deque[float] = deque(maxlen=NUM_LAST)  # the longest one in each of the last sums
+        self._owners: list[int] = []  # of the last sum
+        # For each size and format of the vector: its segments, and the longest wait in each of the last sums.
+        self._kinds: dict[object, tuple[list[_Segment], deque[float]]] = {}
 
     async def add_up(self, close: Close, vector: Tensor | None) -> tuple[Tensor | None, int | None]:
         """Return (the mean of the vectors of all machines, None), or (None, a machine with which an exchange failed).
 
         vector: that of this machine; None if it only receives the mean. The result is valid until the next call."""
         await self._end_last_sum()
-        if self._total.numel() < close.size[0]:
+        # The loop of a late machine may still copy the last sum.
+        if self._total.numel() < close.size[0] or self._slot not in close.weights:
             self._total = torch.empty(close.size[0])
         total = self._total[: close.size[0]]
         try:
@@ -116,13 +117,11 @@ class VectorSum:
         self._opened.clear()
 
     async def _add_up(self, close: Close, vector: Tensor | None, total: Tensor) -> None:
-        slot, segments = self._slot, self._segments_of(close)
+        slot, (segments, last_waits) = self._slot, self._kind_of(close)
         is_owner, others = slot in close.owners, [j for j in close.owners if j != slot]
         limit, waits = time_limit(4 * close.size[0]), [0.0]
-        if (
-            is_owner and self._waits
-        ):  # any other machine waits for both exchanges of the owners, and nobody waits for it
-            limit = min(max(PATIENCE * max(self._waits), MIN_SECONDS), limit)
+        if is_owner and last_waits:  # any other machine waits for both exchanges of the owners, and nobody waits for it
+            limit = min(max(PATIENCE * max(last_waits), MIN_SECONDS), limit)
 
         async def received(exchanges: _Exchanges) -> Mapping[int, Tensor]:
             clock = asyncio.get_running_loop().time
@@ -150,7 +149,7 @@ class VectorSum:
             for j, payload in (await received(means.popleft())).items():
                 await self._work(segment.decode, j, payload, total[segment.parts[j]], is_long=segment.is_rounded)
         if is_owner:
-            self._waits.append(max(waits))
+            last_waits.append(max(waits))
 
     def _mean(
         self, close: Close, segment: _Segment, payloads: Mapping[int, Tensor], vector: Tensor, total: Tensor
@@ -161,19 +160,16 @@ class VectorSum:
         weighted_mean({**vectors, slot: vector[part]}, {j: close.weights[j] for j in close.owners}, total[part])
         return segment.encode(slot, total, reads_back=True)
 
-    def _segments_of(self, close: Close) -> list[_Segment]:
-        if (kind := (close.wire, close.owners)) != self._kind or len(self._segments) > MAX_SIZES:
-            self._kind = kind
-            self._segments.clear()
-        if close.size not in self._segments:
-            self._waits.clear()
+    def _kind_of(self, close: Close) -> tuple[list[_Segment], deque[float]]:
+        if close.owners != self._owners or len(self._kinds) > MAX_KINDS:
+            self._owners = close.owners
+            self._kinds.clear()
+        if (key := (close.size, close.wire)) not in self._kinds:
             (size, num_exact), is_rounded = close.size, close.wire != "fp32"
-            count = min(size // SEGMENT_ELEMENTS + 1, MAX_SEGMENTS) if is_rounded else 1
-            self._segments[close.size] = [
-                _Segment(part, close.owners, size - num_exact, is_rounded=is_rounded)
-                for part in _split(slice(0, size), count)
-            ]
-        return self._segments[close.size]
+            ranges = _split(slice(0, size), min(size // SEGMENT_ELEMENTS + 1, MAX_SEGMENTS) if is_rounded else 1)
+            segments = [_Segment(each, close.owners, size - num_exact, is_rounded=is_rounded) for each in ranges]
+            self._kinds[key] = segments, deque(maxlen=NUM_LAST)
+        return self._kinds[key]
 
     async def _work(self, function: Callable[..., Tensor], *args: object, is_long: bool = True) -> Tensor:
         if not is_long:

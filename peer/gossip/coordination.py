@@ -88,6 +88,7 @@ class Coordination:
     _has_rounds: bool = field(init=False)
     _without_link: set[int] = field(default_factory=set)  # peers to which there should be a link
     _own_closed: int = -1
+    _answered: dict[int, tuple[int, int]] = field(default_factory=dict)
     _newest_forwarded: int = -1
     _sent_closed: bool = False  # in the current round
     _was_first: bool = False
@@ -403,7 +404,10 @@ class Coordination:
         self._message_arrived(sender)
         if closed.peer == self.peer:
             return "own"
-        if closed.peer == sender and closed.round + STALE_ROUNDS < self.round:
+        # The answer to an old message can be as old. So a repeated one gets none, or two peers would answer each other for ever.
+        is_old, rounds = closed.peer == sender and closed.round + STALE_ROUNDS < self.round, (closed.round, self.round)
+        if is_old and self._answered.get(sender) != rounds:
+            self._answered[sender] = rounds
             self._send_newest(sender)
         return self._record_closed(closed, sender, now)
 

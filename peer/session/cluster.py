@@ -9,6 +9,7 @@ The daemon is another process (daemon.py), so the process of the loop imports no
 from __future__ import annotations
 
 import json
+import math
 import os
 import time
 from collections.abc import Callable
@@ -108,6 +109,7 @@ class Cluster:
         self._alone = Alone()
         self._nothing: Tensor | None = None  # the vector of a step that only this machine makes
         self._skips = self._has_rested = False
+        self._is_far_behind = False  # it rests behind a slow link, and has not got a state since
         self._num_late = 0
         self._is_silent = whole_batches  # or if it has printed why batches can't be shared
         self._samples: float | None = None  # of a step, if the loop reports them
@@ -138,6 +140,8 @@ class Cluster:
     def step(self, samples: int = 1, loss: float | None = None) -> None:
         """Report the last step of the optimizer. samples: the number of its samples, if the loop uses no DataLoader. loss: their mean loss,
         which is only displayed."""
+        if not 0 <= samples < math.inf:
+            raise ValueError(f"a step can't have {samples} samples")
         self._samples, self._loss = float(samples), loss
 
     @property
@@ -274,7 +278,7 @@ class Cluster:
         self.gradients.losses.is_idle = self._alone_until > 0 and self._local is None
         return total
 
-    def _add_alone(self, weight: float, kind: str) -> bool:
+    def _add_alone(self, weight: float, kind: Callable[[], str]) -> bool:
         """Return whether the gradient of this step stays on this machine. If so, count this step."""
         if self._local is None:
             is_alone = self._alone_until > 0 and self._step_alone(weight, kind)
@@ -284,7 +288,7 @@ class Cluster:
             self.pace.add(0.0, weight, weight if self._local is None else max(weight, self.batches.num_whole))
         return is_alone
 
-    def _step_alone(self, weight: float, kind: str) -> bool:
+    def _step_alone(self, weight: float, kind: Callable[[], str]) -> bool:
         """Count a step while no other machine takes part. Return False if the loop must skip it.
 
         From time to time, the daemon gets a step, so that machines can join after it. This needs no gradient: after a step without the
@@ -295,7 +299,7 @@ class Cluster:
         else:
             self._nothing = self.allocate(1) if self._nothing is None else self._nothing
             self.gradients.loss = sum(map(float, self.gradients.whole_loss)) or None
-            own = Contribution(kind, weight, 1, True, "", num_made=self._num_sums)
+            own = Contribution(kind(), weight, 1, True, "", num_made=self._num_sums)
             self._skips = self._exchange(self._nothing, own, now - self._computes_since) is SKIPPED
             self._report_pace()
         self._num_sums += not self._skips
@@ -492,12 +496,18 @@ class Cluster:
             if isinstance(message, Resting):
                 self._report_rest(message.link_seconds)
             elif not isinstance(message, Others):
+                if self._is_far_behind and isinstance(message, Start | Summed):
+                    print_notice(
+                        "the machine that made the steps is lost; this one continues with its own, older model"
+                    )
+                self._is_far_behind = False
                 return message
             elif message.num_others != self.num_others:
                 self.num_others = message.num_others
                 print_notice(f"connected to {_peers(self.num_others)} now")
 
     def _report_rest(self, link_seconds: float) -> None:
+        self._is_far_behind = link_seconds > 0
         if not self._has_rested:
             self._has_rested = True
             reason = too_slow(link_seconds) if link_seconds else "the steps are faster without it"

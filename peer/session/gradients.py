@@ -62,7 +62,6 @@ class _Trained:
         self.settings = StepSettings()
         self.sum_settings: str | None = None
         self.vector: GradientVector | None = None
-        self.kind = ""  # as in `Contribution`
         self.modules: list[object] = []  # those that own the buffers in the vector
         self.handles: list[RemovableHandle] = []
 
@@ -101,8 +100,8 @@ class Gradients:
     num_whole: returns how many samples the batch of this step has on all machines together; 0: unknown.
     loss: the loss of the last whole batch, as this machine's part estimates it; None: unknown.
     whole_loss: the loss of the last whole batch, in several numbers if the step has accumulated batches.
-    is_alone: called with the weight and the kind of a gradient. Returns whether this machine makes the step without the others. Then
-    nothing is done, so that short steps are as fast as without this class.
+    is_alone: called with the weight of a gradient, and a function for its kind. Returns whether this machine makes the step without the
+    others. Then nothing is done, so that short steps are almost as fast as without this class.
     on_refusal: called with a sentence when the script creates an optimizer whose gradients can't be added up. From then on, there are no
     sums. So the script must compute whole batches itself."""
 
@@ -112,7 +111,7 @@ class Gradients:
         self.on_step: Callable[[Optimizer], object] = lambda _: None
         self.is_whole_process = False
         self.agreement: Agreement | None = None
-        self.is_alone: Callable[[float, str], bool] = lambda *_: False
+        self.is_alone: Callable[[float, Callable[[], str]], bool] = lambda *_: False
         self.on_refusal: Callable[[str], object] = lambda _: None
         self.num_whole: Callable[[], float] = lambda: 0.0
         self.loss: float | None = None
@@ -294,7 +293,7 @@ class Gradients:
             trained.num_seen = self._changes.num
             trained.is_summed = True
             weight = self._weight()
-            if self.is_alone(weight, trained.kind):
+            if self.is_alone(weight, lambda: self._kind(optimizer, trained)):
                 self.whole_loss, _ = self.losses.take(0.0, 0.0)
                 vector.mark()
                 return loss
@@ -325,7 +324,7 @@ class Gradients:
         if self.agreement is not None:
             self.agreement.write(vector.marks, vector.parameters)
         contribution = Contribution(
-            kind=trained.kind,
+            kind=self._kind(optimizer, trained),
             weight=weight,
             present=present,
             is_finite=is_finite,
@@ -350,6 +349,9 @@ class Gradients:
                 printed[0].fill_(mean)
         return mean
 
+    def _kind(self, optimizer: Optimizer, trained: _Trained) -> str:
+        return f"{trained.number}-{self._vector(optimizer, trained, _trainable(optimizer)).kind}"
+
     def _vector(self, optimizer: Optimizer, trained: _Trained, parameters: list[Tensor]) -> GradientVector:
         """Return the vector of this optimizer. Make a new one if its parameters have changed, for instance because some were frozen."""
         if trained.vector is None or not trained.vector.fits(parameters):
@@ -358,7 +360,6 @@ class Gradients:
             buffers = self._buffers.of(_parameters(optimizer), everything)
             trained.modules = [buffer.module() for buffer in buffers]
             trained.vector = GradientVector(parameters, buffers, self._adder, isinstance(optimizer, SparseAdam))
-            trained.kind = f"{trained.number}-{trained.vector.kind}"
         return trained.vector
 
     def _watch(self, trained: _Trained, parameters: list[Tensor]) -> None:

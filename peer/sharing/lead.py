@@ -151,6 +151,12 @@ class Lead:
         """Whether only this machine takes part, and no other one waits."""
         return self._has_started and self.machines.keys() == {self.slot} and not self._pending and self.origin.step > 0
 
+    @property
+    def has_resigned(self) -> bool:
+        """Whether this machine rests after the last step, so that another one leads."""
+        plan = None if self.last is None else self.last.plan
+        return plan is not None and self.slot in plan.resting
+
     def come_back(self, num_steps: int) -> None:
         """Handle that this machine has made so many steps alone."""
         self.is_away = False
@@ -192,7 +198,10 @@ class Lead:
         self.too_far.pop(slot, None)
         if self._is_too_far(slot, join):
             self._send_away({slot: join})
-        elif not self._has_started or join.origin is None or self.is_away:
+            return
+        if self._has_started:
+            self._expect(slot, join)
+        if not self._has_started or join.origin is None or self.is_away:
             self._pending[slot] = join
         elif join.origin == self.origin:
             self._add(slot, is_awaited=True)
@@ -291,9 +300,11 @@ class Lead:
         if self.slot not in self._pending or not is_enough:
             return
         self._has_started, self._opened_at = True, now
-        if not self._leave_out_far():
+        if not self._choose_first_team():
             return
         others = tuple(slot for slot, join in self._pending.items() if join.origin != self.origin and slot != self.slot)
+        for slot, join in self._pending.items():
+            self._expect(slot, join)
         later = {} if self.can_donate else {slot: self._pending.pop(slot) for slot in others}
         self.plan = Plan(divide(dict.fromkeys(sorted(self._pending), 1.0)), 0, (), dict(self.too_far))
         for slot in self._pending:
@@ -307,16 +318,19 @@ class Lead:
     def _link_seconds(self, slot: int, join: Join) -> float:
         return self._links.seconds(slot, join.num_elements)
 
+    def _expect(self, slot: int, join: Join) -> None:
+        """Choose the format of the vectors for a machine that takes part."""
+        self.wire.expect(4 * self._link_seconds(slot, join), join.whole_seconds)
+
     def _is_too_far(self, slot: int, join: Join) -> bool:
         """Return whether a machine that joins late would make the steps slower. One that is faster alone than the others is welcome."""
         seconds = self._link_seconds(slot, join)
-        self.wire.expect(4 * seconds, join.whole_seconds)
         if not (seconds and self._can_rest and self._has_started and self.machines) or slot in self.machines:
             return False
-        step = median(self._durations or [min(self._team.alone_seconds.values(), default=seconds)])
+        step = median(self._durations or [min(self._team.alone_seconds.get(other, seconds) for other in self.machines)])
         return seconds > step and join.whole_seconds > USEFUL * step
 
-    def _leave_out_far(self) -> bool:
+    def _choose_first_team(self) -> bool:
         """Before the first step, let machines rest whose links need longer than a step alone. If one of them is faster than the others
         together, it trains alone instead. Return whether this lead continues."""
         alone = {slot: join.whole_seconds for slot, join in self._pending.items()}

@@ -199,9 +199,12 @@ class Lost(NamedTuple):
 
 
 class End(NamedTuple):
-    """The training is complete. From a machine to its lead, or from the lead to all. donor: a machine that has the final model."""
+    """The training is complete. From a machine to its lead, or from the lead to all. donor: a machine that has the final model.
+
+    lead: the lead of this machine. Those with another one have trained apart from it, and have another model."""
 
     donor: Number
+    lead: Number | None
 
 
 class Complete(NamedTuple):

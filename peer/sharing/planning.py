@@ -16,6 +16,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping
+from itertools import pairwise
 from statistics import median
 from typing import Final
 
@@ -47,7 +48,8 @@ OVERHEAD: Final = 0.25
 #: A smaller team stays if a step takes at most this fraction of the time before. One machine alone stays unless it is slower.
 GAIN: Final = 0.95
 #: After so many seconds, all machines take part again, because the conditions may have changed. The pause doubles each time, up to the
-#: limit. The others also get the present state then. If this has cost more than a second, the pause is so many times as long.
+#: limit. The others also get the present state then, unless their links are too slow. The pause is at least so many times as long as
+#: the last attempt has cost.
 RETRY_SECONDS: Final = 15.0
 MAX_RETRY_SECONDS: Final = 60.0
 RETRY_COST: Final = 50.0
@@ -65,9 +67,11 @@ MIN_ROUNDED: Final = 1 << 18
 #: A link is measured if the gradient has so many elements, with so many messages of so many elements. After each rest, the messages are
 #: twice as large, up to the limit, because a connection over a long distance begins slowly.
 MIN_PROBED: Final = 1 << 21
-NUM_PROBES: Final = 8
+NUM_PROBES: Final = 13
 PROBE_ELEMENTS: Final = 1 << 15
-MAX_PROBE_ELEMENTS: Final = 1 << 18
+MAX_PROBE_ELEMENTS: Final = 1 << 17
+#: So many of these messages give one measurement.
+PROBES_OF_RATE: Final = 4
 
 
 class Speeds:
@@ -102,21 +106,23 @@ class Speeds:
 
 
 class Links:
-    """Measures how fast the lead receives bytes from each machine. In doubt, the result is too fast, so that a real exchange decides."""
+    """Measures how fast the lead receives bytes from each machine."""
 
     def __init__(self) -> None:
         self._num_bytes = 0  # from all machines, because they may share the link of the lead
-        self._began: dict[int, tuple[float, int]] = {}
+        self._marks: dict[int, list[tuple[float, int]]] = {}
         self._rates: dict[int, float] = {}
 
     def add(self, machine: int, num_bytes: int, num_left: int, now: float) -> None:
-        """Record a `Probe`. The first half of them does not count, because a connection begins slowly."""
+        """Record a `Probe`. The result is the median of several measurements, because a busy process delays some messages."""
         self._num_bytes += num_bytes
-        if num_left == NUM_PROBES // 2:
-            self._began[machine] = now, self._num_bytes
-        elif not num_left and machine in self._began:
-            began, before = self._began.pop(machine)
-            self._rates[machine] = max(self._num_bytes - before, 1) / max(now - began, 1e-6)
+        if num_left == NUM_PROBES - 1:
+            self._marks[machine] = []
+        if machine in self._marks and not num_left % PROBES_OF_RATE:
+            marks = self._marks[machine] = [*self._marks[machine][-NUM_PROBES:], (now, self._num_bytes)]
+            if not num_left:
+                rates = (max(new - old, 1) / max(end - start, 1e-6) for (start, old), (end, new) in pairwise(marks))
+                self._rates[machine] = median(rates)
 
     def seconds(self, machine: int, num_elements: int) -> float:
         """Return how long the machine needs at least to send a gradient with 8 bits for each value. 0: its link is not known to be slow."""

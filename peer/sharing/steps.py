@@ -88,7 +88,7 @@ class Steps:
         self.origin: Origin | None = None
         self.plan: Plan | None = None
         self.is_member = False
-        self.has_ended = False
+        self._end: End | None = None
         self._donor: int | None = None  # after the end: a machine with the final model
         self._has_tried = False  # to copy the final model
         self._complete: set[int] = set()  # machines that need this one no more
@@ -240,7 +240,7 @@ class Steps:
             return False  # this machine has missed more steps since then
         self._is_copying, self._has_copy, self._waits, self._heard_at = False, has_state, False, now
         if has_state:
-            self.is_member |= self.has_ended  # then no message follows
+            self.is_member |= self._has_tried  # this is the final state
             self._load()
         elif self.has_ended:
             self._finish()
@@ -263,8 +263,12 @@ class Steps:
             self._need_no_more()
         elif self._has_begun:  # otherwise the program has not trained
             self._donor = self.slot
-            self._to_lead(End(self.slot), now)
+            self._to_lead(End(self.slot, self.lead), now)
         self._flush(now)
+
+    @property
+    def has_ended(self) -> bool:
+        return self._end is not None
 
     @property
     def is_needed(self) -> bool:
@@ -279,8 +283,8 @@ class Steps:
             self.leading.rest({peer})  # it may rest since the time of another lead
         lead = -1 if self.lead is None else self.lead
         self.outbox.append((peer, Hello(self.term, lead, max(self._step, 0))))
-        if self.has_ended and self._donor is not None:
-            self.outbox.append((peer, End(self._donor)))
+        if self._end is not None:
+            self.outbox.append((peer, self._end))
 
     def link_down(self, peer: int, now: float) -> None:
         self.links.discard(peer)
@@ -367,7 +371,7 @@ class Steps:
             self._other_lead = peer, hello  # the number of the own steps is unknown until the next gradient
             return
         if self.leading is not None:
-            if self._keeps_lead(peer, hello, now):
+            if not self.leading.has_resigned and self._keeps_lead(peer, hello, now):
                 return
             self.leading = None
             self._rivals.clear()
@@ -411,7 +415,7 @@ class Steps:
         if self._is_copying or self._is_resting or self.has_ended:
             return
         if self._donor == self.slot:  # the loop has ended, and the last lead was lost before it had announced that
-            self._to_lead(End(self.slot), now)
+            self._to_lead(End(self.slot, self.lead), now)
             return
         self._heard_at = now
         if self._num_elements >= MIN_PROBED and self.lead != self.slot and self._has_to_probe:
@@ -531,7 +535,7 @@ class Steps:
                 self.events.append(Failed(sentence))
 
     def _receive_welcome(self, welcome: Welcome, now: float) -> None:
-        self.is_member, self.plan = True, welcome.plan or self.plan
+        self.is_member, self._is_resting, self.plan = True, False, welcome.plan or self.plan
         if welcome.donor is not None:
             self.origin = self._copied = welcome.origin
             self._is_copying, self._has_copy, self._copies_from = True, False, welcome.donor
@@ -579,12 +583,17 @@ class Steps:
             self._lag_behind()
 
     def _change_team(self, plan: Plan, now: float) -> None:
-        """Rest if the plan does not contain this machine. Take over the lead if the present one rests."""
+        """Rest if the plan does not contain this machine. If the lead rests, the first machine of the plan takes over."""
         if self.slot in plan.resting:
             self._is_resting, self.is_member, self.leading = True, False, None
             self.events.append(Rested(plan.too_far.get(self.slot, 0.0)))
-        elif self.lead in plan.resting and self.slot == min(plan.parts):
+        if self.lead not in plan.resting:
+            return
+        self.lead = min(plan.parts)
+        if self.lead == self.slot:
             self._take_over(now)
+        elif self.lead not in self.links:
+            self._lose_lead(now)
 
     def _lag_behind(self) -> None:
         """Handle that this machine has missed results, so that it must copy the state of another one."""
@@ -618,10 +627,11 @@ class Steps:
     def _receive_end(self, peer: int, end: End, now: float) -> None:
         if self.has_ended:
             return
-        self.has_ended, self._donor = True, end.donor
+        is_complete, self._end, self._donor = self._donor == self.slot, end, end.donor
+        self.is_member &= end.lead == self.lead
         if self.leading is not None:
             self.outbox += [(link, end) for link in self.links]
-        if self.is_member and not self._is_behind:
+        if is_complete or (self.is_member and not self._is_behind):
             self._need_no_more()  # a machine that has not begun yet may still need the model
         self._finish_if_due()
 

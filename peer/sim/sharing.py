@@ -6,6 +6,7 @@ This module only carries out what the protocol demands, in virtual time.
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
@@ -106,6 +107,7 @@ class SharedSteps:
         self._computed = 0  # samples of the present part
         self._seconds = 0.0  # how long it took
         self._effect: AddUp | None = None
+        self._closes: deque[Close] = deque(maxlen=KEPT_SUMS)  # `Steps` knows which of these sums have ended
         self._rounded: dict[bool, Rounded] = {}  # for the own gradient, and for the mean
         self._donates_to: tuple[int, ...] = ()
         self._copies_from: tuple[int, int | None] | None = None  # the peer, and the step of its state
@@ -177,6 +179,9 @@ class SharedSteps:
 
     def link_down(self, peer: int) -> None:
         self.steps.link_down(peer, self._events.now)
+        for close in self._closes:
+            if peer in close.owners:
+                self.steps.transferred(close, None, peer, self._events.now)
         self._handle()
 
     def _receive(self, sender: int, message: Message, num_bytes: int) -> None:
@@ -253,6 +258,11 @@ class SharedSteps:
 
     def _exchange(self, close: Close) -> None:
         """Add up the gradients of a large model. Each peer adds up one part, and sends it to all others."""
+        self._closes.append(close)
+        for owner in close.owners:
+            if owner != self._host.peer and not self._is_reachable(owner):
+                self.steps.transferred(close, None, owner, self._events.now)
+                return
         key = self.steps.term, close.step, close.attempt
         total = self._sums.setdefault(key, PendingSum())
         if len(self._sums) > KEPT_SUMS:
@@ -287,7 +297,7 @@ class SharedSteps:
         for num_parts in (len(owners) - 1, num_receivers - 1):
             sent = num_bytes * num_parts // len(owners)
             pairs = zip(owners, [*owners[1:], owners[0]], strict=True)
-            if sent:
+            if sent and ends_at < math.inf:  # otherwise a link breaks, and the other ones must stay usable
                 ends_at = max(network.vector_arrival(i, j, sent, ends_at) for i, j in pairs)
             for owner in owners:
                 self._environment.peers[owner].bytes_sent += sent

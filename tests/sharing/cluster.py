@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from grapevine.sharing.contribution import Contribution
-from grapevine.sharing.events import Begin, Copy, Donate, Ended, Load, Result, Transfer
+from grapevine.sharing.events import Begin, Copy, Donate, Ended, Failed, Load, Result, Transfer
 from grapevine.sharing.lead import weighted_mean
 from grapevine.sharing.messages import Close, Done, Gradient, Message, Origin, decode, encode
 from grapevine.sharing.steps import Steps
@@ -36,7 +36,7 @@ class Machine:
         self.step = 0
         self.vector = self.x  # its last gradient
         self.models: dict[Origin, Tensor] = {}
-        self.has_begun = self.has_ended = self.is_dead = False
+        self.has_begun = self.has_ended = self.has_failed = self.is_dead = False
         self.paused_until = 0.0
         self.samples = 0
         self._cluster = cluster
@@ -53,6 +53,7 @@ class Machine:
             self._cluster.at(self.paused_until, lambda: self.call(work))
             return
         work(now)
+        assert (self.steps.lead == self.slot) == (self.steps.leading is not None)
         self._handle()
 
     def begin(self) -> None:
@@ -82,6 +83,8 @@ class Machine:
                     self._donate((to,))
                 case Ended():
                     self.has_ended = True
+                case Failed():
+                    self.has_ended = self.has_failed = True
                 case Transfer(close):
                     self._cluster.add_up(self, close)
         self._schedule_tick()
@@ -232,11 +235,7 @@ class Cluster:
         arrives = self._arrives[sender, receiver] = arrives + len(data) / self.rates.get(sender, math.inf)
 
         def arrive() -> None:
-            if (
-                self.machines[receiver] is other
-                and self.machines[sender] is one
-                and frozenset((sender, receiver)) not in self.cut
-            ):
+            if self.machines[receiver] is other and not one.is_dead and frozenset((sender, receiver)) not in self.cut:
                 other.call(lambda now: other.steps.receive(sender, copy, now))
 
         self.at(arrives, arrive)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import random
+
 import pytest
 import torch
 
@@ -62,3 +64,68 @@ def test_the_first_exchange_on_a_slow_link_has_8_bits(rate: float, wire: str) ->
         lead.join(slot, Join(Origin(), whole_seconds=30.0, num_elements=SIZE), 1.0)
     assert lead.machines.keys() == {0, 1}
     assert lead.wire.format(SIZE) == wire
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_after_random_faults_all_machines_end_with_the_same_model(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("grapevine.sharing.steps.PROBE_ELEMENTS", 1 << 10)
+    draw = random.Random(seed)
+    count = draw.choice((2, 3, 4))
+    speeds = [SECONDS * draw.choice((0.2, 1, 1, 2)) for _ in range(count)]
+    cluster = Cluster(
+        speeds, 400, seed, draw.choice((1e-3, 0.02, 0.1)), draw.random() < 0.6, draw.choice((0.01, 0.3)), SIZE
+    )
+    cluster.rates = {slot: RATE for slot in range(count) if draw.random() < 0.6}
+    while cluster.now < 15:
+        cluster.run(until=cluster.now + draw.uniform(0.01, draw.choice((0.3, 6))))
+        slot = draw.randrange(count)
+        match draw.choice(("kill", "pause", "cut", "restart", "rate")):
+            case "kill" if sum(not machine.is_dead for machine in cluster.machines.values()) > 1:
+                cluster.kill(slot)
+            case "pause":
+                cluster.pause(slot, draw.uniform(0.1, 4))
+            case "cut":
+                cluster.disconnect(slot, (slot + 1) % count, draw.uniform(0.1, 4))
+            case "restart" if cluster.machines[slot].is_dead:
+                cluster.add(slot, SECONDS * draw.choice((0.2, 1, 2)))
+            case "rate" if cluster.rates.pop(slot, None) is None:
+                cluster.rates[slot] = RATE
+        if cluster.is_over:
+            break
+    cluster.run(until=1000)
+    assert cluster.is_over
+    first, *others = (machine for machine in cluster.machines.values() if not machine.is_dead)
+    assert not any(machine.has_failed for machine in (first, *others))
+    assert all(torch.equal(machine.x, first.x) for machine in others)
+
+
+def test_a_resting_machine_that_is_cut_off_at_the_end_copies_the_final_model() -> None:
+    cluster = Cluster([SECONDS] * 2, num_steps=20, exchange_seconds=3.0, num_elements=SIZE)
+    cluster.rates = dict.fromkeys(range(2), RATE)
+    cluster.run(until=9)
+    cluster.disconnect(0, 1, 3.0)
+    cluster.run(until=100)
+    assert [machine.step for machine in cluster.machines.values()] == [20, 20]
+
+
+def test_a_machine_that_is_sent_away_does_not_change_the_format_of_the_others() -> None:
+    cluster = Cluster([SECONDS] * 2, num_steps=100, exchange_seconds=0.01, num_elements=SIZE)
+    cluster.run(until=5)
+    cluster.rates[2] = RATE
+    cluster.add(2, SECONDS)
+    cluster.run(until=10)
+    lead = cluster.machines[0].steps.leading
+    assert lead is not None
+    assert (list(lead.too_far), lead.wire.format(SIZE)) == ([2], "fp32")
+
+
+def test_the_others_go_on_if_the_machine_that_should_take_over_is_lost() -> None:
+    for milliseconds in range(10, 400, 30):
+        cluster = Cluster(
+            [2 * SECONDS, 2 * SECONDS, SECONDS], 10, latency=0.05, exchange_seconds=3.0, num_elements=SIZE
+        )
+        cluster.rates = dict.fromkeys(range(3), RATE)
+        cluster.run(until=milliseconds / 1000)
+        cluster.kill(2)
+        cluster.run(until=200)
+        assert [cluster.machines[slot].step for slot in (0, 1)] == [10, 10], milliseconds

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from pathlib import Path
 
 import pytest
@@ -74,3 +75,27 @@ def test_on_slow_links_simulated_peers_send_8_bits(tmp_path: Path) -> None:
     file.write_text('[network]\nbandwidth = "40Mbit/s"\n')
     report = simulate(timing(2, straggler=(), chunk_seconds=2.0, scenario=str(file)), num_parameters=1_000_000)
     assert report["wall_seconds"] / 200 == pytest.approx(2.0 + 0.2, abs=0.02)
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_a_large_model_is_trained_to_the_end_after_a_partition_and_a_crash(seed: int, tmp_path: Path) -> None:
+    draw, file = random.Random(seed), tmp_path / "scenario.toml"
+    num_peers, at = draw.randint(3, 5), draw.uniform(0.1, 1.5)
+    apart = draw.sample(range(num_peers), draw.randint(1, 2))
+    crash = f"[[crash]]\npeer = {draw.randrange(num_peers)}\nat = {draw.uniform(0.1, 3)}\n"
+    file.write_text(
+        f'[network]\nlatency = "30ms"\n{crash}[[partition]]\npeers = {apart}\nat = {at}\nuntil = {at + 4}\n'
+    )
+    run = Simulation(timing(num_peers, straggler="0=4x", max_rounds=25, max_seconds=200, scenario=str(file)))
+    run.run()
+    assert run.event_queue.now < 60
+    assert max(peer.round for peer in run.peers) == 25
+
+
+def test_two_peers_do_not_answer_each_others_old_messages_for_ever(tmp_path: Path) -> None:
+    file = tmp_path / "scenario.toml"
+    file.write_text('[network]\nlatency = "0ms"\n[[crash]]\npeer = 2\nat = 0.8\n')
+    options = {"algorithm": "qg-dsgdm", "peers": 5, "seed": 182, "straggler": "all=chunk-exp:1", "max_rounds": 25}
+    run = Simulation(validated({"task": "timing", "scenario": str(file), **options}))
+    run.run()
+    assert max(peer.round for peer in run.peers) == 25
