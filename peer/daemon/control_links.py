@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from grapevine.config import Config
 from grapevine.daemon.peer_parts import Parts
 from grapevine.daemon.prometheus_metrics import PeerMetrics
-from grapevine.gossip.broadcast import BroadcastLinks
+from grapevine.gossip.broadcast import BroadcastLinks, decode, encode
 from grapevine.gossip.coordination import MAY_END_ROUND, Closed, Coordination
 from grapevine.gossip.members import Member, NewRecord, State
 from grapevine.logs import event
@@ -133,7 +133,9 @@ class ControlLinks:
         self.neighbors = Neighbors(self.peer, parts.schedule, transport, metrics)
         self.broadcast_links: BroadcastLinks | None = None
         if algorithm.broadcast is not None:
-            self.broadcast_links = BroadcastLinks(algorithm.broadcast, transport.send, loop.time, loop.call_at)
+            self.broadcast_links = BroadcastLinks(
+                algorithm.broadcast, lambda peer, frame: transport.send(peer, encode(frame)), loop.time, loop.call_at
+            )
         self.stepping: Stepping | None = None
         self.coordination = Coordination(
             self.peer,
@@ -262,7 +264,7 @@ class ControlLinks:
             return self.stepping.receive(peer, data)
         if self.broadcast_links is None:
             return "it sent an unexpected message"
-        fault = self.broadcast_links.receive(peer, data)
+        fault = self.broadcast_links.receive(peer, decode(data))
         self._on_broadcast()
         return fault
 

@@ -448,12 +448,12 @@ class Broadcast:
 class BroadcastLinks:
     """Connects a `Broadcast` to the links and the clock of a real or a simulated peer.
 
-    send: sends bytes to a neighbour. call_at: calls a function at a time of the clock `now`."""
+    send: sends a frame to a neighbour. call_at: calls a function at a time of the clock `now`."""
 
     def __init__(
         self,
         broadcast: Broadcast,
-        send: Callable[[int, bytes], None],
+        send: Callable[[int, Frame], None],
         now: Callable[[], float],
         call_at: Callable[[float, Callable[[], None]], object],
     ) -> None:
@@ -475,11 +475,10 @@ class BroadcastLinks:
         self.broadcast.link_down(peer)
         self.flush()
 
-    def receive(self, peer: int, data: bytes) -> str:
-        """Handle the bytes of a frame. Return "" if it is valid, otherwise what is wrong with it."""
+    def receive(self, peer: int, frame: Frame | None) -> str:
+        """Handle a result of `decode`. Return "" if it is valid, otherwise what is wrong with it."""
         if peer not in self.broadcast.links:
             return ""  # the link has just been closed
-        frame = decode(data)
         if frame is None:
             return "it sent an invalid message"
         try:
@@ -492,7 +491,7 @@ class BroadcastLinks:
     def flush(self) -> None:
         """Send the prepared frames, and schedule the next tick unless an earlier one is scheduled."""
         for peer, frame in self.broadcast.take_frames():
-            self._send(peer, encode(frame))
+            self._send(peer, frame)
         if (when := self.broadcast.next_at) < self._tick_at:
             self._tick_at = max(when, self._now())
             self._call_at(self._tick_at, partial(self._tick, self._tick_at))

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from grapevine.exit_codes import Fatal
 from grapevine.gossip.algorithm import Algorithm, RoundBroken
-from grapevine.gossip.broadcast import BroadcastLinks
+from grapevine.gossip.broadcast import BroadcastLinks, Frame, encode
 from grapevine.gossip.closing import ClosingPolicy
 from grapevine.gossip.coordination import MAY_END_ROUND, Closed, Coordination
 from grapevine.gossip.effects import AddUp, ComputePart, Inbox, Publish
@@ -305,20 +305,21 @@ class SimPeer:
 
     # the broadcast of the algorithm
 
-    def _send_frame(self, peer: int, data: bytes) -> None:
+    def _send_frame(self, peer: int, frame: Frame) -> None:
         if not self.has_stopped:
-            self.bytes_sent += len(data)
-            arrives_at = self._simulation.network.vector_arrival(self.peer, peer, len(data), self._events.now)
-            self._events.call_at(arrives_at, self._simulation.peers[peer].receive_frame, self.peer, data)
+            num_bytes = len(encode(frame))
+            self.bytes_sent += num_bytes
+            arrives_at = self._simulation.network.vector_arrival(self.peer, peer, num_bytes, self._events.now)
+            self._events.call_at(arrives_at, self._simulation.peers[peer].receive_frame, self.peer, frame, num_bytes)
 
     def _schedule_tick(self, when: float, tick: Callable[[], None]) -> None:
         if not self.has_stopped:
             self._events.call_at(when, tick)
 
-    def receive_frame(self, sender: int, data: bytes) -> None:
+    def receive_frame(self, sender: int, frame: Frame, num_bytes: int) -> None:
         if self._broadcast is not None and not self.has_stopped and sender in self._linked:
-            self.bytes_received += len(data)
-            fault = self._broadcast.receive(sender, data)
+            self.bytes_received += num_bytes
+            fault = self._broadcast.receive(sender, frame)
             assert not fault, fault
 
     # control messages and links
