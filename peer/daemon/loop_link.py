@@ -157,8 +157,8 @@ class LoopLink:
                 share = None if done.plan is None else done.plan.share_of(steps.slot)
                 summed = channel.Summed(done.sum, share, steps.num_behind, bool(done.donates_to), alone_seconds)
                 self._answer(done.vector, summed)
-            case Load():
-                self.send(channel.Restore(str(self._state), steps.share))
+            case Load(is_final):
+                self.send(channel.Restore(str(self._state), steps.share, is_final))
                 self._state = None
             case Rested(link_seconds):
                 self.send(channel.Resting(link_seconds))
@@ -167,8 +167,8 @@ class LoopLink:
             case Ended(has_model):
                 self.is_complete = True
                 self.send(channel.TrainingEnded(has_model))
-            case Failed(sentence):
-                self.send(channel.DaemonFailed(sentence, int(ExitCode.REFUSED)))
+            case Failed(sentence, is_refusal):
+                self.send(channel.DaemonFailed(sentence, int(ExitCode.REFUSED), is_refusal))
 
     def _answer(self, vector: Tensor | None, message: channel.Summed) -> None:
         """Write the sum into the vector for which the loop waits, and send the message."""

@@ -252,7 +252,7 @@ class Stepping:
             not task.cancelled() and (error := task.exception()) is not None
         ):  # without its result, the loop would wait for ever
             log.error("peer %d can't %s", self.steps.slot, task.get_name(), exc_info=error)
-            self._loop.handle(Failed(f"the Grapevine daemon of this loop can't {task.get_name()}: {error}"))
+            self._loop.handle(Failed(f"the Grapevine daemon of this loop can't {task.get_name()}: {error}", False))
 
     # states
 

@@ -143,10 +143,11 @@ class Summed(NamedTuple):
 
 
 class Restore(NamedTuple):
-    """The loop must continue with the state in this file, and skip the step in which it is."""
+    """The loop must continue with the state in this file, and skip the step in which it is. is_final: as in `Load`."""
 
     path: str
     share: Share
+    is_final: bool = False
 
 
 class Resting(NamedTuple):
@@ -170,10 +171,11 @@ class Left(NamedTuple):
 
 
 class DaemonFailed(NamedTuple):
-    """The daemon ends because of an error. sentence: the error message. code: the exit code."""
+    """The daemon ends because of an error. sentence: the error message. code: the exit code. is_refusal: as in `Failed`."""
 
     sentence: str
     code: int
+    is_refusal: bool = False
 
 
 # between the daemon and a process that computes gradients

@@ -12,8 +12,10 @@ import json
 import math
 import os
 import time
+from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from functools import cached_property
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Final, TypeAlias
@@ -41,7 +43,7 @@ from grapevine.session.batches import Batches, TrainingComplete
 from grapevine.session.gradients import Gradients
 from grapevine.session.local_steps import Averaging
 from grapevine.session.training_state import StateError
-from grapevine.sharing.contribution import Contribution, Sum
+from grapevine.sharing.contribution import Contribution, Sum, optimizer_of
 from grapevine.sharing.pace import Pace, too_slow
 from grapevine.sharing.parts import Share
 from grapevine.state.snapshot import BadSnapshot, digest_tree, pack_tree, unpack_tree
@@ -61,8 +63,13 @@ ALONE_FACTOR: Final = 100.0
 MAX_ALONE_SECONDS: Final = 5.0
 #: The result of a step that this loop must not make.
 SKIPPED: Final = Sum(0.0, 0, True, "")
-#: A loop that does not use a DataLoader joins at this step.
+#: A loop that does not use a DataLoader joins at this step of an optimizer, or after so many steps of different ones.
 JOINS_AT_STEP: Final = 3
+MAX_FIRST_SUMS: Final = 100
+SKIPPING: Final = (
+    "this machine skips the steps that the others have made without it, so the script counts too few epochs and steps; if it changes its "
+    "loss by these numbers, the result differs from that of one machine"
+)
 
 
 class ClusterError(Exception):
@@ -101,16 +108,17 @@ class Cluster:
         self.on_first_step: Callable[[], object] = lambda: None
         self._has_begun = self._takes_part = self._has_ended = self._must_save = False
         self._num_sums = self._num_small = 0
-        self._kind, self._num_elements = "", 0  # of the last vector
+        # Before the loop joins: the kind of the last gradient, the size of the largest one, and the steps of each optimizer.
+        self._kind, self._num_elements, self._first_steps = "", 0, Counter[str]()
+        self._has_loaded = False
         self._num_threads = torch.get_num_threads()
         self._whole_seconds = 0.0  # the duration of the last step that this machine has made before it joined
         self._last_sum_at = 0.0
         self._alone_until = 0.0  # the loop makes steps without the daemon until this time
         self._alone = Alone()
-        self._nothing: Tensor | None = None  # the vector of a step that only this machine makes
         self._skips = self._has_rested = False
         self._is_far_behind = False  # it rests behind a slow link, and has not got a state since
-        self._num_late = 0
+        self._num_late = self._num_skipped = 0
         self._is_silent = whole_batches  # or if it has printed why batches can't be shared
         self._samples: float | None = None  # of a step, if the loop reports them
         self._loss: float | None = None
@@ -211,10 +219,16 @@ class Cluster:
         began = time.monotonic()
         total = self._add_up(vector, contribution, began - self._computes_since)
         if total is not SKIPPED:
-            self.pace.add(time.monotonic() - began, contribution.weight, total.weight, vector.nbytes)
-            self.pace.num_missing += max(self.batches.num_whole - total.weight, 0.0)
-            self._report_pace()
+            self._report_step(time.monotonic() - began, contribution.weight, total.weight, vector.nbytes)
         return total
+
+    def _report_step(self, waiting: float, own: float, total: float, num_bytes: int) -> None:
+        if self.gradients.is_in_step:
+            self.pace.add_wait(waiting, 1, num_bytes)
+            return
+        self.pace.add(waiting, own, total, num_bytes)
+        self.pace.num_missing += max(self.batches.num_whole - total, 0.0)
+        self._report_pace()
 
     def _average(self, vector: Tensor, contribution: Contribution, num_whole: float) -> Sum | None:
         """Like `_exchange`, for the change of the model in several local steps. num_whole: the samples of these steps on all machines."""
@@ -224,7 +238,7 @@ class Cluster:
             return None
         total = self._exchange(vector, contribution, began - self._computes_since)
         if total is not None and total.weight:
-            self.pace.add_mean(time.monotonic() - began, self._local_steps, vector.nbytes)
+            self.pace.add_wait(time.monotonic() - began, self._local_steps, vector.nbytes)
             self.pace.num_missing += max(num_whole - total.weight, 0.0)
             self._report_pace()
         return total
@@ -236,18 +250,15 @@ class Cluster:
 
     def _add_up(self, vector: Tensor, contribution: Contribution, computed: float) -> Sum:
         own = Sum(contribution.weight, contribution.present, contribution.is_finite, contribution.settings)
-        self._num_sums, self._kind, self._num_elements = self._num_sums + 1, contribution.kind, vector.numel()
+        self._num_sums += 1
         if self._num_sums == 1:
             self.on_first_step()
         if self._must_save:
             self._save()
-        if not self._has_begun:
-            now = time.monotonic()
-            self._whole_seconds, self._last_sum_at = now - self._last_sum_at, now
-            if self._num_sums >= JOINS_AT_STEP:
-                self._begin()
-        if self._skips:
-            self._skips = False
+        if not self._has_begun and self._begin_if_due(contribution, vector.numel()):
+            contribution = contribution._replace(weight=0.0, present=0)  # it belongs to the model before the copy
+        if self._skips:  # the state of another machine contains this step
+            self._skips = bool(contribution.last_kind)
             return SKIPPED
         if self._has_ended:
             self._num_late += 1
@@ -257,7 +268,20 @@ class Cluster:
             return SKIPPED
         if not self._has_begun or not self.is_connected or self._local is not None:
             return own
-        return self._exchange(vector, contribution._replace(num_made=self._num_sums), computed) or own
+        total = self._exchange(vector, contribution._replace(num_made=self._num_sums), computed) or own
+        self._skips = total is SKIPPED and bool(contribution.last_kind)
+        return total
+
+    def _begin_if_due(self, contribution: Contribution, num_elements: int) -> bool:
+        """Measure one of the first steps, and join before a step if no loader has done so. Return whether the loop has got a state."""
+        if not self.gradients.is_in_step:
+            now = time.monotonic()
+            self._whole_seconds, self._last_sum_at = now - self._last_sum_at, now
+            self._first_steps[optimizer := optimizer_of(contribution.kind)] += 1
+            if self._first_steps[optimizer] >= JOINS_AT_STEP or self._num_sums > MAX_FIRST_SUMS:
+                self._begin()
+        self._kind, self._num_elements = contribution.kind, max(self._num_elements, num_elements)
+        return self._has_loaded
 
     def _exchange(self, vector: Tensor, contribution: Contribution, computed: float) -> Sum | None:
         """Replace the vector by the weighted mean of those of all machines. Return None if this machine is alone.
@@ -278,32 +302,38 @@ class Cluster:
         self.gradients.losses.is_idle = self._alone_until > 0 and self._local is None
         return total
 
-    def _add_alone(self, weight: float, kind: Callable[[], str]) -> bool:
+    def _add_alone(self, weight: float, kind: Callable[[], str], is_last: bool) -> bool:
         """Return whether the gradient of this step stays on this machine. If so, count this step."""
         if self._local is None:
-            is_alone = self._alone_until > 0 and self._step_alone(weight, kind)
+            is_alone = self._alone_until > 0 and self._step_alone(weight, kind if is_last else None)
         elif is_alone := self._takes_part and not self._has_ended and weight > 0:  # otherwise the step is skipped
-            self._local.add(weight, self.batches.num_whole)
-        if is_alone:
+            if not self.gradients.is_in_step:
+                self._local.add(weight, self.batches.num_whole)
+        self._num_sums += is_alone
+        if is_alone and not self.gradients.is_in_step:
             self.pace.add(0.0, weight, weight if self._local is None else max(weight, self.batches.num_whole))
         return is_alone
 
-    def _step_alone(self, weight: float, kind: Callable[[], str]) -> bool:
-        """Count a step while no other machine takes part. Return False if the loop must skip it.
+    def _step_alone(self, weight: float, kind: Callable[[], str] | None) -> bool:
+        """Count a step while no other machine takes part. Return False if the loop must skip it. kind: None if further sums follow
+        before the step.
 
         From time to time, the daemon gets a step, so that machines can join after it. This needs no gradient: after a step without the
         daemon, no other machine has the same model, so none can add to it."""
         now = time.monotonic()
-        if now < self._alone_until or not self._alone.num_steps:
+        if now < self._alone_until or not self._alone.num_steps or kind is None:
             self._count_alone(weight, now)
         else:
-            self._nothing = self.allocate(1) if self._nothing is None else self._nothing
             self.gradients.loss = sum(map(float, self.gradients.whole_loss)) or None
             own = Contribution(kind(), weight, 1, True, "", num_made=self._num_sums)
             self._skips = self._exchange(self._nothing, own, now - self._computes_since) is SKIPPED
             self._report_pace()
-        self._num_sums += not self._skips
         return not self._skips
+
+    @cached_property
+    def _nothing(self) -> Tensor:
+        """The vector of a step without a gradient."""
+        return self.allocate(1)
 
     def _count_alone(self, samples: float, now: float) -> None:
         num_steps, before, seconds = self._alone
@@ -322,8 +352,8 @@ class Cluster:
             match message:
                 case Summed():
                     return self._take_result(message)
-                case Restore(path, share):
-                    self._load(Path(path), share)
+                case Restore(path, share, is_final):
+                    self._load(Path(path), share, is_final)
                     return SKIPPED
                 case TrainingEnded(has_model):
                     self._end(has_model)
@@ -334,6 +364,7 @@ class Cluster:
         """Handle that the training is complete for all machines."""
         self._has_ended = True
         if not has_model:
+            self.gradients.whole_loss = ()
             raise TrainingComplete
         self.batches.end()
 
@@ -378,12 +409,16 @@ class Cluster:
     def _after_step(self, optimizer: Optimizer) -> None:
         if self._local is not None and self._has_begun:
             self._local.step(optimizer, is_alone=self.pace.num_making_steps == 1)
-        if self._must_save:
+        if self._must_save and self.gradients.is_between_steps:
             self._save()
 
     def _state(self) -> dict[str, object]:
         """Return what another machine needs to continue the training. Raises StateError."""
-        return {"training": self.gradients.state(), "batches": json.dumps(self.batches.state())}
+        return {
+            "training": self.gradients.state(),
+            "batches": json.dumps(self.batches.state()),
+            "counts": [self._num_sums + self._num_skipped, self.pace.num_missing],
+        }
 
     def _digest(self) -> int | None:
         """Return a number that identifies the state of the loop. Return None if no other machine could have the same state now."""
@@ -412,7 +447,7 @@ class Cluster:
             return
         self._send(channel.Saved(str(path)))
 
-    def _load(self, path: Path, share: Share) -> None:
+    def _load(self, path: Path, share: Share, is_final: bool) -> None:
         """Continue with the state of another machine."""
         state = unpack_tree(path.read_bytes())
         channel.remove(path)
@@ -424,8 +459,18 @@ class Cluster:
             raise ClusterError(str(error)) from None
         self.batches.restore(json.loads(state["batches"]))
         self._use(share)
-        self.pace.has_copied |= self._takes_part or self._has_rested
+        num_sums, num_missing = state["counts"]
+        self.pace.num_missing = max(self.pace.num_missing, num_missing)
+        self._num_skipped = max(num_sums - self._num_sums, 0)
+        if self._num_skipped and not (self.pace.has_copied or is_final):
+            print_notice(SKIPPING)
+        self.pace.has_copied |= self._num_skipped > 0
+        self._has_loaded = True
         self._computes_since = time.monotonic()
+        if (
+            is_final and self._local is not None
+        ):  # otherwise the loop would learn of the end only after further local steps
+            self._exchange(self._nothing, Contribution("", 0.0, 0, True, ""), 0.0)
 
     # joining
 
@@ -452,7 +497,11 @@ class Cluster:
             return
         self._has_begun = True
         size = self._num_elements if self.batches.problem is None else 0  # whole batches of its own always help
-        self._send(channel.Ready(self._kind, self._local_steps * self._whole_seconds, self._digest(), size))
+        self._send(
+            channel.Ready(
+                self._kind if self._local is None else "", self._local_steps * self._whole_seconds, self._digest(), size
+            )
+        )
         if self.num_others + 1 < self._min_peers and not self._connection.poll(PATIENT_SECONDS):
             print_notice(f"waiting until {self._min_peers} machines are connected, at most two minutes")
         while (message := self._receive()) is not None:
@@ -462,8 +511,8 @@ class Cluster:
                         self._save()
                     self._use(share)
                     break
-                case Restore(path, share):
-                    self._load(Path(path), share)
+                case Restore(path, share, is_final):
+                    self._load(Path(path), share, is_final)
                     break
                 case TrainingEnded(has_model):
                     self._end(has_model)
@@ -489,7 +538,7 @@ class Cluster:
                 self._continue_alone("the Grapevine daemon of this loop has ended")
                 return None
             if isinstance(message, DaemonFailed):
-                if not self._takes_part:
+                if message.is_refusal or not self._takes_part:
                     raise ClusterError(message.sentence, message.code)
                 self._continue_alone(message.sentence)
                 return None

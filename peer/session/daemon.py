@@ -133,6 +133,8 @@ class Session:
 def _report_others(host: Peer, loop: LoopLink, before: int) -> None:
     """Send the number of other machines to the loop, now and whenever it changes. before: the number that the loop has."""
     now = max(host.num_ready() - 1, 0)
+    if loop.stepping.steps.plan is not None:  # then it has a link to each of them, and a lost one does not count
+        now = min(now, len(loop.stepping.steps.links))
     if now != before:
         loop.send(Others(now))
     if host.state in ("starting", "ready", "training"):

@@ -43,6 +43,8 @@ IN_BACKWARD: Final = ("Lomo", "AdaLomo")
 
 #: After so many steps of a new optimizer, the memory of an old one is free.
 RECENT_STEPS: Final = 4
+#: So many optimizers can have their sums before the first of them makes its step.
+MAX_SUMMED: Final = 64
 
 
 class _Trained:
@@ -52,13 +54,14 @@ class _Trained:
     num_seen: the number of changed gradients at the time of the last sum, from `_Changes`.
     is_by_hand: whether the script sets the gradients itself, so that no backward pass announces them.
     is_summed: whether a sum has taken place since the last step. is_skipped: whether this machine must make no step, because its model
-    already contains this one."""
+    already contains this one. last: the optimizer with the last sum before the step of this one, if that is another one."""
 
     def __init__(self, number: int, num_seen: int) -> None:
         self.number = number
         self.num_seen = num_seen
         self.is_by_hand = self.is_summed = False
         self.is_skipped = False
+        self.last: _Trained | None = None
         self.settings = StepSettings()
         self.sum_settings: str | None = None
         self.vector: GradientVector | None = None
@@ -100,8 +103,8 @@ class Gradients:
     num_whole: returns how many samples the batch of this step has on all machines together; 0: unknown.
     loss: the loss of the last whole batch, as this machine's part estimates it; None: unknown.
     whole_loss: the loss of the last whole batch, in several numbers if the step has accumulated batches.
-    is_alone: called with the weight of a gradient, and a function for its kind. Returns whether this machine makes the step without the
-    others. Then nothing is done, so that short steps are almost as fast as without this class.
+    is_alone: called with the weight of a gradient, a function for its kind, and whether it is the last sum before the steps. Returns
+    whether this machine makes the step without the others. Then nothing is done, so that short steps stay short.
     on_refusal: called with a sentence when the script creates an optimizer whose gradients can't be added up. From then on, there are no
     sums. So the script must compute whole batches itself."""
 
@@ -111,7 +114,7 @@ class Gradients:
         self.on_step: Callable[[Optimizer], object] = lambda _: None
         self.is_whole_process = False
         self.agreement: Agreement | None = None
-        self.is_alone: Callable[[float, Callable[[], str]], bool] = lambda *_: False
+        self.is_alone: Callable[[float, Callable[[], str], bool], bool] = lambda *_: False
         self.on_refusal: Callable[[str], object] = lambda _: None
         self.num_whole: Callable[[], float] = lambda: 0.0
         self.loss: float | None = None
@@ -128,6 +131,7 @@ class Gradients:
         # What the last steps have trained, because another machine may need it after the script has dropped it.
         self._recent: deque[tuple[Optimizer, list[object]]] = deque(maxlen=RECENT_STEPS)
         self._buffers = ModelBuffers()
+        self._summed: deque[_Trained] = deque(maxlen=MAX_SUMMED)  # those with a sum since all had made their steps
         self._outermost: int | None = None  # the id of the optimizer that makes a step, if steps are nested
 
     @property
@@ -138,6 +142,16 @@ class Gradients:
             gc.collect()
             self._has_new = False
         return list(self._trained)
+
+    @property
+    def is_in_step(self) -> bool:
+        """During a sum: whether another optimizer has had its sum, but not its step. Both sums then count as one step."""
+        return len(self._summed) > 1
+
+    @property
+    def is_between_steps(self) -> bool:
+        """Whether each optimizer has made its step after its last sum."""
+        return not any(trained.is_summed for trained in self._summed)
 
     @contextmanager
     def active(self) -> Iterator[None]:
@@ -245,6 +259,12 @@ class Gradients:
         trained.settings.restore()
         trained.sum_settings = None
         trained.is_summed = trained.is_skipped = False
+        if self._summed and self.is_between_steps:
+            *others, last = self._summed
+            last.last = None
+            for other in others:
+                other.last = last
+            self._summed.clear()
         if self._outermost == id(optimizer):
             self._outermost = None
             # A fused optimizer gets this attribute from GradScaler and skips the step itself.
@@ -284,16 +304,21 @@ class Gradients:
 
         scale: returns the scale of GradScaler. is_step: whether the step follows at once. is_needed: add up in any case."""
         is_by_backward, vector = trained.num_seen != self._changes.num, trained.vector
-        if vector is None or not (is_by_backward and self.losses.is_idle):  # short steps alone need no exact vector
+        if vector is None or not (
+            is_step and is_by_backward and self.losses.is_idle
+        ):  # short steps alone need no exact vector
             if self.refusal is not None or not (parameters := _trainable(optimizer)):
                 return loss
             vector = self._vector(optimizer, trained, parameters)
         if is_by_backward or is_needed or self._is_set_by_hand(trained, vector, is_step):
             trained.is_by_hand = not (is_by_backward or is_needed)
             trained.num_seen = self._changes.num
+            if trained.is_summed:  # GradScaler has skipped the steps, or they have a closure
+                self._summed.clear()
+            self._summed.append(trained)
             trained.is_summed = True
             weight = self._weight()
-            if self.is_alone(weight, lambda: self._kind(optimizer, trained)):
+            if self.is_alone(weight, lambda: self._kind(optimizer, trained), trained.last is None):
                 self.whole_loss, _ = self.losses.take(0.0, 0.0)
                 vector.mark()
                 return loss
@@ -330,6 +355,7 @@ class Gradients:
             is_finite=is_finite,
             settings=trained.settings.read(optimizer.param_groups),
             num_exact=vector.num_exact,
+            last_kind="" if trained.last is None else str(trained.last.number),
         )
         total = self._adder.add_up(vector.vector, contribution)
         if self.agreement is not None and total.weight:

@@ -73,12 +73,12 @@ class Averaging:
 
     def step(self, optimizer: torch.optim.Optimizer, *, is_alone: bool) -> None:
         """Handle a step of an optimizer. is_alone: whether this machine computes the whole batches, so that it needs no momentum."""
-        if optimizer is not self._gradients.optimizers[0]:
-            return
-        self._settings.restore()
-        self.count += 1
-        if self.count == self._num_steps:
-            self._exchange(self._settings.read(optimizer.param_groups), 0.0 if is_alone else MOMENTUM)
+        first = self._gradients.optimizers[0]
+        if optimizer is first:
+            self._settings.restore()
+            self.count += 1
+        if self.count > self._num_steps or (self.count == self._num_steps and self._gradients.is_between_steps):
+            self._exchange(self._settings.read(first.param_groups), 0.0 if is_alone else MOMENTUM)
             self.begin()
 
     @torch.no_grad()

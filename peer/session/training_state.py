@@ -104,6 +104,7 @@ def _read_optimizer(optimizer: Optimizer, buffers: ModelBuffers, everything: Ite
     return {
         "tensors": [tensor.detach() for tensor in _tensors(optimizer, buffers, everything)],
         "states": states,
+        "is_trained": [parameter.requires_grad for parameter in parameters],
         "settings": [numbers(group) for group in optimizer.param_groups],
     }
 
@@ -111,6 +112,9 @@ def _read_optimizer(optimizer: Optimizer, buffers: ModelBuffers, everything: Ite
 def _restore_optimizer(optimizer: Optimizer, saved: State) -> None:
     for group, settings in zip(optimizer.param_groups, saved["settings"], strict=False):
         _restore_numbers(group, settings)
+    for parameter, is_trained in zip(_parameters(optimizer), saved["is_trained"], strict=True):
+        if parameter.requires_grad != is_trained:
+            parameter.requires_grad_(is_trained)
     states = iter(saved["states"])
     for group in optimizer.param_groups:
         on_device = bool(group.get("capturable") or group.get("fused"))

@@ -23,7 +23,9 @@ class Contribution(NamedTuple):
     rounded.
     has_own_batch: whether the machine has used a batch of its own, because the script's batches can't be divided.
     num_made: how many gradients the script has computed. A script that has missed steps is behind in its learning-rate schedule, so the
-    settings of the one with the most gradients apply."""
+    settings of the one with the most gradients apply.
+    last_kind: if the script adds up the gradients of several optimizers before their steps, the kind of the last one. Only after this one
+    can a state be copied."""
 
     kind: str
     weight: Amount
@@ -33,6 +35,12 @@ class Contribution(NamedTuple):
     num_exact: Number = 0
     has_own_batch: bool = False
     num_made: Number = 0
+    last_kind: str = ""
+
+
+def optimizer_of(kind: str) -> str:
+    """Return the part of a kind that stays the same if the script freezes parameters."""
+    return kind.partition("-")[0]
 
 
 class Sum(NamedTuple):

@@ -34,7 +34,11 @@ class Copy(NamedTuple):
 
 
 class Load(NamedTuple):
-    """The loop must continue with the state that the host has received. Its gradient is dropped."""
+    """The loop must continue with the state that the host has received. Its gradient is dropped.
+
+    is_final: whether this is the state at the end of the training."""
+
+    is_final: bool = False
 
 
 class Rested(NamedTuple):
@@ -58,9 +62,10 @@ class Ended(NamedTuple):
 
 
 class Failed(NamedTuple):
-    """This machine can't take part. sentence: the reason."""
+    """This machine can't take part. sentence: the reason. is_refusal: whether its loop must end. Otherwise it may continue alone."""
 
     sentence: str
+    is_refusal: bool = True
 
 
 Event: TypeAlias = Begin | Result | Transfer | Copy | Load | Rested | Donate | Ended | Failed

@@ -16,7 +16,7 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from grapevine.sharing.contribution import Sum
+from grapevine.sharing.contribution import Sum, optimizer_of
 from grapevine.sharing.messages import (
     Beat,
     Close,
@@ -63,7 +63,7 @@ RETRY_STEPS: Final = 200
 ATTEMPTS_OF_LEAD: Final = 16
 #: How long the first step waits until enough machines have joined.
 START_SECONDS: Final = 120.0
-#: A machine is refused if it could not join after so many steps, because its gradients have another size.
+#: A machine is refused if it could not join after so many steps, because it has another optimizer.
 MAX_UNMATCHED: Final = 100
 OTHER_MODEL: Final = "the other machines train a different model; run the same script on all machines"
 #: How long a lead that has met another one waits for its answer.
@@ -76,11 +76,13 @@ HOLD_GRADIENTS: Final = 24
 
 class Machine:
     """What the lead knows about one machine. is_awaited: whether a step waits for its gradient. missed: how many steps it is
-    behind. num_empty: how many steps it has made without a sample."""
+    behind. num_empty: how many steps it has made without a sample. is_in_step: its next gradient is that of a further
+    optimizer, and needs no computation."""
 
     def __init__(self, *, is_awaited: bool) -> None:
         self.is_awaited = is_awaited
         self.missed = self.num_empty = 0
+        self.is_in_step = False
 
 
 def weighted_mean(vectors: Mapping[int, Tensor], weights: Mapping[int, float], out: Tensor) -> None:
@@ -130,6 +132,7 @@ class Lead:
         self._durations: deque[float] = deque(maxlen=STEPS_OF_DURATION)
         self._beat_at = now + BEAT_SECONDS
         self._num_steps = 0
+        self._is_in_step = False  # as in `Machine`
         self._num_unseen = 0  # steps that the loop of this machine has made alone since the last one
         self._speeds = Speeds()
         self._team = Team()
@@ -235,11 +238,12 @@ class Lead:
         machine = self.machines.get(slot)
         if machine is None:
             return
-        if gradient.samples:
+        if gradient.samples and not machine.is_in_step:
             self._speeds.add(slot, gradient.samples, gradient.seconds)
             machine.num_empty = 0
-        else:
+        elif not machine.is_in_step:
             self._measure_again(slot, machine)
+        machine.is_in_step = bool(gradient.about.last_kind)
         opened_at = {self.origin.step: self._opened_at, self.origin.step - 1: self._before_at}.get(gradient.step)
         if opened_at is not None:
             self._speeds.add_delay(slot, now - opened_at - gradient.seconds)
@@ -247,10 +251,15 @@ class Lead:
             machine.missed = min(machine.missed, self.origin.step - gradient.step)
             return
         if any(gradient.about.kind != other.about.kind for other in self._gradients.values()):
-            # Its loop has made another decision, for instance to skip an optimizer.
-            self.outbox.append((slot, Dropped()))
-            del self.machines[slot]
-            return
+            # A loop has made another decision, for instance to freeze a layer. The one that has missed fewer steps is right.
+            is_right = all(gradient.about.num_made > other.about.num_made for other in self._gradients.values())
+            for wrong in list(self._gradients) if is_right else [slot]:
+                self.outbox.append((wrong, Dropped()))
+                self.machines.pop(wrong, None)
+                self._gradients.pop(wrong, None)
+            if not is_right:
+                self._proceed(now)
+                return
         machine.is_awaited, machine.missed = True, 0
         self._held.pop(slot, None)
         self._was_held.discard(slot)
@@ -482,14 +491,18 @@ class Lead:
                 self._held[slot] = now + HOLD_SECONDS + HOLD_GRADIENTS * self._link_seconds(slot, join)
                 self._was_held.add(slot)
         self._gradients, self._closing, self._half_at = {}, None, None
-        self._durations.append((now - self._opened_at) / (1 + self._num_unseen))
+        before_step = self._durations.pop() if self._is_in_step else 0.0
+        self._durations.append(before_step + (now - self._opened_at) / (1 + self._num_unseen))
+        self._is_in_step = any(gradient.about.last_kind for gradient in gradients.values())
         self._num_unseen = 0
         self._before_at, self._opened_at, self._beat_at = self._opened_at, now, now + BEAT_SECONDS
         self._num_steps += 1
 
     def _take_joining(self, kind: str) -> dict[int, Join]:
         """Return the machines that can join after a step of this kind, and remove them from those that wait."""
-        joining = {slot: join for slot, join in self._pending.items() if join.after in ("", kind)}
+        joining = {
+            slot: join for slot, join in self._pending.items() if optimizer_of(join.after) in ("", optimizer_of(kind))
+        }
         for slot in self._pending.keys() - joining.keys():
             self._unmatched[slot] += 1
             if self._unmatched[slot] > MAX_UNMATCHED:
@@ -561,6 +574,7 @@ class Lead:
         self._team.at_most = sum(gradient.samples for gradient in self._gradients.values()) / max(speeds.values())
         if (
             not self._can_rest
+            or self._is_in_step
             or (self._num_steps < FIRST_STEPS and not self._team.is_hopeless(exchanging))
             or self._pending
             or len(everyone := self.machines.keys() | self._resting) == 1

@@ -20,6 +20,8 @@ GOOD: Final = 0.75
 WAITING: Final = 0.2
 #: A sentence about the gain appears after so many seconds with the same number of machines.
 NEWS_SECONDS: Final = 10.0
+#: Steps that take longer are not too short for several machines.
+SHORT_SECONDS: Final = 0.1
 #: A larger gradient needs a fast link.
 LARGE_BYTES: Final = 1 << 20
 
@@ -58,6 +60,9 @@ class Pace:
     def use(self, share: Share) -> None:
         """Record that the parts have changed."""
         self._part, self._largest = share.part.stop - share.part.start, share.largest
+        if share.num_machines != self.num_making_steps:  # the gain is that of the present team
+            self._steps.clear()
+            self._changed_at = time.monotonic()
         self.num_making_steps, self._link_seconds = share.num_machines, share.link_seconds
         if (num_machines := share.num_machines + len(share.link_seconds)) > self.num_machines:
             self.num_machines, self._changed_at, self._has_news = num_machines, time.monotonic(), True
@@ -78,11 +83,11 @@ class Pace:
             largest = 1 / self.num_making_steps if self.is_whole else self._largest
             self._steps.append(_Step(computing, waiting, self._part, largest))
 
-    def add_mean(self, waiting: float, num_steps: int, num_bytes: int) -> None:
-        """Record that this machine has waited so many seconds for the mean of all models, after so many steps without the others."""
+    def add_wait(self, waiting: float, num_steps: int, num_bytes: int) -> None:
+        """Record that this machine has also waited so many seconds for its last steps: for a further gradient, or the mean of the models."""
         self._last_at, self._num_bytes = self._last_at + waiting, max(self._num_bytes, num_bytes)
         for i in range(-min(num_steps, len(self._steps)), 0):
-            self._steps[i] = self._steps[i]._replace(waiting=waiting / num_steps)
+            self._steps[i] = self._steps[i]._replace(waiting=self._steps[i].waiting + waiting / num_steps)
 
     @property
     def gain(self) -> float:
@@ -143,7 +148,10 @@ class Pace:
         if waiting > WAITING * (computing + waiting) and self._num_bytes > LARGE_BYTES:
             size = f"{self._num_bytes / 1e6:.0f} MB"
             return f"the exchange of {size} takes {waiting:.2f} s of each step; use a faster link, or larger batches"
-        if self.num_making_steps < self.num_machines or waiting > WAITING * (computing + waiting):
+        num_idle = self.num_machines - self.num_making_steps
+        if num_idle and computing > SHORT_SECONDS:
+            return f"{num_idle} of them have not begun, or rest because a sum takes longer than it saves"
+        if num_idle or waiting > WAITING * (computing + waiting):
             return f"the steps are too short ({1000 * (computing + waiting):.0f} ms); use larger batches"
         return "the batches are too small: a part of one takes almost as long as a whole one; use larger batches"
 

@@ -196,7 +196,7 @@ class Steps:
             if self._other_lead is not None:
                 self._meet(*self._other_lead, now)
                 self._other_lead = None
-        self._mine, self._is_waiting, self._kind = gradient, True, gradient.about.kind
+        self._mine, self._is_waiting, self._kind = gradient, True, gradient.about.last_kind or gradient.about.kind
         if self._is_copying or self._has_copy:
             self._load()
         elif self._kept:
@@ -255,7 +255,7 @@ class Steps:
         if self._has_copy and self._is_waiting:
             self._has_copy = self._is_waiting = False
             self._mine, self._loop_origin = None, self._copied
-            self.events.append(Load())
+            self.events.append(Load(self._has_tried))
 
     def end(self, now: float) -> None:
         """Handle the normal end of the loop. The training is complete for all machines."""
@@ -427,7 +427,8 @@ class Steps:
 
     def _lose_lead(self, now: float) -> None:
         """Find a new lead, because this machine has lost the last one."""
-        self.lead, self.is_member, self._is_resting = None, False, False
+        self.lead, self._is_resting = None, False
+        self.is_member &= self.has_ended  # the lead leaves at the end, and this machine still has the final model
         if self._has_begun and not self.has_ended:
             self._report_loss(now)
 

@@ -149,3 +149,62 @@ def test_the_model_is_saved_if_the_only_process_that_writes_has_missed_steps(tmp
     first, second = ((tmp_path / "logs" / f"peer-{number}.log").read_text() for number in (0, 1))
     assert "the model is in grapevine-model-1.pt" in first
     assert f"bias {torch.load(tmp_path / 'grapevine-model-1.pt')['bias'].item()}\n" in second
+
+
+#: Two optimizers with one clipping, and a layer that is frozen at first. Process 1 begins late.
+TWO_OPTIMIZERS = """
+import os
+import sys
+import time
+
+import torch
+from torch.utils.data import DataLoader
+
+torch.manual_seed(0)
+model = torch.nn.Sequential(torch.nn.Linear(5, 5), torch.nn.Tanh(), torch.nn.Linear(5, 1))
+model[0].bias.requires_grad_(False)
+optimizers = [torch.optim.SGD(model[i].parameters(), lr=0.01, momentum=0.9) for i in (0, 2)]
+loader = DataLoader(torch.randn(160, 5), batch_size=16)
+while sys.argv[1] == "1" and not os.path.exists("far"):
+    time.sleep(0.05)
+for epoch in range(8):
+    if epoch == 1:
+        model.requires_grad_(True)
+    if epoch == 2:
+        os.makedirs("far", exist_ok=True)
+    for batch in loader:
+        time.sleep(0.01 * len(batch))
+        model.zero_grad()
+        (model(batch) - 1).square().mean().backward()
+        torch.nn.utils.clip_grad_norm_(model.parameters(), 0.5)
+        for optimizer in optimizers:
+            optimizer.step()
+print("weights", torch.nn.utils.parameters_to_vector(model.parameters()).tolist())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.parametrize("local_steps", ["1", pytest.param("2", marks=pytest.mark.scripts)])
+def test_a_late_machine_with_two_optimizers_takes_part(local_steps: str, tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(TWO_OPTIMIZERS)
+    words = [
+        "--local",
+        "2",
+        "--min-peers",
+        "1",
+        "--local-steps",
+        local_steps,
+        "--metrics-port",
+        "-1",
+        "--log-dir",
+        "logs",
+    ]
+    subprocess.run(
+        [sys.executable, "-m", "grapevine", "run", *words, "train.py", "{peer}"], cwd=tmp_path, check=True, timeout=150
+    )
+    first, second = ((tmp_path / "logs" / f"peer-{number}.log").read_text() for number in (0, 1))
+    assert re.search(r"this one computed [5-8]\d% of the samples", first), first + second
+    assert "counts too few epochs" in second
+    if local_steps == "1":
+        assert re.findall("weights .*", first) == re.findall("weights .*", second) != []

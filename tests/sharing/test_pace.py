@@ -41,6 +41,6 @@ def test_the_wait_for_the_mean_of_the_models_counts_in_all_local_steps(monkeypat
         pace.add(0.0, 16, 64)
         if step % 10 == 0:
             now += 1.0
-            pace.add_mean(1.0, 10, 100_000_000)
+            pace.add_wait(1.0, 10, 100_000_000)
     assert pace.gain == pytest.approx(2.0)
     assert "the exchange of 100 MB" in pace.reason()

@@ -315,3 +315,29 @@ def test_the_machines_exchange_their_vectors_if_only_some_have_sent_them_to_the_
     lead.add(0, gradient_of(0), 0.1)
     lead.add(1, gradient_of(0)._replace(vector=None), 0.1)
     assert isinstance(lead.outbox[-1][1], Close)
+
+
+def test_a_machine_keeps_the_final_model_if_the_lead_leaves_during_its_evaluation() -> None:
+    machine, origin = Steps(1), Origin(5, 1, 0)
+    machine.link_up(0, 0.0)
+    machine.receive(0, Hello(1, 0, 5), 0.0)
+    machine.begin(0.0, origin=origin)
+    machine.receive(0, Welcome(origin, None, None), 0.1)
+    machine.receive(0, End(0, 0), 0.2)
+    machine.link_down(0, 0.3)
+    machine.add(gradient_of(5), 0.4)
+    assert machine.events[-1] == Ended(has_model=True)
+
+
+@pytest.mark.parametrize("order", [(0, 1), (1, 0)])
+def test_if_two_loops_train_different_parameters_the_one_that_has_missed_steps_copies_the_state(
+    order: tuple[int, int],
+) -> None:
+    origin = Origin(50, 1, 0)
+    lead = Lead(0, 1, origin, 0.0)
+    for slot in order:
+        lead.join(slot, Join(origin), 0.0)
+    for slot in order:
+        about = Contribution(f"0-{slot}", 1.0, 1, True, "", num_made=(50, 3)[slot])
+        lead.add(slot, gradient_of(50)._replace(about=about), 0.1)
+    assert (list(lead.machines), lead.origin.step) == ([0], 51)
