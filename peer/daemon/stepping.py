@@ -28,6 +28,8 @@ log = logging.getLogger("grapevine.peer")
 
 #: States use the last phase of a step, after all exchanges of gradients.
 STATE_PHASE: Final = 1 << 30
+#: The final state travels after the exchanges of all steps.
+FINAL_STATE: Final = Origin(1 << 52)
 SEND_STATE: Final = "send the state"
 #: After the end of the training, a peer waits so many seconds for others that need its final state. It checks this after each pause.
 FINAL_SECONDS: Final = 60.0
@@ -224,7 +226,7 @@ class Stepping:
                 self._measure(done)
                 self._on_change()
             case Donate(to):
-                self._donates_to = (*self._donates_to, to)
+                self._donates_to, self._state_of = (*self._donates_to, to), FINAL_STATE
         if not isinstance(event, Result) or event.done.plan is not None:
             self.pace.use(self.steps.share)
         self._loop.handle(event)

@@ -306,8 +306,9 @@ class Cluster:
         """Return whether the gradient of this step stays on this machine. If so, count this step."""
         if self._local is None:
             is_alone = self._alone_until > 0 and self._step_alone(weight, kind if is_last else None)
-        elif is_alone := self._takes_part and not self._has_ended and weight > 0:  # otherwise the step is skipped
-            if not self.gradients.is_in_step:
+        else:
+            is_alone = self._takes_part and not self._has_ended and weight > 0  # otherwise the step is skipped
+            if is_alone and not self.gradients.is_in_step:
                 self._local.add(weight, self.batches.num_whole)
         self._num_sums += is_alone
         if is_alone and not self.gradients.is_in_step:
@@ -366,6 +367,8 @@ class Cluster:
         if not has_model:
             self.gradients.whole_loss = ()
             raise TrainingComplete
+        if self._local is not None:
+            self._local.go_back()
         self.batches.end()
 
     def _take_result(self, result: Summed) -> Sum:
@@ -470,6 +473,7 @@ class Cluster:
         if (
             is_final and self._local is not None
         ):  # otherwise the loop would learn of the end only after further local steps
+            self._local.begin()
             self._exchange(self._nothing, Contribution("", 0.0, 0, True, ""), 0.0)
 
     # joining

@@ -99,8 +99,12 @@ class Averaging:
             return
         self._common_settings = "" if total.settings == settings else total.settings
         self._velocity.lerp_(step, 1 / (1 + momentum))  # (mu v + u) / (1 + mu) = mu v + D
-        self._vector.add_(self._start)
-        parts = self._vector.split([tensor.numel() for tensor in self._tensors])  # type: ignore[no-untyped-call]
+        self._start.add_(self._vector)
+        self.go_back()
+
+    def go_back(self) -> None:
+        """Return to the last model that all machines had."""
+        parts = self._start.split([tensor.numel() for tensor in self._tensors]) if self._tensors else []  # type: ignore[no-untyped-call]
         for tensor, part in zip(self._tensors, parts, strict=True):
             tensor.data.copy_(part.view(tensor.shape))
 

@@ -1,43 +1,72 @@
-"""Turns messages into bytes and back. A message is a named tuple, whose annotations say which values are valid."""
+"""Turns messages into bytes and back. A message is a named tuple, whose annotations say which values are valid.
+
+pydantic could do this, but it would import further modules into the processes of users."""
 
 from __future__ import annotations
 
 import json
+import math
+from collections.abc import Callable
 from functools import cache
-from typing import Annotated, Any, Generic, TypeAlias, TypeVar, get_args
+from types import UnionType
+from typing import Annotated, Any, Generic, Literal, TypeAlias, TypeVar, Union, get_args, get_origin, get_type_hints
 
-from pydantic import BeforeValidator, Field, PlainSerializer, TypeAdapter
 
+def valid(value: Any, is_valid: object) -> Any:
+    if not is_valid:
+        raise ValueError("invalid message")
+    return value
+
+
+# An annotation can have a function, which checks a value of JSON and returns that of the field.
 #: The number of a step, a term, a batch or a machine; -1: none.
-Number: TypeAlias = Annotated[int, Field(ge=-1, lt=1 << 53)]
-Amount: TypeAlias = Annotated[float, Field(ge=0, allow_inf_nan=False)]
-#: A number of any length. It travels as a hexadecimal text, because JSON limits the length of numbers.
-Bits: TypeAlias = Annotated[int, Field(ge=0), BeforeValidator(lambda text: int(str(text), 16)), PlainSerializer(hex)]
+Number: TypeAlias = Annotated[int, lambda value: valid(value, type(value) is int and -1 <= value < 1 << 53)]
+Amount: TypeAlias = Annotated[float, lambda value: float(valid(value, 0 <= value < math.inf))]
+#: A number of any length, in a field `present`. It travels as a hexadecimal text, because JSON limits the length of numbers.
+Bits: TypeAlias = Annotated[int, lambda text: int(valid(text, "-" not in text), 16)]
 
-M = TypeVar("M")
+M = TypeVar("M", bound=tuple[Any, ...])
 
 
 class Encoding(Generic[M]):
-    """The kind of a message and its fields, as JSON. kinds: the union of the classes of all messages."""
+    """The kind of a message and its fields, as JSON. A tensor becomes None. kinds: the union of the classes of all messages."""
 
     def __init__(self, kinds: object) -> None:
         self._kinds: tuple[type, ...] = get_args(kinds)
 
     def encode(self, message: M) -> bytes:
-        kind = type(message)
-        fields = _adapter(kind).dump_python(message, warnings=False)  # type: ignore[arg-type]
-        return json.dumps([self._kinds.index(kind), fields], separators=(",", ":")).encode()
+        fields = [each._replace(present=hex(each.present)) if hasattr(each, "present") else each for each in message]
+        return json.dumps(
+            [self._kinds.index(type(message)), fields], separators=(",", ":"), default=lambda _: None
+        ).encode()
 
     def decode(self, data: bytes) -> M:
         """Raises ValueError if the bytes are no valid message."""
         try:
             number, fields = json.loads(data)
-            message: M = _adapter(self._kinds[number]).validate_python(fields)
-        except (TypeError, IndexError, RecursionError):
-            raise ValueError("no message") from None
+            message: M = _reader(self._kinds[number])(fields)
+        except (TypeError, IndexError, AttributeError, OverflowError, RecursionError):
+            raise ValueError("invalid message") from None
         return message
 
 
 @cache
-def _adapter(kind: type) -> TypeAdapter[Any]:
-    return TypeAdapter(kind)
+def _reader(kind: Any) -> Callable[[Any], Any]:
+    """Return a function that checks a value of JSON, and turns it into this type."""
+    origin, arguments = get_origin(kind), get_args(kind)
+    if origin is Annotated:
+        return arguments[1]  # type: ignore[no-any-return]
+    if origin is Literal:
+        return lambda value: valid(value, value in arguments)
+    if origin in (Union, UnionType):  # with None
+        return lambda value: None if value is None else _reader(arguments[0])(value)
+    if origin is dict:
+        return lambda value: {_reader(Number)(int(key)): _reader(arguments[1])(each) for key, each in value.items()}
+    if origin is list or arguments[1:] == (...,):
+        return lambda value: origin(map(_reader(arguments[0]), value))
+    if origin is tuple or issubclass(kind, tuple):
+        readers = [*map(_reader, arguments or get_type_hints(kind, include_extras=True).values())]
+        return lambda value: getattr(kind, "_make", tuple)(
+            read(each) for read, each in zip(readers, value, strict=True)
+        )
+    return float if kind is float else lambda value: valid(value, type(value) is kind)

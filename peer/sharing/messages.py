@@ -4,26 +4,25 @@ A message is a header in JSON, and possibly a vector of float32 after it."""
 
 from __future__ import annotations
 
-from typing import Annotated, Final, Literal, NamedTuple, TypeAlias
+from typing import Annotated, Any, Final, Literal, NamedTuple, TypeAlias
 
 import numpy as np
 import torch
-from pydantic import AfterValidator, Field, PlainSerializer, PlainValidator
 from torch import Tensor
 
 from grapevine.sharing.contribution import Contribution, Sum
-from grapevine.sharing.encoding import Amount, Encoding, Number
+from grapevine.sharing.encoding import Amount, Encoding, Number, valid
 from grapevine.sharing.parts import EMPTY, Part, Share
 
 
-def _checked(part: Part) -> Part:
-    if not 0 <= part.start <= part.stop <= 1:
-        raise ValueError("no part of a batch")
-    return part
+def _parts(value: Any) -> dict[int, Part]:
+    parts = {int(machine): Part(float(start), float(stop)) for machine, (start, stop) in value.items()}
+    valid(parts, parts and all(0 <= part.start <= part.stop <= 1 for part in parts.values()))
+    return parts
 
 
 #: It travels after the JSON.
-Vector: TypeAlias = Annotated[Tensor | None, PlainValidator(lambda _: None), PlainSerializer(lambda _: None)]
+Vector: TypeAlias = Annotated[Tensor | None, lambda _: None]
 WireName: TypeAlias = Literal["fp32", "int8"]
 
 
@@ -45,7 +44,7 @@ class Plan(NamedTuple):
     resting: the machines that do not take part, because the steps would take longer with them.
     too_far: those of them whose links are too slow, each with the seconds that its link needs for a gradient."""
 
-    parts: Annotated[dict[Number, Annotated[Part, AfterValidator(_checked)]], Field(min_length=1)]
+    parts: Annotated[dict[int, Part], _parts]
     first: Number
     resting: tuple[Number, ...] = ()
     too_far: dict[Number, Amount] = {}  # noqa: RUF012
@@ -201,10 +200,12 @@ class Lost(NamedTuple):
 class End(NamedTuple):
     """The training is complete. From a machine to its lead, or from the lead to all. donor: a machine that has the final model.
 
-    lead: the lead of this machine. Those with another one have trained apart from it, and have another model."""
+    lead: the lead of this machine. Those with another one have trained apart from it, and have another model. step: the
+    number of its steps. A machine that has missed some and counts its own may have made more."""
 
     donor: Number
     lead: Number | None
+    step: Number
 
 
 class Complete(NamedTuple):

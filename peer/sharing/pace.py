@@ -84,7 +84,7 @@ class Pace:
             self._steps.append(_Step(computing, waiting, self._part, largest))
 
     def add_wait(self, waiting: float, num_steps: int, num_bytes: int) -> None:
-        """Record that this machine has also waited so many seconds for its last steps: for a further gradient, or the mean of the models."""
+        """Record that this machine has also waited so many seconds for its last steps, for instance for the mean of the models."""
         self._last_at, self._num_bytes = self._last_at + waiting, max(self._num_bytes, num_bytes)
         for i in range(-min(num_steps, len(self._steps)), 0):
             self._steps[i] = self._steps[i]._replace(waiting=self._steps[i].waiting + waiting / num_steps)

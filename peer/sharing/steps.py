@@ -263,7 +263,7 @@ class Steps:
             self._need_no_more()
         elif self._has_begun:  # otherwise the program has not trained
             self._donor = self.slot
-            self._to_lead(End(self.slot, self.lead), now)
+            self._to_lead(End(self.slot, self.lead, self.next_step), now)
         self._flush(now)
 
     @property
@@ -415,7 +415,7 @@ class Steps:
         if self._is_copying or self._is_resting or self.has_ended:
             return
         if self._donor == self.slot:  # the loop has ended, and the last lead was lost before it had announced that
-            self._to_lead(End(self.slot, self.lead), now)
+            self._to_lead(End(self.slot, self.lead, self.next_step), now)
             return
         self._heard_at = now
         if self._num_elements >= MIN_PROBED and self.lead != self.slot and self._has_to_probe:
@@ -629,7 +629,8 @@ class Steps:
         if self.has_ended:
             return
         is_complete, self._end, self._donor = self._donor == self.slot, end, end.donor
-        self.is_member &= end.lead == self.lead
+        if end.lead != self.lead or self._step > end.step:
+            self._lag_behind()
         if self.leading is not None:
             self.outbox += [(link, end) for link in self.links]
         if is_complete or (self.is_member and not self._is_behind):

@@ -166,7 +166,7 @@ with grapevine.join(model, optimizer, sys.argv[1], min_peers=2, metrics_port=-1,
 """
 
 
-@pytest.mark.slow
+@pytest.mark.scripts
 @pytest.mark.processes
 def test_a_loop_can_make_local_steps_with_whole_batches(start: Start, tmp_path: Path) -> None:
     (tmp_path / "loop.py").write_text(OPTIONS)

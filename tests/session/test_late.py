@@ -64,8 +64,8 @@ def start(tmp_path: Path) -> Iterator[Start]:
     environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[2]), "OMP_NUM_THREADS": "1"}
     with ExitStack() as running:
 
-        def begin(*words: str) -> subprocess.Popen[str]:
-            command = [sys.executable, "-m", "grapevine", "run", "--metrics-port", "-1", *words, "train.py", "0.5"]
+        def begin(*words: str, argument: str = "0.5") -> subprocess.Popen[str]:
+            command = [sys.executable, "-m", "grapevine", "run", "--metrics-port", "-1", *words, "train.py", argument]
             process = running.enter_context(
                 subprocess.Popen(
                     command, cwd=tmp_path, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
@@ -139,7 +139,7 @@ torch.save(model.state_dict(), "model.pt")
 """
 
 
-@pytest.mark.slow
+@pytest.mark.scripts
 @pytest.mark.processes
 def test_the_model_is_saved_if_the_only_process_that_writes_has_missed_steps(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(COUNTING)
@@ -179,6 +179,7 @@ for epoch in range(8):
         torch.nn.utils.clip_grad_norm_(model.parameters(), 0.5)
         for optimizer in optimizers:
             optimizer.step()
+time.sleep(1.0 - int(sys.argv[1]))  # a final evaluation, during which the late process must make no steps that count
 print("weights", torch.nn.utils.parameters_to_vector(model.parameters()).tolist())
 """
 
@@ -186,25 +187,10 @@ print("weights", torch.nn.utils.parameters_to_vector(model.parameters()).tolist(
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("local_steps", ["1", pytest.param("2", marks=pytest.mark.scripts)])
-def test_a_late_machine_with_two_optimizers_takes_part(local_steps: str, tmp_path: Path) -> None:
+def test_a_late_machine_with_two_optimizers_takes_part(local_steps: str, start: Start, tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(TWO_OPTIMIZERS)
-    words = [
-        "--local",
-        "2",
-        "--min-peers",
-        "1",
-        "--local-steps",
-        local_steps,
-        "--metrics-port",
-        "-1",
-        "--log-dir",
-        "logs",
-    ]
-    subprocess.run(
-        [sys.executable, "-m", "grapevine", "run", *words, "train.py", "{peer}"], cwd=tmp_path, check=True, timeout=150
-    )
-    first, second = ((tmp_path / "logs" / f"peer-{number}.log").read_text() for number in (0, 1))
-    assert re.search(r"this one computed [5-8]\d% of the samples", first), first + second
+    words = ["--join", free_address(), "--local-steps", local_steps]
+    first, second = (each.communicate(timeout=150)[0] for each in [start(*words, argument=number) for number in "01"])
+    assert re.search(r"this one computed [5-9]\d% of the samples", first), first + second
     assert "counts too few epochs" in second
-    if local_steps == "1":
-        assert re.findall("weights .*", first) == re.findall("weights .*", second) != []
+    assert re.findall("weights .*", first) == re.findall("weights .*", second) != []

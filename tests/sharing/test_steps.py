@@ -196,7 +196,7 @@ def test_a_machine_that_begins_after_the_end_copies_the_final_model() -> None:
     late = Steps(1)
     late.link_up(0, 0.0)
     late.receive(0, Hello(1, 0, 50), 0.0)
-    late.receive(0, End(0, 0), 0.1)
+    late.receive(0, End(0, 0, 99), 0.1)
     late.begin(0.2)
     assert late.events == [Copy(0, None)]
     late.copied(True, 0.3)
@@ -208,7 +208,7 @@ def test_a_further_process_of_a_machine_ends_without_the_final_model() -> None:
     resting = Steps(1, is_copy=True)
     resting.link_up(0, 0.0)
     resting.receive(0, Hello(1, 0, 50), 0.0)
-    resting.receive(0, End(0, 0), 0.1)
+    resting.receive(0, End(0, 0, 99), 0.1)
     resting.outbox.clear()
     resting.begin(0.2)
     assert resting.events == [Ended(has_model=False)]
@@ -224,7 +224,7 @@ def test_the_training_ends_while_a_machine_copies_the_model() -> None:
     copied, final = Origin(6, 1, 0), Origin(7, 1, 0)
     late.receive(0, Welcome(copied, 0, None), 0.2)
     late.receive(0, Done(copied, final, Sum(1.0, 1, True, ""), None, (), torch.ones(3)), 0.3)
-    late.receive(0, End(0, 0), 0.4)
+    late.receive(0, End(0, 0, 99), 0.4)
     assert late.events == [Copy(0, copied)]
     late.copied(True, 0.5)
     late.add(gradient_of(6), 0.6)
@@ -267,7 +267,7 @@ def test_a_late_machine_makes_the_last_step_although_its_vector_arrives_after_th
     machine, close = follower(), Close(0, 0, {0: 1.0}, (1,), (3, 0), "fp32")
     machine.receive(0, close, 0.1)
     machine.receive(0, Done(Origin(), Origin(1, 1, 0), Sum(1.0, 1, True, ""), None, (), None), 0.2)
-    machine.receive(0, End(0, 0), 0.3)
+    machine.receive(0, End(0, 0, 99), 0.3)
     machine.add(gradient_of(0), 0.4)
     machine.transferred(close, torch.ones(3), None, 0.5)
     assert [type(event) for event in machine.events] == [Transfer, Result]
@@ -277,7 +277,7 @@ def test_a_machine_that_ends_first_stays_for_those_that_need_its_model() -> None
     machine = follower()
     machine.end(0.1)
     assert machine.is_needed
-    machine.receive(0, End(1, 0), 0.2)
+    machine.receive(0, End(1, 0, 99), 0.2)
     machine.receive(0, Complete(), 0.3)
     assert not machine.is_needed
 
@@ -323,7 +323,7 @@ def test_a_machine_keeps_the_final_model_if_the_lead_leaves_during_its_evaluatio
     machine.receive(0, Hello(1, 0, 5), 0.0)
     machine.begin(0.0, origin=origin)
     machine.receive(0, Welcome(origin, None, None), 0.1)
-    machine.receive(0, End(0, 0), 0.2)
+    machine.receive(0, End(0, 0, 99), 0.2)
     machine.link_down(0, 0.3)
     machine.add(gradient_of(5), 0.4)
     assert machine.events[-1] == Ended(has_model=True)
