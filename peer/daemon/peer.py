@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import Final
 
 from torch import Tensor
 
@@ -50,6 +51,9 @@ from grapevine.wire.gossip_pb2 import Invitation, Neighbor, StatusReply
 from grapevine.wire.gossip_pb2 import State as StateInReply
 
 log = logging.getLogger("grapevine.peer")
+
+#: A machine that has got an invitation takes its slot within so many seconds.
+OFFER_SECONDS: Final = 30.0
 
 
 #: If a peer ended its training after a request to stop, and not because of a limit, its `stop_reason` starts with this text.
@@ -103,6 +107,7 @@ class Peer:
         self.has_reached_limit = False
         self.on_start: list[Callable[[], object]] = []
         self._loop = asyncio.get_running_loop()
+        self._offered: dict[int, float] = {}  # slots that a machine is about to take, and until when
         self._is_complete = False  # whether the training has ended because its goal is reached
         self._has_failed = False
         self._fatal: Fatal | None = None
@@ -434,10 +439,15 @@ class Peer:
         return [members.own, *(held.member for slot, held in members.held.items() if slot != self.peer)]
 
     def invitation(self) -> Invitation:
+        """A machine takes the first empty slot. Scripts often start at the same time, so each of them gets another one first."""
+        now = self._loop.time()
+        empty = sorted(self.control.coordination.empty_slots(now), key=lambda slot: self._offered.get(slot, now) > now)
+        if empty and self.config.task == SCRIPT:
+            self._offered[empty[0]] = now + OFFER_SECONDS
         return Invitation(
             options=json.dumps(options_of_run(self.config.model_dump(mode="json", exclude_unset=True))),
             addresses=[self.control.neighbors.addresses.get(slot, "") for slot in range(self.config.peers)],
-            empty_slots=self.control.coordination.empty_slots(self._loop.time()),
+            empty_slots=empty,
         )
 
     async def complete_snapshot(self) -> Tensor | None:

@@ -18,6 +18,8 @@ import pytest
 
 from grapevine.cluster.addresses import free_address
 from grapevine.session.copies import LEAVE_SECONDS
+from grapevine.session.door import ClusterRequest
+from tests.session.test_finding import find
 from tests.transport.proxy import Proxy
 
 HOME = Path(__file__).parents[2]
@@ -249,3 +251,13 @@ async def test_machines_meet_at_the_address_of_a_router(tmp_path: Path) -> None:
                 machine.terminate()
             await machine.communicate()
         await router.stop()
+
+
+@pytest.mark.scripts
+async def test_machines_that_start_at_the_same_time_get_different_slots(tmp_path: Path) -> None:
+    address = free_address()
+    with started(tmp_path, ENDLESS, "--join", address) as process:
+        assert process.stdout is not None
+        assert any("connected to one other peer" in line for line in process.stdout)
+        slots = await asyncio.gather(*(find(ClusterRequest([address])) for _ in range(3)))
+    assert sorted(slot.number for slot in slots) == [2, 3, 4]
