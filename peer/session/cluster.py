@@ -1,4 +1,4 @@
-"""The connection of a training loop to its cluster.
+"""A training loop as a part of a cluster.
 
 All machines run the same loop. Each one computes a part of every batch (batches.py). Before a gradient is used for the first time, it is
 replaced by that of the whole batch (gradients.py). So all machines make the same steps as one machine alone, only sooner.
@@ -26,13 +26,7 @@ from torch import Tensor
 from grapevine.loop import channel
 from grapevine.loop.channel import (
     Alone,
-    DaemonFailed,
-    Joined,
-    Message,
-    Others,
-    Resting,
     Restore,
-    Save,
     Start,
     Summed,
     TrainingEnded,
@@ -40,18 +34,17 @@ from grapevine.loop.channel import (
 from grapevine.own_process import print_notice
 from grapevine.session.agreement import Agreement
 from grapevine.session.batches import Batches, TrainingComplete
+from grapevine.session.connection import ClusterError, DaemonConnection
 from grapevine.session.gradients import Gradients
 from grapevine.session.local_steps import Averaging
 from grapevine.session.training_state import StateError
 from grapevine.sharing.contribution import Contribution, Sum, optimizer_of
-from grapevine.sharing.pace import Pace, too_slow
+from grapevine.sharing.pace import Pace
 from grapevine.sharing.parts import Share
 from grapevine.state.snapshot import BadSnapshot, digest_tree, pack_tree, unpack_tree
 
 Optimizer: TypeAlias = torch.optim.Optimizer
 
-#: If no machine has answered after this many seconds, a line informs the user.
-SILENT_SECONDS: Final = 30.0
 #: If fewer than `min_peers` machines are connected after this many seconds, a line informs the user.
 PATIENT_SECONDS: Final = 1.0
 #: After the end of the training, frameworks still use the batches that they have received in advance. A loop that makes more steps than
@@ -72,21 +65,11 @@ SKIPPING: Final = (
 )
 
 
-class ClusterError(Exception):
-    """The training loop can't join the cluster, or can't stay in it. sentence: the reason. code: the exit code with which a program ends
-    that can't continue without the cluster."""
-
-    def __init__(self, sentence: str, code: int = 1) -> None:
-        super().__init__(sentence)
-        self.code = code
-
-
 class Cluster:
-    """The connection of a training loop to its cluster. If it is lost, `is_connected` becomes False, and the loop continues alone.
+    """The steps of a training loop with its cluster. If the connection is lost, the loop continues alone.
 
     Attributes:
     peer: the number of this machine in the cluster.
-    num_others: how many other peers take part now.
     steps: how many steps the loop has made with the cluster.
     pace: the measured speed of the steps.
     num_cores: how many threads this process may use while all others on this computer rest. 0: don't change their number."""
@@ -97,11 +80,9 @@ class Cluster:
         """Wait until the daemon has joined the cluster. connection: to the daemon. local_steps: how many steps each machine makes before
         it exchanges its model. With 1, machines exchange gradients. whole_batches: this machine computes whole batches.
         Raises ClusterError."""
-        self.peer = self.num_others = self.steps = 0
-        self.is_connected = True
+        self.steps = 0
         self.pace = Pace(is_whole=whole_batches)
         self.num_cores = 0
-        self._connection = connection
         self._min_peers = min_peers
         self._pid = os.getpid()
         self._patches = ExitStack()
@@ -116,16 +97,15 @@ class Cluster:
         self._last_sum_at = 0.0
         self._alone_until = 0.0  # the loop makes steps without the daemon until this time
         self._alone = Alone()
-        self._skips = self._has_rested = False
-        self._is_far_behind = False  # it rests behind a slow link, and has not got a state since
+        self._skips = False  # whether a copied state contains the step of the next sum
         self._num_late = self._num_skipped = 0
         self._is_silent = whole_batches  # or if it has printed why batches can't be shared
         self._samples: float | None = None  # of a step, if the loop reports them
         self._loss: float | None = None
-        self._vectors: dict[int, int] = {}  # address of a vector -> its number
         self._computes_since = time.monotonic()
-        joined = self._join()
-        self.batches = Batches(joined.seed, self._begin, are_whole=whole_batches)
+        self._daemon = DaemonConnection(connection, self._continue_alone)
+        self.peer = self._daemon.joined.peer
+        self.batches = Batches(self._daemon.joined.seed, self._begin, are_whole=whole_batches)
         self.gradients = Gradients(self, self._weight, print_notice)
         self.gradients.on_step = self._after_step
         self.gradients.agreement = Agreement(
@@ -153,6 +133,15 @@ class Cluster:
         self._samples, self._loss = float(samples), loss
 
     @property
+    def is_connected(self) -> bool:
+        return self._daemon.is_open
+
+    @property
+    def num_others(self) -> int:
+        """How many other peers take part now."""
+        return self._daemon.num_others
+
+    @property
     def has_trained(self) -> bool:
         """Whether the loop has made a step."""
         return self._num_sums > 0
@@ -177,15 +166,9 @@ class Cluster:
             print_notice(
                 f"the last {self._local.count} steps came after the last exchange, so each machine has a slightly different model"
             )
-        with suppress(EOFError, OSError):
-            if is_complete and not self._has_ended:
-                channel.send(self._connection, channel.Finish())
-                while not isinstance(message := channel.receive(self._connection), channel.Left):
-                    if isinstance(message, Save):
-                        print_notice("the training is complete; another machine gets the final model from this one")
-                        self._save()
-        self.is_connected = False
-        self._connection.close()
+        if is_complete and not self._has_ended:
+            self._daemon.finish(self._save)
+        self._daemon.close()
 
     def has_run_out(self, error: BaseException | None) -> bool:
         """Return whether the loop has failed only because the training is complete. If so, inform the user."""
@@ -198,8 +181,7 @@ class Cluster:
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> bool:
         if isinstance(error, KeyboardInterrupt):
-            with suppress(OSError):
-                channel.send(self._connection, channel.Interrupt())
+            self._daemon.send(channel.Interrupt())
         is_complete = kind is None or issubclass(kind, TrainingComplete) or self.has_run_out(error)
         self.close(is_complete=is_complete)
         return kind is not None and is_complete
@@ -207,13 +189,7 @@ class Cluster:
     # `Adder`, for the gradients
 
     def allocate(self, num_elements: int) -> Tensor:
-        path = channel.make_file(4 * num_elements)
-        vector = channel.map_vector(path, num_elements)
-        number = self._vectors.setdefault(
-            vector.data_ptr(), len(self._vectors)
-        )  # the address of a deleted vector can return
-        self._send(channel.Memory(number, str(path), num_elements))
-        return vector
+        return self._daemon.allocate(num_elements)
 
     def add_up(self, vector: Tensor, contribution: Contribution) -> Sum:
         began = time.monotonic()
@@ -290,11 +266,11 @@ class Cluster:
         if not self.is_connected:
             return None
         contribution = contribution._replace(has_own_batch=self.batches.problem is not None)
-        memory, samples = self._vectors[vector.data_ptr()], contribution.weight
+        memory, samples = self._daemon.number_of(vector), contribution.weight
         num_fetched, alone, self._alone, self._alone_until = self.batches.num_fetched, self._alone, Alone(), 0.0
         loss = self.gradients.loss if self._loss is None else self._loss
         asked_at = time.monotonic()
-        self._send(channel.Step(memory, contribution, computed, samples, num_fetched, alone, loss))
+        self._daemon.send(channel.Step(memory, contribution, computed, samples, num_fetched, alone, loss))
         total = self._wait_for_sum()
         now = self._computes_since = time.monotonic()
         if self._alone_until:  # so that the daemon takes only a small part of the time
@@ -349,7 +325,7 @@ class Cluster:
 
     def _wait_for_sum(self) -> Sum | None:
         """Return the sum of a step, or None if the connection is lost."""
-        while (message := self._receive()) is not None:
+        while (message := self._daemon.receive()) is not None:
             match message:
                 case Summed():
                     return self._take_result(message)
@@ -404,8 +380,7 @@ class Cluster:
     def _refuse(self, sentence: str) -> None:
         """Continue without the cluster, because the gradients of this script can't be added up."""
         self._has_begun = True
-        self._continue_alone(sentence)
-        self._connection.close()
+        self._daemon.lose(sentence)
 
     # the state
 
@@ -439,16 +414,7 @@ class Cluster:
             sentence = str(error) if isinstance(error, StateError) else f"the state of this training {error}"
             print_notice(f"another machine can't join: {sentence}")
             packed = pack_tree({"refusal": sentence})
-        path = None
-        try:
-            path = channel.make_file(packed.numel())
-            path.write_bytes(packed.numpy().data)
-        except OSError as error:  # this machine must go on
-            print_notice(f"another machine can't join yet: can't write the state of this training: {error.strerror}")
-            if path is not None:
-                channel.remove(path)
-            return
-        self._send(channel.Saved(str(path)))
+        self._daemon.send_state(packed)
 
     def _load(self, path: Path, share: Share, is_final: bool) -> None:
         """Continue with the state of another machine."""
@@ -470,30 +436,12 @@ class Cluster:
         self.pace.has_copied |= self._num_skipped > 0
         self._has_loaded = True
         self._computes_since = time.monotonic()
-        if (
-            is_final and self._local is not None
-        ):  # otherwise the loop would learn of the end only after further local steps
+        # With local steps, the loop would learn of the end only after it has made more of them.
+        if is_final and self._local is not None:
             self._local.begin()
             self._exchange(self._nothing, Contribution("", 0.0, 0, True, ""), 0.0)
 
     # joining
-
-    def _join(self) -> Joined:
-        """Wait until the daemon has joined the cluster."""
-        if not self._connection.poll(SILENT_SECONDS):
-            print_notice("no answer yet; trying again for up to ten minutes")
-        joined = self._receive()
-        if not isinstance(joined, Joined):
-            raise ClusterError("the Grapevine daemon of this loop ended before it joined the cluster")
-        self.peer, self.num_others = joined.peer, joined.num_others
-        if self.num_others:
-            print_notice(f"joined {_peers(self.num_others)} as peer {self.peer}")
-        else:
-            others = "processes of this machine" if joined.address.startswith("127.") else "machines"
-            print_notice(f"started a cluster as peer {self.peer}; other {others} can join at {joined.address}")
-        if joined.page:
-            print_notice(f"web page of this peer: {joined.page}")
-        return joined
 
     def _begin(self) -> None:
         """Begin to make steps with the other machines. Continue with their state if they train already."""
@@ -501,14 +449,11 @@ class Cluster:
             return
         self._has_begun = True
         size = self._num_elements if self.batches.problem is None else 0  # whole batches of its own always help
-        self._send(
-            channel.Ready(
-                self._kind if self._local is None else "", self._local_steps * self._whole_seconds, self._digest(), size
-            )
-        )
-        if self.num_others + 1 < self._min_peers and not self._connection.poll(PATIENT_SECONDS):
+        after = self._kind if self._local is None else ""
+        self._daemon.send(channel.Ready(after, self._local_steps * self._whole_seconds, self._digest(), size))
+        if self.num_others + 1 < self._min_peers and not self._daemon.has_message(PATIENT_SECONDS):
             print_notice(f"waiting until {self._min_peers} machines are connected, at most two minutes")
-        while (message := self._receive()) is not None:
+        while (message := self._daemon.receive()) is not None:
             match message:
                 case Start(share, saves):
                     if saves:
@@ -521,68 +466,12 @@ class Cluster:
                 case TrainingEnded(has_model):
                     self._end(has_model)
                     break
-        self._takes_part = True
+        self._takes_part = self._daemon.can_go_on = True
         if self._local is not None:
             self._local.begin()
         self._computes_since = time.monotonic()
 
-    # the daemon
-
-    def _send(self, message: Message) -> None:
-        if self.is_connected:
-            with suppress(OSError, ValueError):  # `_receive` notices that the daemon has ended
-                channel.send(self._connection, message)
-
-    def _receive(self) -> Message | None:
-        """Return the next message of the daemon that is not only information. Return None if the connection is lost."""
-        while True:
-            try:
-                message = channel.receive(self._connection)
-            except (EOFError, OSError):
-                self._continue_alone("the Grapevine daemon of this loop has ended")
-                return None
-            if isinstance(message, DaemonFailed):
-                if message.is_refusal or not self._takes_part:
-                    raise ClusterError(message.sentence, message.code)
-                self._continue_alone(message.sentence)
-                return None
-            if isinstance(message, Resting):
-                self._report_rest(message.link_seconds)
-            elif not isinstance(message, Others):
-                if self._is_far_behind and isinstance(message, Start | Summed):
-                    print_notice(
-                        "the machine that made the steps is lost; this one continues with its own, older model"
-                    )
-                self._is_far_behind = False
-                return message
-            elif message.num_others != self.num_others:
-                self.num_others = message.num_others
-                print_notice(f"connected to {_peers(self.num_others)} now")
-
-    def _report_rest(self, link_seconds: float) -> None:
-        self._is_far_behind = link_seconds > 0
-        if not self._has_rested:
-            self._has_rested = True
-            reason = too_slow(link_seconds) if link_seconds else "the steps are faster without it"
-            print_notice(f"this machine rests and gets the model later, because {reason}")
-
     def _continue_alone(self, reason: str) -> None:
-        self.is_connected = False
         if self._has_begun:
             self._use(Share())
             print_notice(f"{reason}; the loop continues without the cluster")
-
-
-def _peers(num_others: int) -> str:
-    return f"{num_others} other peers" if num_others > 1 else f"{'one' if num_others else 'no'} other peer"
-
-
-def connect(variable: str, number: int) -> Connection:
-    """Connect to the daemon of this loop. variable: `Door.variable`. number: the number of the loop. Raises ClusterError."""
-    host, port, key = variable.rsplit(":", 2)
-    try:
-        connection = channel.connect((host, int(port)), bytes.fromhex(key))
-        channel.send(connection, channel.Enter(number))
-    except (OSError, EOFError, ValueError) as error:
-        raise ClusterError(f"can't connect to the Grapevine daemon of this loop: {error}") from None
-    return connection

@@ -19,7 +19,8 @@ from typing import Any, Final, Literal
 from torch import nn
 
 from grapevine.own_process import command
-from grapevine.session.cluster import Cluster, ClusterError, Optimizer, connect
+from grapevine.session.cluster import Cluster, Optimizer
+from grapevine.session.connection import ClusterError, connect
 
 #: The time, in seconds, that the daemon has to leave the cluster. After that, it is killed.
 LEAVE_SECONDS: Final = 10.0

@@ -14,6 +14,7 @@ import pytest
 from grapevine.loop.channel import VARIABLE, Joined
 from grapevine.session import script_process as script
 from grapevine.session.cluster import Cluster
+from grapevine.session.connection import DaemonConnection
 from grapevine.session.own_batches import num_samples
 
 SCRIPT = """
@@ -101,9 +102,9 @@ def test_the_mean_of_an_epoch_without_data_is_no_error(
 ) -> None:
     """When the training is complete, a machine that was late gets no more data, and many scripts divide by the number of batches."""
     (tmp_path / "train.py").write_text(f"losses = []\nprint({line})\n")
-    monkeypatch.setattr(Cluster, "_join", lambda _: Joined(0, 0, 0, "", ""))
+    monkeypatch.setattr(DaemonConnection, "_join", lambda _: Joined(0, 0, 0, "", ""))
     cluster = Cluster(Mock())
-    cluster.is_connected, cluster.batches.num_empty_passes = False, num_empty_passes
+    cluster._daemon.is_open, cluster.batches.num_empty_passes = False, num_empty_passes
     monkeypatch.setattr(script, "connect", lambda variable, number: None)
     monkeypatch.setattr(script, "Cluster", lambda *args, **options: cluster)
     monkeypatch.setattr(signal, "signal", lambda *args: None)
