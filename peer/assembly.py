@@ -23,7 +23,7 @@ from grapevine.methods import AsyncSGDOptions, HasParameterServer, MixingOptions
 from grapevine.scenario import Scenario, load_scenario, spec_error
 from grapevine.topology import TOPOLOGIES, VARYING, RandomGraphSchedule, Schedule, TopologyError, build, build_varying
 from grapevine.training.accumulator import Accumulator, InFlight, LocalSteps
-from grapevine.training.data import EveryNth, PartitionError, SampleStream, Share, partition_dataset
+from grapevine.training.data import DataShare, EveryNth, PartitionError, SampleStream, partition_dataset
 from grapevine.training.flat import FlatModel
 from grapevine.training.optimizer import MasterOptimizer
 from grapevine.training.stragglers import Slowness, StragglerError, parse
@@ -218,7 +218,7 @@ def make_algorithm(
     return ALGORITHMS[config.algorithm](state)
 
 
-def make_shares(config: Config, task: Task, data: Dataset[Any]) -> list[Share]:
+def make_shares(config: Config, task: Task, data: Dataset[Any]) -> list[DataShare]:
     """Return the part of the training data of each peer. Raise PartitionError.
 
     A parameter server never reads its part. If all peers share their batches and their data are alike, each gets the whole data set."""
@@ -241,7 +241,7 @@ def _has_common_order(config: Config) -> bool:
     return config.method.shares_batches and config.partition == "iid"
 
 
-def make_stream(config: Config, shares: Sequence[Share], peer: int) -> SampleStream:
+def make_stream(config: Config, shares: Sequence[DataShare], peer: int) -> SampleStream:
     """Return the order in which a peer uses its samples. shares: the training data of each peer."""
     if _has_common_order(config):
         return SampleStream(shares[peer], config.seed, 0, config.chunk_samples, stride=config.step_samples)

@@ -15,6 +15,8 @@ from types import MappingProxyType, ModuleType
 from typing import Final
 
 NAMES: Final = MappingProxyType({"peer": "grapevine", "topology": "grapevine.topology"})
+#: Modules of version 0.1 whose content is in another one.
+JOINED: Final = MappingProxyType({"topology.mixing": "schedule"})
 
 
 class _Submodules(MetaPathFinder, Loader):
@@ -27,7 +29,7 @@ class _Submodules(MetaPathFinder, Loader):
         package, _, rest = name.partition(".")
         if package != self._package or not rest or rest == "__main__":
             return None
-        module = import_module(f"{NAMES[package]}.{rest}")
+        module = import_module(f"{NAMES[package]}.{JOINED.get(name, rest)}")
         return ModuleSpec(name, self, loader_state=(module, module.__spec__))
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:

@@ -13,7 +13,7 @@ import pytest
 
 ROOT = Path(__file__).parents[1]
 SOURCES = [
-    p for folder in ("peer", "topology", "docker") for p in (ROOT / folder).rglob("*.py") if "wire" not in p.parts
+    p for folder in ("peer", "topology", "docker") for p in (ROOT / folder).rglob("*.py") if p.parent.name != "wire"
 ]
 DOCUMENTS = [ROOT / "README.md", *(ROOT / "docs").rglob("*.md")]
 
@@ -31,11 +31,12 @@ def test_file_names_describe_their_content() -> None:
 
 
 def test_each_name_of_a_module_or_a_class_has_one_meaning() -> None:
-    """Only the command `simulate` and the algorithm `matcha` have the names of the modules that do their work."""
+    """Only the commands `compare` and `simulate` and the algorithm `matcha` have the names of the modules that do their work."""
     paths = [path for path in SOURCES if "docker" not in path.relative_to(ROOT).parts]
     modules = Counter(path.stem for path in paths if not path.stem.startswith("__"))
+    modules.update(path.parent.name for path in paths if path.stem == "__init__" and path.parent.parent != ROOT)
     classes = Counter(name for path in paths for name in re.findall(r"^class (\w+)", path.read_text(), re.MULTILINE))
-    assert {name for name, count in (modules | classes).items() if count > 1} == {"matcha", "simulate"}
+    assert {name for name, count in (modules | classes).items() if count > 1} == {"compare", "matcha", "simulate"}
 
 
 def test_no_module_unpickles_data() -> None:

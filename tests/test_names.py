@@ -79,6 +79,7 @@ def test_the_names_of_version_0_1_lead_to_the_same_modules(tmp_path: Path) -> No
     program = """
 import peer.exit_codes, topology.graph
 from topology import *
+from topology.mixing import MixingMatrix, metropolis
 import grapevine.exit_codes, grapevine.topology
 assert peer.exit_codes is grapevine.exit_codes and topology.graph.Topology is grapevine.topology.Topology
 assert peer.__version__ == grapevine.__version__ and peer.__all__ == grapevine.__all__

@@ -29,7 +29,7 @@ from grapevine.topology.graph import Edge, TopologyError, check_num_peers
 #: The edges (i, j) of one round, with i < j, and their weights in the average.
 Weights = dict[Edge, float]
 #: For each part of algorithm 2, the peers of each of its blocks.
-Parts = list[list[Sequence[int]]]
+Groups = list[list[Sequence[int]]]
 
 
 def base_graph(num_peers: int, k: int) -> list[Weights]:
@@ -77,7 +77,7 @@ def _simple(peers: Sequence[int], k: int) -> list[Weights]:
     ]
 
 
-def _parts(peers: Sequence[int], base: int) -> Parts:
+def _parts(peers: Sequence[int], base: int) -> Groups:
     """Divide the peers into the parts of algorithm 2, and return the blocks of each part."""
     digits, rest = [], len(peers)
     while rest:
@@ -92,7 +92,7 @@ def _parts(peers: Sequence[int], base: int) -> Parts:
     return parts
 
 
-def _distribute_mean(parts: Parts, rounds_of_parts: Sequence[list[Weights]], step: int, k: int) -> Weights:
+def _distribute_mean(parts: Groups, rounds_of_parts: Sequence[list[Weights]], step: int, k: int) -> Weights:
     """Return the round in which the part with the number `step` distributes its mean to all later parts. Meanwhile, the other peers of this
     part average in groups, and the earlier parts average their blocks."""
     blocks = parts[step]
@@ -110,7 +110,7 @@ def _distribute_mean(parts: Parts, rounds_of_parts: Sequence[list[Weights]], ste
 
 
 def _average_blocks(
-    parts: Parts, rounds_of_parts: Sequence[list[Weights]], step: int, k: int, num_parts: int | None = None
+    parts: Groups, rounds_of_parts: Sequence[list[Weights]], step: int, k: int, num_parts: int | None = None
 ) -> Weights:
     """Return a round in which each block of the first `num_parts` parts (None: all) averages its own vectors. If the blocks of a part have
     only one peer, the whole part averages its vectors instead."""

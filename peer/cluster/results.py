@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
@@ -61,7 +61,8 @@ class Results:
         """Close the files. seconds: how long the tracker may need for its last values."""
         with self._opened:
             if self._tracker is not None:
-                self._tracker.close(seconds)
+                with suppress(KeyboardInterrupt):  # the user does not want to wait for it
+                    self._tracker.close(seconds)
 
     def prepare(self, task: Task, peer: int | None = None) -> None:
         """Reserve the space for the model on the disk, and connect to the tracker. peer: as in `open_tracker`. Raise ConfigError."""

@@ -193,7 +193,7 @@ def _advice(first: str) -> str:
     )
 
 
-class Answer(NamedTuple):
+class InvitationAnswer(NamedTuple):
     """The answer of a peer to the request for an invitation. keyring: the secret or certificates that the peer accepted."""
 
     keyring: Keyring
@@ -201,7 +201,7 @@ class Answer(NamedTuple):
     invitation: Invitation
 
 
-async def request_invitation(address: str, keyrings: Sequence[Keyring]) -> Answer:
+async def request_invitation(address: str, keyrings: Sequence[Keyring]) -> InvitationAnswer:
     """Request an invitation to a run from the peer at this address. Try the keyrings (secrets or certificates) until the peer accepts one.
     Raise PeerUnreachable."""
     refusal = PeerUnreachable(f"there is no secret for the peer at {address}")
@@ -209,7 +209,7 @@ async def request_invitation(address: str, keyrings: Sequence[Keyring]) -> Answe
         try:
             client, status = await connect(address, [keyring], ANSWER_SECONDS)
             try:
-                return Answer(keyring, status, await client.invitation(ANSWER_SECONDS))
+                return InvitationAnswer(keyring, status, await client.invitation(ANSWER_SECONDS))
             finally:
                 await client.close()
         except NotAdmitted as refused:
@@ -219,7 +219,7 @@ async def request_invitation(address: str, keyrings: Sequence[Keyring]) -> Answe
 
 def take_slot(
     address: str,
-    answer: Answer,
+    answer: InvitationAnswer,
     tried: set[int],
     own: Mapping[str, object],
     *,
@@ -254,7 +254,7 @@ def take_slot(
     return Slot(number, config, answer.keyring, others | {number: addresses[number]}, begins=not is_script)
 
 
-def _next_slot(address: str, answer: Answer, tried: set[int]) -> int:
+def _next_slot(address: str, answer: InvitationAnswer, tried: set[int]) -> int:
     """Return the first empty slot that this machine has not tried. With certificates, it can only take the slot that they name."""
     empty = [slot for slot in answer.invitation.empty_slots if slot not in tried]
     if not empty:
@@ -269,7 +269,7 @@ def _next_slot(address: str, answer: Answer, tried: set[int]) -> int:
     return empty[0]
 
 
-def no_slot(address: str, answer: Answer) -> str:
+def no_slot(address: str, answer: InvitationAnswer) -> str:
     """Return the error message for a run that a new machine can't join, because all its slots are taken."""
     hint = f"a new machine can join when a peer has left, or {SLOT_KEPT_SECONDS:g} s after a peer was lost"
     return f"all {answer.status.num_peers} slots of the run at {address} are taken; {hint}"

@@ -16,7 +16,7 @@ from torch import Tensor
 from grapevine.daemon.stepping import Stepping
 from grapevine.exit_codes import ExitCode
 from grapevine.loop import channel
-from grapevine.sharing.events import Begin, Donate, Ended, Event, Failed, Load, Rested, Result
+from grapevine.sharing.events import Begin, Donate, Ended, Failed, Load, Rested, Result, StepEvent
 from grapevine.sharing.messages import Gradient, Origin
 from grapevine.training.accumulator import Samples
 
@@ -147,7 +147,7 @@ class LoopLink:
         if self._state is not None:
             channel.remove(self._state)
 
-    def handle(self, event: Event) -> None:
+    def handle(self, event: StepEvent) -> None:
         steps = self.stepping.steps
         match event:
             case Begin(donates_to):

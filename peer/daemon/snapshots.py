@@ -181,15 +181,13 @@ class Snapshots:
             return
         try:
             snapshot = await self.fetch(neighbor)
-            self._load(snapshot, {}, has_optimizer=False)  # on the event loop, like all changes by the broadcast
+            self._load(snapshot, {}, has_optimizer=False, has_model=True)  # on the event loop, like the broadcast
         except (PeerUnreachable, BadSnapshot) as error:
             if isinstance(error, BadSnapshot):
                 invalid = event("model-invalid", neighbor=neighbor)
                 log.warning("the state of peer %d %s", neighbor, error, extra=invalid)
             links.broadcast.copy_from = None  # the broadcast sets it again if necessary
             return
-        with self._runner.master.lock:
-            self._parts.algorithm.continue_with(snapshot.model)
         links.flush()
         message = "peer %d was disconnected for too long and has copied the model of peer %d"
         log.warning(message, self._peer, neighbor, extra=event("model-copied", neighbor=neighbor))
@@ -228,7 +226,9 @@ class Snapshots:
         self.seconds_before = snapshot.seconds
         await self._runner.resume(snapshot.round, (snapshot.samples_clock, snapshot.model))
 
-    def _load(self, snapshot: Snapshot, integers: Mapping[str, Tensor] | None, *, has_optimizer: bool) -> None:
+    def _load(
+        self, snapshot: Snapshot, integers: Mapping[str, Tensor] | None, *, has_optimizer: bool, has_model: bool = False
+    ) -> None:
         """Load the state of the algorithm and of the optimizer. All values are checked first, so either all or none are loaded.
 
         integers: the buffers of the model that must be loaded too; None: load no state of the algorithm."""
@@ -256,6 +256,8 @@ class Snapshots:
                     live.copy_(cast(Tensor, saved))
                 else:
                     setattr(algorithm, name, saved)
+            if has_model:
+                algorithm.continue_with(snapshot.model)
 
 
 def _fits(saved: object, live: object) -> bool:

@@ -17,7 +17,7 @@ from torch import Tensor
 from grapevine.daemon.vector_sum import VectorSum, time_limit, wait_for
 from grapevine.gossip.closing import CloseReason
 from grapevine.gossip.effects import Accumulated
-from grapevine.sharing.events import Begin, Copy, Donate, Event, Failed, Result, Transfer
+from grapevine.sharing.events import Begin, Copy, Donate, Failed, Result, StepEvent, Transfer
 from grapevine.sharing.lead import OTHER_MODEL, SMALL_BYTES, weighted_mean
 from grapevine.sharing.messages import Close, Done, Gradient, Message, Offer, Origin, decode, encode
 from grapevine.sharing.pace import Pace
@@ -39,7 +39,7 @@ FINAL_PAUSE_SECONDS: Final = 0.02
 class Loop(Protocol):
     """The training loop of this peer: that of a script (`LoopLink`), or that of a task (`TaskSteps`)."""
 
-    def handle(self, event: Event) -> None:
+    def handle(self, event: StepEvent) -> None:
         """Handle an event for which the loop waits. If other machines need the state of the loop, call `Stepping.saved`."""
 
     async def allocate(self, num_bytes: int) -> Tensor:
@@ -204,7 +204,7 @@ class Stepping:
         else:
             self._transport.send(peer, encode(message))
 
-    def _carry_out(self, event: Event) -> None:
+    def _carry_out(self, event: StepEvent) -> None:
         match event:
             case Transfer(close):
                 if self._adding is not None and self._adding[0] == close.step:

@@ -20,7 +20,7 @@ from grapevine.daemon.stepping import Stepping
 from grapevine.exit_codes import ExitCode, Fatal
 from grapevine.gossip.effects import Accumulated, AddUp, BatchGradient
 from grapevine.gossip.host import Stopped, Superseded
-from grapevine.sharing.events import Begin, Donate, Ended, Event, Failed, Load, Result
+from grapevine.sharing.events import Begin, Donate, Ended, Failed, Load, Result, StepEvent
 from grapevine.sharing.lead import LOCAL_BYTES
 from grapevine.sharing.messages import Done, Origin
 from grapevine.sharing.steps import Steps
@@ -149,7 +149,7 @@ class TaskSteps:
         self._memory = torch.empty(num_bytes, dtype=torch.uint8)
         return self._memory
 
-    def handle(self, event: Event) -> None:
+    def handle(self, event: StepEvent) -> None:
         match event:
             case Begin(donates_to):
                 self._has_begun, self._must_save = True, bool(donates_to)
@@ -161,6 +161,6 @@ class TaskSteps:
                 self._saving = asyncio.create_task(self._save(), name="save the final state")
             case Ended():
                 self.has_ended = True
-            case Failed(sentence):
+            case Failed(sentence):  # a task can't continue without its peer
                 self._fatal = Fatal(ExitCode.REFUSED, f"peer {self._control.peer}: {sentence}")
         self._control.state_changed.set()

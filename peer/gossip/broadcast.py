@@ -89,13 +89,13 @@ class Gap(NamedTuple):
     rank: Rank
 
 
-Frame: TypeAlias = Data | Received | Graft | Prune | Ack | Gap
+BroadcastFrame: TypeAlias = Data | Received | Graft | Prune | Ack | Gap
 
 _ENTRY: Final = struct.Struct(f">{ORIGIN_BYTES}sQ")
 _GAP: Final = struct.Struct(f">{ORIGIN_BYTES}sQQ{ORIGIN_BYTES}s")
 
 
-def encode(frame: Frame) -> bytes:
+def encode(frame: BroadcastFrame) -> bytes:
     match frame:
         case Data(origin, number, body):
             return b"\x01" + _ENTRY.pack(origin, number) + body
@@ -111,7 +111,7 @@ def encode(frame: Frame) -> bytes:
             return b"\x06" + _GAP.pack(origin, number, *rank)
 
 
-def decode(data: bytes) -> Frame | None:
+def decode(data: bytes) -> BroadcastFrame | None:
     """Return the frame that these bytes encode, or None if they are invalid."""
     kind, rest = data[:1], data[1:]
     if kind == b"\x01" and len(rest) > _ENTRY.size:
@@ -189,9 +189,9 @@ class Broadcast:
         self._late: dict[bytes, _LateMessage] = {}
         self._patience: dict[bytes, float] = {}
         self._announce_at = math.inf
-        self._frames: list[tuple[int, Frame]] = []
+        self._frames: list[tuple[int, BroadcastFrame]] = []
 
-    def take_frames(self) -> list[tuple[int, Frame]]:
+    def take_frames(self) -> list[tuple[int, BroadcastFrame]]:
         """Remove and return the frames that must be sent now, each with its receiver."""
         frames, self._frames = self._frames, []
         return frames
@@ -225,7 +225,7 @@ class Broadcast:
         for origin in [o for o, parent in self._parents.items() if parent == peer]:
             self._find_parent(origin)
 
-    def receive(self, peer: int, frame: Frame, now: float) -> None:
+    def receive(self, peer: int, frame: BroadcastFrame, now: float) -> None:
         """Handle a frame from a neighbour. Raises InvalidFrame."""
         link = self.links[peer]
         match frame:
@@ -453,7 +453,7 @@ class BroadcastLinks:
     def __init__(
         self,
         broadcast: Broadcast,
-        send: Callable[[int, Frame], None],
+        send: Callable[[int, BroadcastFrame], None],
         now: Callable[[], float],
         call_at: Callable[[float, Callable[[], None]], object],
     ) -> None:
@@ -475,7 +475,7 @@ class BroadcastLinks:
         self.broadcast.link_down(peer)
         self.flush()
 
-    def receive(self, peer: int, frame: Frame | None) -> str:
+    def receive(self, peer: int, frame: BroadcastFrame | None) -> str:
         """Handle a result of `decode`. Return "" if it is valid, otherwise what is wrong with it."""
         if peer not in self.broadcast.links:
             return ""  # the link has just been closed

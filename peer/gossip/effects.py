@@ -125,7 +125,8 @@ class Gather(NamedTuple):
 class Reply(NamedTuple):
     """Effect: send each peer j of a `Gather` the vector send[j] [k], even if its own vector has not arrived.
 
-    The answer is an `Inbox` without vectors. Its `lost` contains the peers that have not received the reply.
+    The answer is an `Inbox` without vectors. Its `lost` contains the peers that have not received the reply. An atomic exchange with
+    such a peer counts on neither end.
     waits: whether the answer comes only when all vectors are sent. Otherwise send[j] must not change until peer j sends its next vector."""
 
     send: Mapping[int, Tensor]

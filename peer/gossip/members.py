@@ -143,7 +143,8 @@ def invalid_member_field(member: Member, num_slots: int) -> str | None:
 
 
 class Members:
-    """The newest record of each slot (`held`), and for each link the records that must still be sent on it.
+    """The newest record of each slot (`held`), and for each link the records that must still be sent on it. So the memory has a
+    bound: one record for each slot, and one number for each slot and link.
 
     neighbors: returns the peers with a permanent link to a slot. They receive its record directly, so this peer does not forward it to
     them.

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     import torch
     from torch import Tensor
 
-#: The environment variable with the address of the daemon, its key, and the number of this loop among those of the daemon.
+#: The environment variable with the address of the daemon and its key.
 VARIABLE: Final = "GRAPEVINE_LOOP"
 #: The environment variable with the number of cores, if several loops on this computer share them.
 CORES: Final = "GRAPEVINE_CORES"

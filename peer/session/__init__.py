@@ -1,2 +1,2 @@
-"""Connects training loops of users to a cluster. The process of the loop uses cluster.py (`grapevine.join`), and for unmodified scripts
-(`grapevine run`) also script_process.py and batches.py. Another process, the daemon, communicates with the other machines (daemon.py)."""
+"""Connects the training loop of a user to a cluster. The process of the user runs shared_loop.py, for `grapevine.join` and for
+`grapevine run`. Another process, the daemon, communicates with the other machines (loop_daemon.py)."""

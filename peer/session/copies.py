@@ -1,6 +1,6 @@
 """`grapevine run`: start one or more copies of a script on this machine, and connect them to a cluster.
 
-This process is the daemon of all copies (daemon.py), and waits until they have ended.
+This process is the daemon of all copies (loop_daemon.py), and waits until they have ended.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
         # Only the first copy writes results, so without it the others would train for nothing.
         ended[0].add_done_callback(lambda first: stop("SIGTERM") if first.result() else None)
         # The scripts load torch at the same time as this process.
-        from grapevine.session.daemon import Session
+        from grapevine.session.loop_daemon import Session
 
         session = Session(request, stopped)
         connections = [asyncio.create_task(session.connect(i, door.loop(i))) for i in range(request.num_loops)]

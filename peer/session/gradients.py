@@ -32,7 +32,7 @@ from grapevine.session.losses import Losses
 from grapevine.session.model_buffers import ModelBuffers
 from grapevine.session.patching import Method, before_clipping, patched
 from grapevine.session.step_settings import StepSettings
-from grapevine.session.training_state import State, read_state, restore_state
+from grapevine.session.training_state import TrainingState, read_state, restore_state
 from grapevine.sharing.contribution import Adder, Contribution
 
 Closure = Callable[[], Any]
@@ -60,7 +60,8 @@ class _Trained:
         self.number = number
         self.num_seen = num_seen
         self.is_by_hand = self.is_summed = False
-        self.is_skipped = False
+        self.is_skipped = self.has_stepped = False
+        self.may_step = True  # a script can clip the gradients of an optimizer that it never uses
         self.last: _Trained | None = None
         self.settings = StepSettings()
         self.sum_settings: str | None = None
@@ -151,7 +152,7 @@ class Gradients:
     @property
     def is_between_steps(self) -> bool:
         """Whether each optimizer has made its step after its last sum."""
-        return not any(trained.is_summed for trained in self._summed)
+        return not any(trained.is_summed and trained.may_step for trained in self._summed)
 
     @contextmanager
     def active(self) -> Iterator[None]:
@@ -172,12 +173,13 @@ class Gradients:
         """Add an optimizer to the list. This is necessary only for those that were created before `active`."""
         self._find(optimizer)
 
-    def state(self) -> State:
+    def state(self) -> TrainingState:
         """Return everything that a machine needs to continue the training: parameters, buffers, the state and settings of all optimizers,
         and the scales of GradScaler. Call this between two steps, for instance in `on_step`.
 
         The tensors are those of the script, so the next step changes them. Raises StateError."""
-        return read_state(self.optimizers, list(self._scalers), self._buffers, is_whole=self.is_whole_process)
+        state = read_state(self.optimizers, list(self._scalers), self._buffers, is_whole=self.is_whole_process)
+        return {**state, "is_trained": self._are_trained()}
 
     def float_tensors(self) -> list[Tensor]:
         """Return all parameters that are trained, and the float buffers of their modules."""
@@ -185,13 +187,28 @@ class Gradients:
         buffers = [buffer.tensor for buffer in self._buffers.of(found.values(), found.values())]
         return [*found.values(), *(b for b in buffers if b is not None and b.is_floating_point())]
 
-    def restore(self, state: State) -> None:
+    def restore(self, state: TrainingState) -> None:
         """Load the state of another machine into the objects of the script. Raises StateError if the models or optimizers differ."""
         restore_state(state, self.optimizers, list(self._scalers), self._buffers)
+        parameters = [parameter for optimizer in self.optimizers for parameter in _parameters(optimizer)]
+        for parameter, own, wanted in zip(parameters, self._are_trained(), state["is_trained"], strict=True):
+            if own != wanted:
+                parameter.requires_grad_(wanted)
         self.whole_loss = ()
+        for trained in self._summed:  # the state contains the steps for which they have their sums
+            trained.is_skipped = trained.is_summed
         for trained in self._trained.values():
             if trained.vector is not None:
                 trained.vector.keep_buffers()
+
+    def _are_trained(self) -> list[bool]:
+        """Return for each parameter whether the last step of its optimizer has trained it. Between these steps, a GAN freezes it."""
+        found: list[bool] = []
+        for optimizer in self.optimizers:
+            vector = self._trained[optimizer].vector
+            trained = {*map(id, _trainable(optimizer) if vector is None else vector.parameters)}
+            found += [id(parameter) in trained for parameter in _parameters(optimizer)]
+        return found
 
     # hooks
 
@@ -259,6 +276,7 @@ class Gradients:
         trained.settings.restore()
         trained.sum_settings = None
         trained.is_summed = trained.is_skipped = False
+        trained.has_stepped = trained.may_step = True
         if self._summed and self.is_between_steps:
             *others, last = self._summed
             last.last = None
@@ -313,10 +331,11 @@ class Gradients:
         if is_by_backward or is_needed or self._is_set_by_hand(trained, vector, is_step):
             trained.is_by_hand = not (is_by_backward or is_needed)
             trained.num_seen = self._changes.num
-            if trained.is_summed:  # GradScaler has skipped the steps, or they have a closure
+            if trained in self._summed:  # an optimizer has made no step, for instance because of GradScaler
                 self._summed.clear()
+            trained.may_step = trained.has_stepped or not trained.is_summed
             self._summed.append(trained)
-            trained.is_summed = True
+            trained.is_summed, trained.is_skipped = True, False
             weight = self._weight()
             if self.is_alone(weight, lambda: self._kind(optimizer, trained), trained.last is None):
                 self.whole_loss, _ = self.losses.take(0.0, 0.0)

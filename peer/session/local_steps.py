@@ -91,7 +91,7 @@ class Averaging:
         is_finite = math.isfinite(self._vector.sum()) or bool(self._vector.isfinite().all())  # the sum is much faster
         if not is_finite:
             self._vector.zero_()
-        kind = hashlib.sha256(repr([tensor.shape for tensor in self._tensors]).encode()).hexdigest()[:16]
+        kind = "-" + hashlib.sha256(repr([tensor.shape for tensor in self._tensors]).encode()).hexdigest()[:16]
         own = Contribution(kind, self._samples * is_finite, 1, True, settings, self._vector.numel() - step.numel())
         total = self._average(self._vector, own, self._num_whole)
         if total is None or not (total.weight and total.present):

@@ -19,8 +19,8 @@ from typing import Any, Final, Literal
 from torch import nn
 
 from grapevine.own_process import command
-from grapevine.session.cluster import Cluster, Optimizer
-from grapevine.session.connection import ClusterError, connect
+from grapevine.session.daemon_connection import ClusterError, connect
+from grapevine.session.shared_loop import Cluster, Optimizer
 
 #: The time, in seconds, that the daemon has to leave the cluster. After that, it is killed.
 LEAVE_SECONDS: Final = 10.0
@@ -85,7 +85,7 @@ def join(
     addresses = [address] if isinstance(address, str) else list(address)
     for each in [*addresses, *([] if listen is None else [listen])]:
         host, _, port = each.rpartition(":")
-        if not host or not port.isdecimal():
+        if not host or not port.isdecimal() or int(port) >= 1 << 16:
             raise ClusterError(f"{each!r} is not an address; write HOST:PORT")
     if not any(p.requires_grad for one in optimizers for group in one.param_groups for p in group["params"]):
         raise ClusterError("the optimizer has no parameter that requires a gradient, so there is nothing to train")
@@ -100,7 +100,7 @@ def join(
         "whole_batches": whole_batches,
     }
     daemon = subprocess.Popen(
-        command("grapevine.session.daemon", json.dumps(request, default=str)),
+        command("grapevine.session.loop_daemon", json.dumps(request, default=str)),
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL if sys.stderr is None else None,  # None: it was closed at the start

@@ -33,11 +33,11 @@ import torch
 from grapevine.loop.channel import CORES, FILES, STARTED, VARIABLE
 from grapevine.own_process import print_notice
 from grapevine.session.batches import TrainingComplete
-from grapevine.session.cluster import Cluster
-from grapevine.session.connection import ClusterError, connect
+from grapevine.session.daemon_connection import ClusterError, connect
 from grapevine.session.files import OwnFiles, common_folders, own_files, place_of_model, recorded_files
 from grapevine.session.model_buffers import models_of
 from grapevine.session.passes import OWN_FOLDER
+from grapevine.session.shared_loop import Cluster
 from grapevine.user_modules import search_as_script
 
 #: If ctrl-C arrives again within so many seconds, it is the same one.

@@ -17,7 +17,7 @@ from grapevine.session.model_buffers import ModelBuffers, untrained_weights
 from grapevine.session.step_settings import numbers, replace
 
 #: Nested lists, and dictionaries with strings as keys, of tensors, numbers, strings and None.
-State = dict[str, Any]
+TrainingState = dict[str, Any]
 
 #: Marks the attributes of an object in the state of an optimizer, such as the projection of GaLore or a tensor with 8 bits for each value.
 OBJECT: Final = "__object__"
@@ -31,7 +31,7 @@ class StateError(Exception):
 
 def read_state(
     optimizers: Sequence[Optimizer], scalers: Sequence[GradScaler], buffers: ModelBuffers, *, is_whole: bool = False
-) -> State:
+) -> TrainingState:
     """Return the state of these optimizers and their models. The tensors are not copied. Raises StateError.
 
     is_whole: also return the other weights in this process (`untrained_weights`)."""
@@ -45,7 +45,7 @@ def read_state(
 
 
 def restore_state(
-    state: State, optimizers: Sequence[Optimizer], scalers: Sequence[GradScaler], buffers: ModelBuffers
+    state: TrainingState, optimizers: Sequence[Optimizer], scalers: Sequence[GradScaler], buffers: ModelBuffers
 ) -> None:
     """Copy the state into these optimizers and their models. Raises StateError, before anything has changed."""
     if len(state["optimizers"]) != len(optimizers):
@@ -93,7 +93,7 @@ def _restore_numbers(group: dict[str, Any], values: dict[str, Any]) -> None:
             replace(group, name, value)
 
 
-def _read_optimizer(optimizer: Optimizer, buffers: ModelBuffers, everything: Iterable[Tensor]) -> State:
+def _read_optimizer(optimizer: Optimizer, buffers: ModelBuffers, everything: Iterable[Tensor]) -> TrainingState:
     name = type(optimizer).__name__
     parameters = _parameters(optimizer)
     try:
@@ -104,17 +104,13 @@ def _read_optimizer(optimizer: Optimizer, buffers: ModelBuffers, everything: Ite
     return {
         "tensors": [tensor.detach() for tensor in _tensors(optimizer, buffers, everything)],
         "states": states,
-        "is_trained": [parameter.requires_grad for parameter in parameters],
         "settings": [numbers(group) for group in optimizer.param_groups],
     }
 
 
-def _restore_optimizer(optimizer: Optimizer, saved: State) -> None:
+def _restore_optimizer(optimizer: Optimizer, saved: TrainingState) -> None:
     for group, settings in zip(optimizer.param_groups, saved["settings"], strict=False):
         _restore_numbers(group, settings)
-    for parameter, is_trained in zip(_parameters(optimizer), saved["is_trained"], strict=True):
-        if parameter.requires_grad != is_trained:
-            parameter.requires_grad_(is_trained)
     states = iter(saved["states"])
     for group in optimizer.param_groups:
         on_device = bool(group.get("capturable") or group.get("fused"))

@@ -14,7 +14,8 @@ if TYPE_CHECKING:
 class Contribution(NamedTuple):
     """The gradient of this machine's part of the batch. The vector itself is a separate argument of `Cluster.add_up`.
 
-    kind: identifies the optimizer and the shapes of its parameters. All machines must add up gradients of the same kind in the same order.
+    kind: the number of the optimizer, a hyphen, and a hash of the shapes of its parameters. All machines must add up gradients of the same
+    kind in the same order.
     weight: how much the gradient counts, usually the number of its samples. With 0, the machine only receives the sum.
     present: a number with one bit for each parameter, which is 1 if the parameter has a gradient.
     is_finite: False if the gradient contains NaN or infinite values. The vector then counts as 0.
@@ -24,8 +25,8 @@ class Contribution(NamedTuple):
     has_own_batch: whether the machine has used a batch of its own, because the script's batches can't be divided.
     num_made: how many gradients the script has computed. A script that has missed steps is behind in its learning-rate schedule, so the
     settings of the one with the most gradients apply.
-    last_kind: if the script adds up the gradients of several optimizers before their steps, the kind of the last one. Only after this one
-    can a state be copied."""
+    last_kind: if the script adds up the gradients of several optimizers before their steps, the number of the last one. Only after this
+    one can a state be copied."""
 
     kind: str
     weight: Amount

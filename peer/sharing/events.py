@@ -68,4 +68,4 @@ class Failed(NamedTuple):
     is_refusal: bool = True
 
 
-Event: TypeAlias = Begin | Result | Transfer | Copy | Load | Rested | Donate | Ended | Failed
+StepEvent: TypeAlias = Begin | Result | Transfer | Copy | Load | Rested | Donate | Ended | Failed

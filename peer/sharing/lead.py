@@ -209,7 +209,7 @@ class Lead:
         elif join.origin == self.origin:
             self._add(slot, is_awaited=True)
             self.outbox.append((slot, Welcome(self.origin, None, self.plan)))
-        elif last is not None and last.before == join.origin and last.vector is not None:
+        elif last is not None and last.before == join.origin and last.vector is not None and not join.waits:
             self._add(slot, is_awaited=True)
             self.outbox += [(slot, Welcome(join.origin, None, self.plan)), (slot, last)]
         else:
@@ -474,9 +474,10 @@ class Lead:
         after = Origin(before.step + 1, self.term, self.slot)
         plan = self._next_plan(now)
         donor = self.slot if self.slot in gradients else min(gradients)
-        joining = self._take_joining(next(iter(gradients.values())).about.kind)
+        kind = next(iter(gradients.values())).about.kind
+        joining = self._take_joining(kind)
         attempt = 0 if self._closing is None else self._closing.attempt
-        done = Done(before, after, self._sum(), plan, (), vector, attempt)
+        done = Done(before, after, self._sum(), plan, (), vector, attempt, kind)
         self.outbox += [
             (slot, done._replace(donates_to=tuple(joining)) if slot == donor else done) for slot in self.machines
         ]

@@ -70,10 +70,11 @@ class Hello(NamedTuple):
 class Join(NamedTuple):
     """The request of a machine to its lead to take part from now on. origin: the state of its model; None if it has to copy one.
 
-    after: the kind of the last gradient of this machine. If a script has several optimizers, their steps alternate, so the machine can only
-    join after a step of the same kind. waits: the cluster must wait until this machine has the state, because it could not follow the last
-    time. whole_seconds: how long this machine needs for a step alone; 0: unknown. is_copy: whether this is a
-    further process of a machine, whose output nobody sees. num_elements: the size of its gradient; 0: unknown."""
+    after: the kind of the last gradient of this machine. The steps of several optimizers alternate, so it can only join after a step of
+    the same optimizer.
+    waits: the cluster must wait until this machine has the state, because it could not follow the last time.
+    whole_seconds: how long this machine needs for a step alone; 0: unknown. num_elements: the size of its gradient; 0: unknown.
+    is_copy: whether this is a further process of a machine, whose output nobody sees."""
 
     origin: Origin | None
     after: str = ""
@@ -147,7 +148,7 @@ class Have(NamedTuple):
 class Done(NamedTuple):
     """The result of a step. before, after: the state of the model before and after it. donates_to: the machines to which the receiver must
     send its state after this step. vector: the mean gradient; None if the machines have exchanged it in this attempt (`Close`), or if no
-    machine has a gradient."""
+    machine has a gradient. kind: that of the gradients."""
 
     before: Origin
     after: Origin
@@ -156,6 +157,7 @@ class Done(NamedTuple):
     donates_to: tuple[Number, ...]
     vector: Vector
     attempt: Number = 0
+    kind: str = ""
 
 
 class Offer(NamedTuple):

@@ -21,7 +21,7 @@ from torch import Tensor
 
 from grapevine.sharing.contribution import Contribution
 from grapevine.sharing.election import Election
-from grapevine.sharing.events import Begin, Copy, Donate, Ended, Event, Failed, Load, Rested, Result, Transfer
+from grapevine.sharing.events import Begin, Copy, Donate, Ended, Failed, Load, Rested, Result, StepEvent, Transfer
 from grapevine.sharing.lead import MAX_MISSED, Lead
 from grapevine.sharing.messages import (
     Close,
@@ -80,7 +80,7 @@ class Steps:
     ) -> None:
         self.slot = slot
         self.outbox: list[tuple[int, Message]] = []
-        self.events: list[Event] = []
+        self.events: list[StepEvent] = []
         self.links: set[int] = set()
         self.lead: int | None = None
         self.leading: Lead | None = None
@@ -123,7 +123,7 @@ class Steps:
         self._rivals: set[int] = set()  # other leads that this one has met, and that have not answered yet
         self._loop_origin: Origin | None = None  # the state of the loop, which may lack the results in `_kept`
 
-    def drain(self, send: Callable[[int, Message], object], carry_out: Callable[[Event], object]) -> None:
+    def drain(self, send: Callable[[int, Message], object], carry_out: Callable[[StepEvent], object]) -> None:
         """Pass on the messages and the events, also those that arise meanwhile."""
         while self.outbox or self.events:
             messages, self.outbox = self.outbox, []
@@ -200,7 +200,7 @@ class Steps:
         if self._is_copying or self._has_copy:
             self._load()
         elif self._kept:
-            self._deliver(self._kept.popleft())
+            self._deliver(self._kept.popleft(), now)
         elif self.has_ended:
             self._finish_if_due()
         elif self.is_member:
@@ -242,11 +242,10 @@ class Steps:
         if has_state:
             self.is_member |= self._has_tried  # this is the final state
             self._load()
-        elif self.has_ended:
-            self._finish()
         else:
             self._lag_behind()
             self._join(now)
+            self._finish_if_due()
         self._flush(now)
         return has_state
 
@@ -555,7 +554,7 @@ class Steps:
                 self._lag_behind()
                 self._join_if_waiting(now)
             return
-        if not self.is_member or done.before != self.origin:
+        if not self.is_member or done.before != self.origin or (self._end and done.before.step >= self._end.step):
             return
         if done.vector is None and done.sum.weight:
             key = done.before.step, done.attempt
@@ -575,7 +574,7 @@ class Steps:
         if done.plan is not None and done.plan.resting:
             self._change_team(done.plan, now)
         if self._mine is not None and not (self._kept or self._is_copying or self._has_copy):
-            self._deliver(done)
+            self._deliver(done, now)
             return
         self._kept.append(done)
         num_bytes = 0 if done.vector is None else done.vector.nbytes
@@ -614,7 +613,13 @@ class Steps:
         if self._is_waiting:
             self._join(now)
 
-    def _deliver(self, done: Done) -> None:
+    def _deliver(self, done: Done, now: float) -> None:
+        if self._mine is not None and done.kind not in ("", self._mine.about.kind):
+            self._waits = True  # the other loops train other parameters, so this one needs their state
+            self._lag_behind()
+            self._join(now)
+            self._finish_if_due()
+            return
         self._mine, self._is_waiting, self._loop_origin = None, False, done.after
         self.events.append(Result(done))
 

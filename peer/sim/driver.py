@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from grapevine.exit_codes import Fatal
 from grapevine.gossip.algorithm import Algorithm, RoundBroken
-from grapevine.gossip.broadcast import BroadcastLinks, Frame, encode
+from grapevine.gossip.broadcast import BroadcastFrame, BroadcastLinks, encode
 from grapevine.gossip.closing import ClosingPolicy
 from grapevine.gossip.coordination import MAY_END_ROUND, Closed, Coordination
 from grapevine.gossip.effects import AddUp, ComputePart, Inbox, Publish
@@ -31,7 +31,7 @@ from grapevine.gossip.ring import RingAlgorithm
 from grapevine.gossip.round import RoundReport, advance
 from grapevine.sim.carrier import SimCarrier, SimExchange
 from grapevine.sim.device import Device
-from grapevine.sim.sharing import SharedSteps
+from grapevine.sim.shared_steps import SharedSteps
 from grapevine.statistics.totals import Totals
 from grapevine.training.optimizer import MasterOptimizer
 
@@ -305,7 +305,7 @@ class SimPeer:
 
     # the broadcast of the algorithm
 
-    def _send_frame(self, peer: int, frame: Frame) -> None:
+    def _send_frame(self, peer: int, frame: BroadcastFrame) -> None:
         if not self.has_stopped:
             num_bytes = len(encode(frame))
             self.bytes_sent += num_bytes
@@ -316,7 +316,7 @@ class SimPeer:
         if not self.has_stopped:
             self._events.call_at(when, tick)
 
-    def receive_frame(self, sender: int, frame: Frame, num_bytes: int) -> None:
+    def receive_frame(self, sender: int, frame: BroadcastFrame, num_bytes: int) -> None:
         if self._broadcast is not None and not self.has_stopped and sender in self._linked:
             self.bytes_received += num_bytes
             fault = self._broadcast.receive(sender, frame)

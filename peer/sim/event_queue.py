@@ -12,7 +12,7 @@ import math
 from collections.abc import Callable
 from typing import Any, TypeAlias
 
-Event: TypeAlias = tuple[Callable[..., None], tuple[Any, ...]]
+Callback: TypeAlias = tuple[Callable[..., None], tuple[Any, ...]]
 
 
 class EventQueue:
@@ -24,7 +24,7 @@ class EventQueue:
         self.now = 0.0
         self.stopped = False
         self._times: list[float] = []  # a heap of the keys of `_events`
-        self._events: dict[float, list[Event]] = {}
+        self._events: dict[float, list[Callback]] = {}
         self._handled = 0
 
     def call_at(self, when: float, callback: Callable[..., None], *arguments: Any) -> None:

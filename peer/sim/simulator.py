@@ -45,7 +45,7 @@ from grapevine.sim.driver import SimPeer
 from grapevine.sim.event_queue import EventQueue
 from grapevine.sim.network import NetworkModel
 from grapevine.sim.prefetching import Prefetcher, start_prefetcher
-from grapevine.sim.sharing import PartDevice, PendingSum, SharedSteps
+from grapevine.sim.shared_steps import PartDevice, PendingSum, SharedSteps
 from grapevine.statistics.figures import Measured, PeerSummary
 from grapevine.statistics.observation import Observation, consensus_distance, model_of, time_at_loss
 from grapevine.training.accumulator import NONFINITE_LIMIT

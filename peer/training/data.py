@@ -31,7 +31,7 @@ class EveryNth(NamedTuple):
     step: int
 
 
-Share: TypeAlias = Indices | EveryNth
+DataShare: TypeAlias = Indices | EveryNth
 
 
 class PartitionError(ValueError):
@@ -91,7 +91,7 @@ def partition(labels: NDArray[np.int64], num_peers: int, scheme: str, alpha: flo
 
 def partition_dataset(
     task: Task, dataset: Dataset[Any], num_peers: int, scheme: str = "iid", alpha: float = 0.5, seed: int = 0
-) -> list[Share]:
+) -> list[DataShare]:
     """Return for each peer which samples of the training set it uses. scheme: `own`, or one of those that `partition` describes. iid needs
     no labels.
 
@@ -152,7 +152,7 @@ class SampleStream:
     Each pass through a data set has all samples once, in a new random order. A chunk may contain the end of one pass and the beginning of
     the next. The samples of an IterableDataset keep their order."""
 
-    def __init__(self, share: Share, seed: int, peer: int, chunk_samples: int, stride: int | None = None) -> None:
+    def __init__(self, share: DataShare, seed: int, peer: int, chunk_samples: int, stride: int | None = None) -> None:
         self._every = share if isinstance(share, EveryNth) else None
         # An IterableDataset has no known length. So it counts as a data set with one sample, and `_pass` is the number of samples so far.
         self._indices = np.zeros(1, np.int64) if isinstance(share, EveryNth) else np.asarray(share, np.int64)

@@ -48,7 +48,9 @@ READ_SECONDS: Final = 2.0
 
 
 class Listener(Protocol):
-    """Receives the events of a transport, on the event loop. peer: the neighbour that sent or forwarded a message; None if unknown."""
+    """Receives the events of a transport, on the event loop, so each method must return at once.
+
+    peer: the neighbour that sent or forwarded a message; None if unknown."""
 
     def on_closed(self, peer: int, closed: Closed) -> None: ...
 
@@ -175,6 +177,7 @@ class Transport(ABC):
         key: the other peer must use the same one. The keys on one link must increase; otherwise the method raises ValueError.
         send, receive: contiguous, on the CPU, float32 or uint8; None: no vector. Until the exchange has ended, `send` must not change, and
         only the transport may use `receive`.
+        A vector with another size or type fails as CORRUPT. Without a link, the exchange fails at once as LINK_DOWN.
         atomic: whether either both peers succeed or both fail (exchange.py).
         on_received: for a peer that needs the received vector to compute its own one. It is called when that vector has arrived, and the
         caller then supplies its own one with `ExchangeHandle.reply`."""

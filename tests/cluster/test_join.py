@@ -14,7 +14,7 @@ from rich.console import Console
 
 from grapevine.cli import join
 from grapevine.cluster import start
-from grapevine.cluster.start import Answer, Slot, take_slot
+from grapevine.cluster.start import InvitationAnswer, Slot, take_slot
 from grapevine.config import SCRIPT, ConfigError, options_of_run, validated
 from grapevine.exit_codes import ExitCode, Fatal, SlotTaken
 from grapevine.keyring import Keyring, new_keyring
@@ -54,23 +54,23 @@ def test_a_machine_joins_with_only_an_address(tmp_path: Path) -> None:
     assert [process.returncode for process in running] == [0, 0, 0], ends
 
 
-def answer(keyring: Keyring, **options: object) -> Answer:
+def answer(keyring: Keyring, **options: object) -> InvitationAnswer:
     """Return what a peer answers when a new machine wants to join its run. The run is for three peers, and peer 2 is missing. options: the
     options of the run."""
     config = validated({"peers": 3, "log_level": "error", **options})
     addresses = ["10.0.0.1:7000", "10.0.0.2:7000", "10.0.0.3:7000"]
     given = config.model_dump(mode="json", exclude_unset=True)
     invitation = Invitation(options=json.dumps(options_of_run(given)), addresses=addresses, empty_slots=[2])
-    return Answer(keyring, StatusReply(peer=1, num_peers=3, run="demo", task=config.task), invitation)
+    return InvitationAnswer(keyring, StatusReply(peer=1, num_peers=3, run="demo", task=config.task), invitation)
 
 
 @pytest.fixture
-def member(monkeypatch: pytest.MonkeyPatch) -> Answer:
+def member(monkeypatch: pytest.MonkeyPatch) -> InvitationAnswer:
     """Replace the request to a running peer: it now returns a prepared answer, without a network. The run has a task that the user has
     written."""
     reply = answer(new_keyring(), task="somewhere.circle:Circle", lr=0.5, algorithm="matcha", budget=0.3)
 
-    async def request_invitation(*_: object) -> Answer:
+    async def request_invitation(*_: object) -> InvitationAnswer:
         return reply
 
     monkeypatch.setattr(join, "request_invitation", request_invitation)
@@ -79,7 +79,7 @@ def member(monkeypatch: pytest.MonkeyPatch) -> Answer:
     return reply
 
 
-def test_an_invitation_shows_the_file_the_command_and_the_secret(member: Answer) -> None:
+def test_an_invitation_shows_the_file_the_command_and_the_secret(member: InvitationAnswer) -> None:
     console = Console(record=True, width=20, quiet=False)
     join.invite("10.0.0.1:7000", member.keyring, console)
     printed = console.export_text()
@@ -88,7 +88,7 @@ def test_an_invitation_shows_the_file_the_command_and_the_secret(member: Answer)
     assert member.keyring.secrets[0] in printed
 
 
-def test_an_invitation_to_a_script_shows_the_command_for_scripts(member: Answer) -> None:
+def test_an_invitation_to_a_script_shows_the_command_for_scripts(member: InvitationAnswer) -> None:
     member.status.task = SCRIPT
     console = Console(record=True, width=20)
     join.invite("10.0.0.1:7000", member.keyring, console)
@@ -98,19 +98,21 @@ def test_an_invitation_to_a_script_shows_the_command_for_scripts(member: Answer)
         join.join("127.0.0.1:7000", validated({}), Console(quiet=True))
 
 
-def test_an_error_for_a_missing_task_names_its_file(member: Answer) -> None:
+def test_an_error_for_a_missing_task_names_its_file(member: InvitationAnswer) -> None:
     with pytest.raises(Fatal, match=r"no module 'somewhere.circle'.*; copy somewhere/circle.py from another") as failed:
         join.join("127.0.0.1:7000", validated({}), Console(quiet=True), "somewhere.circle:Circle")
     assert failed.value.code is ExitCode.CONFIG
 
 
 @pytest.mark.parametrize("allowed", [None, "circle:Circle"])
-def test_a_member_does_not_choose_which_module_is_loaded(member: Answer, allowed: str | None) -> None:
+def test_a_member_does_not_choose_which_module_is_loaded(member: InvitationAnswer, allowed: str | None) -> None:
     with pytest.raises(ConfigError, match=r"if its code may run here, add --task somewhere\.circle:Circle"):
         join.join("127.0.0.1:7000", validated({}), Console(quiet=True), allowed)
 
 
-def test_if_another_machine_takes_a_slot_the_next_one_is_tried(member: Answer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_if_another_machine_takes_a_slot_the_next_one_is_tried(
+    member: InvitationAnswer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     member.invitation.empty_slots[:] = [2, 0]
     member.invitation.options = json.dumps({"peers": 3})
     tried = []
@@ -127,7 +129,7 @@ def test_if_another_machine_takes_a_slot_the_next_one_is_tried(member: Answer, m
     assert "another machine took slot 2; trying the next empty slot" in console.export_text()
 
 
-def test_a_machine_takes_the_slot_in_its_certificate(member: Answer) -> None:
+def test_a_machine_takes_the_slot_in_its_certificate(member: InvitationAnswer) -> None:
     """The new machine has a certificate from an existing certificate authority. It names one peer id, so the machine can only take the
     place of this peer."""
     member.invitation.empty_slots[:] = [0, 1, 2]
@@ -141,14 +143,14 @@ def test_a_machine_takes_the_slot_in_its_certificate(member: Answer) -> None:
         chosen(7)
 
 
-def test_a_member_does_not_choose_which_files_a_new_machine_writes(member: Answer) -> None:
+def test_a_member_does_not_choose_which_files_a_new_machine_writes(member: InvitationAnswer) -> None:
     files = dict.fromkeys(("report", "save", "checkpoint"), "/home/me/.bashrc")
     member.invitation.options = json.dumps({"peers": 3, **files})
     config = take_slot("127.0.0.1:7000", member, set(), {}).config
     assert (config.report, config.save, config.checkpoint) == (None, validated({}).save, None)
 
 
-def test_a_new_machine_combines_the_options_of_the_run_with_its_own(member: Answer) -> None:
+def test_a_new_machine_combines_the_options_of_the_run_with_its_own(member: InvitationAnswer) -> None:
     config = take_slot("127.0.0.1:7000", member, set(), {"log_format": "json", "device": "cuda"}).config
     assert (config.lr, config.algorithm, config.options_of("algorithm")["budget"]) == (0.5, "matcha", 0.3)
     assert (config.device, config.log_format, config.log_level) == ("cuda", "json", "warning")

@@ -8,7 +8,7 @@ import random
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
-from grapevine.gossip.broadcast import Broadcast, Data, Frame, decode, encode
+from grapevine.gossip.broadcast import Broadcast, BroadcastFrame, Data, decode, encode
 
 MODULUS = 1 << 64
 
@@ -54,7 +54,7 @@ class Network:
         self.nodes: dict[int, Node] = {}
         self.delays: dict[frozenset[int], float] = {}
         self.up: dict[frozenset[int], int] = {}
-        self.sent: dict[type[Frame], int] = {}
+        self.sent: dict[type[BroadcastFrame], int] = {}
         self._log_bytes = log_bytes
         self._events: list[_Event] = []
         self._counter = 0

@@ -9,12 +9,12 @@ import pytest
 
 from grapevine.cluster import start
 from grapevine.cluster.addresses import free_address
-from grapevine.cluster.start import Answer, Slot
+from grapevine.cluster.start import InvitationAnswer, Slot
 from grapevine.exit_codes import ExitCode, Fatal
 from grapevine.keyring import Keyring
 from grapevine.secret import new_secret
-from grapevine.session.daemon import Session, options_of
 from grapevine.session.door import ClusterRequest
+from grapevine.session.loop_daemon import Session, options_of
 from grapevine.transport.client import NotAdmitted, PeerUnreachable
 
 Asked = list[str]
@@ -29,7 +29,7 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> Asked:
     """Return a list of the addresses at which the machine looks for peers. No peer answers."""
     found: Asked = []
 
-    async def request_invitation(address: str, keyrings: Sequence[Keyring]) -> Answer:
+    async def request_invitation(address: str, keyrings: Sequence[Keyring]) -> InvitationAnswer:
         found.append(address)
         raise PeerUnreachable(f"no peer answers at {address}")
 
@@ -62,7 +62,7 @@ async def test_the_first_machine_behind_a_router_listens_at_its_own_port(
         first.bind((host, int(port)))
         first.listen()
 
-        async def refuse(address: str, keyrings: Sequence[Keyring]) -> Answer:
+        async def refuse(address: str, keyrings: Sequence[Keyring]) -> InvitationAnswer:
             asked.append(address)
             raise Fatal(ExitCode.REFUSED, "a test")
 
@@ -84,7 +84,7 @@ async def test_a_machine_that_waits_says_what_may_be_wrong(asked: Asked, monkeyp
             notices.append(sentence)
             taken.close()
 
-        monkeypatch.setattr("grapevine.session.daemon.print_notice", read)
+        monkeypatch.setattr("grapevine.session.loop_daemon.print_notice", read)
         slot = await find(ClusterRequest([address]))
     assert slot.config.listen == address
     (notice,) = notices
@@ -101,7 +101,7 @@ async def test_each_process_of_a_machine_has_its_own_port_for_its_page(asked: As
 
 
 async def test_a_wrong_secret_ends_the_search(asked: Asked, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def refuse(address: str, keyrings: Sequence[Keyring]) -> Answer:
+    async def refuse(address: str, keyrings: Sequence[Keyring]) -> InvitationAnswer:
         raise NotAdmitted("it has another secret")
 
     monkeypatch.setattr(start, "request_invitation", refuse)

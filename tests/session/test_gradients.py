@@ -25,9 +25,9 @@ from torch.optim.swa_utils import AveragedModel
 from torch.utils.data import DataLoader
 
 from grapevine.session.agreement import MAX_DIFFERENT, NUM_MARKS, Agreement
-from grapevine.session.cluster import MAX_LATE
 from grapevine.session.gradients import Gradients
 from grapevine.session.losses import COMPARING, MIXED
+from grapevine.session.shared_loop import MAX_LATE
 from grapevine.session.training_state import StateError
 from grapevine.sharing.contribution import Contribution, Sum
 

@@ -14,7 +14,7 @@ import torch
 
 import grapevine
 from grapevine.cluster.addresses import free_address
-from grapevine.cluster.start import Answer, take_slot
+from grapevine.cluster.start import InvitationAnswer, take_slot
 from grapevine.exit_codes import ExitCode, Fatal
 from grapevine.keyring import new_keyring
 from grapevine.session.own_loop import _without_wrapper
@@ -126,7 +126,9 @@ def test_a_machine_with_another_model_is_refused(start: Start) -> None:
 
 
 def test_a_script_does_not_join_peers_that_train_a_task() -> None:
-    answer = Answer(new_keyring(), StatusReply(task="digits", num_peers=32), Invitation(options="{}", empty_slots=[1]))
+    answer = InvitationAnswer(
+        new_keyring(), StatusReply(task="digits", num_peers=32), Invitation(options="{}", empty_slots=[1])
+    )
     sentence = "train the task 'digits', not a script; to join them: grapevine join"
     with pytest.raises(Fatal, match=sentence) as refused:
         take_slot("10.0.0.1:7000", answer, set(), {}, is_script=True)

@@ -13,9 +13,9 @@ import pytest
 
 from grapevine.loop.channel import VARIABLE, Joined
 from grapevine.session import script_process as script
-from grapevine.session.cluster import Cluster
-from grapevine.session.connection import DaemonConnection
+from grapevine.session.daemon_connection import DaemonConnection
 from grapevine.session.own_batches import num_samples
+from grapevine.session.shared_loop import Cluster
 
 SCRIPT = """
 import sys

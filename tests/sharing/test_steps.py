@@ -341,3 +341,27 @@ def test_if_two_loops_train_different_parameters_the_one_that_has_missed_steps_c
         about = Contribution(f"0-{slot}", 1.0, 1, True, "", num_made=(50, 3)[slot])
         lead.add(slot, gradient_of(50)._replace(about=about), 0.1)
     assert (list(lead.machines), lead.origin.step) == ([0], 51)
+
+
+def test_a_machine_whose_copy_fails_at_the_end_asks_for_the_final_model() -> None:
+    late = Steps(2)
+    for other in (0, 1):
+        late.link_up(other, 0.0)
+    late.receive(0, Hello(1, 0, 5), 0.0)
+    late.begin(0.0)
+    late.receive(0, Welcome(Origin(5, 1, 0), 1, None), 0.1)
+    late.receive(0, End(0, 0, 5), 0.2)
+    late.link_down(1, 0.3)
+    assert late.events[-1] == Copy(0, None)
+
+
+def test_a_late_loop_that_trains_other_parameters_gets_a_state_and_not_the_sum() -> None:
+    machine, origin = Steps(1), Origin(5, 1, 0)
+    machine.link_up(0, 0.0)
+    machine.receive(0, Hello(1, 0, 5), 0.0)
+    machine.begin(0.0, origin=origin)
+    machine.receive(0, Welcome(origin, None, None), 0.1)
+    machine.receive(0, Done(origin, Origin(6, 1, 0), Sum(1.0, 1, True, ""), None, (), torch.ones(7), kind="other"), 0.2)
+    machine.add(gradient_of(5), 0.3)
+    assert not any(isinstance(event, Result) for event in machine.events)
+    assert machine.outbox[-1] == (0, Join(origin, "model", waits=True))

@@ -3,7 +3,7 @@
 All machines run the same loop. Each one computes a part of every batch (batches.py). Before a gradient is used for the first time, it is
 replaced by that of the whole batch (gradients.py). So all machines make the same steps as one machine alone, only sooner.
 
-The daemon is another process (daemon.py), so the process of the loop imports no network library.
+The daemon is another process (loop_daemon.py), so the process of the loop imports no network library.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from grapevine.loop.channel import (
 from grapevine.own_process import print_notice
 from grapevine.session.agreement import Agreement
 from grapevine.session.batches import Batches, TrainingComplete
-from grapevine.session.connection import ClusterError, DaemonConnection
+from grapevine.session.daemon_connection import ClusterError, DaemonConnection
 from grapevine.session.gradients import Gradients
 from grapevine.session.local_steps import Averaging
 from grapevine.session.training_state import StateError
@@ -91,10 +91,10 @@ class Cluster:
         self._num_sums = self._num_small = 0
         # Before the loop joins: the kind of the last gradient, the size of the largest one, and the steps of each optimizer.
         self._kind, self._num_elements, self._first_steps = "", 0, Counter[str]()
-        self._has_loaded = False
+        self._is_stale = False  # whether the gradients of this step belong to the model before a copy
         self._num_threads = torch.get_num_threads()
         self._whole_seconds = 0.0  # the duration of the last step that this machine has made before it joined
-        self._last_sum_at = 0.0
+        self._last_sum_at, self._position = 0.0, ""
         self._alone_until = 0.0  # the loop makes steps without the daemon until this time
         self._alone = Alone()
         self._skips = False  # whether a copied state contains the step of the next sum
@@ -130,7 +130,7 @@ class Cluster:
         which is only displayed."""
         if not 0 <= samples < math.inf:
             raise ValueError(f"a step can't have {samples} samples")
-        self._samples, self._loss = float(samples), loss
+        self._samples, self._loss = float(samples), None if loss is None else float(loss)
 
     @property
     def is_connected(self) -> bool:
@@ -231,8 +231,12 @@ class Cluster:
             self.on_first_step()
         if self._must_save:
             self._save()
-        if not self._has_begun and self._begin_if_due(contribution, vector.numel()):
-            contribution = contribution._replace(weight=0.0, present=0)  # it belongs to the model before the copy
+        if self._has_begun:
+            self._is_stale &= self.gradients.is_in_step
+        else:
+            self._begin_if_due(contribution, vector.numel())
+        if self._is_stale:
+            contribution = contribution._replace(weight=0.0, present=0)
         if self._skips:  # the state of another machine contains this step
             self._skips = bool(contribution.last_kind)
             return SKIPPED
@@ -244,12 +248,12 @@ class Cluster:
             return SKIPPED
         if not self._has_begun or not self.is_connected or self._local is not None:
             return own
-        total = self._exchange(vector, contribution._replace(num_made=self._num_sums), computed) or own
+        total = self._exchange(vector, contribution, computed) or own
         self._skips = total is SKIPPED and bool(contribution.last_kind)
         return total
 
-    def _begin_if_due(self, contribution: Contribution, num_elements: int) -> bool:
-        """Measure one of the first steps, and join before a step if no loader has done so. Return whether the loop has got a state."""
+    def _begin_if_due(self, contribution: Contribution, num_elements: int) -> None:
+        """Measure one of the first steps, and join before a step if no loader has done so."""
         if not self.gradients.is_in_step:
             now = time.monotonic()
             self._whole_seconds, self._last_sum_at = now - self._last_sum_at, now
@@ -257,7 +261,6 @@ class Cluster:
             if self._first_steps[optimizer] >= JOINS_AT_STEP or self._num_sums > MAX_FIRST_SUMS:
                 self._begin()
         self._kind, self._num_elements = contribution.kind, max(self._num_elements, num_elements)
-        return self._has_loaded
 
     def _exchange(self, vector: Tensor, contribution: Contribution, computed: float) -> Sum | None:
         """Replace the vector by the weighted mean of those of all machines. Return None if this machine is alone.
@@ -265,7 +268,7 @@ class Cluster:
         computed: how many seconds this machine has computed since the last exchange."""
         if not self.is_connected:
             return None
-        contribution = contribution._replace(has_own_batch=self.batches.problem is not None)
+        contribution = contribution._replace(has_own_batch=self.batches.problem is not None, num_made=self._num_sums)
         memory, samples = self._daemon.number_of(vector), contribution.weight
         num_fetched, alone, self._alone, self._alone_until = self.batches.num_fetched, self._alone, Alone(), 0.0
         loss = self.gradients.loss if self._loss is None else self._loss
@@ -283,6 +286,8 @@ class Cluster:
         if self._local is None:
             is_alone = self._alone_until > 0 and self._step_alone(weight, kind if is_last else None)
         else:
+            if self._must_save:
+                self._save()
             is_alone = self._takes_part and not self._has_ended and weight > 0  # otherwise the step is skipped
             if is_alone and not self.gradients.is_in_step:
                 self._local.add(weight, self.batches.num_whole)
@@ -302,7 +307,7 @@ class Cluster:
             self._count_alone(weight, now)
         else:
             self.gradients.loss = sum(map(float, self.gradients.whole_loss)) or None
-            own = Contribution(kind(), weight, 1, True, "", num_made=self._num_sums)
+            own = Contribution(kind(), weight, 1, True, "")
             self._skips = self._exchange(self._nothing, own, now - self._computes_since) is SKIPPED
             self._report_pace()
         return not self._skips
@@ -387,14 +392,18 @@ class Cluster:
     def _after_step(self, optimizer: Optimizer) -> None:
         if self._local is not None and self._has_begun:
             self._local.step(optimizer, is_alone=self.pace.num_making_steps == 1)
-        if self._must_save and self.gradients.is_between_steps:
-            self._save()
+        if self._must_save:
+            self._position = json.dumps(
+                self.batches.state()
+            )  # another optimizer may make no step before the next batch
+            if self.gradients.is_between_steps:
+                self._save()
 
     def _state(self) -> dict[str, object]:
         """Return what another machine needs to continue the training. Raises StateError."""
         return {
             "training": self.gradients.state(),
-            "batches": json.dumps(self.batches.state()),
+            "batches": self._position or json.dumps(self.batches.state()),
             "counts": [self._num_sums + self._num_skipped, self.pace.num_missing],
         }
 
@@ -414,6 +423,7 @@ class Cluster:
             sentence = str(error) if isinstance(error, StateError) else f"the state of this training {error}"
             print_notice(f"another machine can't join: {sentence}")
             packed = pack_tree({"refusal": sentence})
+        self._position = ""
         self._daemon.send_state(packed)
 
     def _load(self, path: Path, share: Share, is_final: bool) -> None:
@@ -434,7 +444,7 @@ class Cluster:
         if self._num_skipped and not (self.pace.has_copied or is_final):
             print_notice(SKIPPING)
         self.pace.has_copied |= self._num_skipped > 0
-        self._has_loaded = True
+        self._is_stale = True
         self._computes_since = time.monotonic()
         # With local steps, the loop would learn of the end only after it has made more of them.
         if is_final and self._local is not None:

@@ -64,7 +64,7 @@ class DaemonConnection:
     def finish(self, save: Callable[[], object]) -> None:
         """End the training of all machines. save: sends the final state, which others may need."""
         self.send(channel.Finish())
-        with suppress(EOFError, OSError):
+        with suppress(EOFError, OSError, ValueError):
             while not isinstance(message := channel.receive(self._connection), channel.Left):
                 if isinstance(message, channel.Save):
                     print_notice("the training is complete; another machine gets the final model from this one")
@@ -106,7 +106,7 @@ class DaemonConnection:
         while self.is_open:
             try:
                 message = channel.receive(self._connection)
-            except (EOFError, OSError):
+            except (EOFError, OSError, ValueError):
                 self.lose("the Grapevine daemon of this loop has ended")
                 return None
             match message:
