@@ -1059,3 +1059,45 @@ def test_another_thread_can_evaluate_and_save_the_model_during_a_sum() -> None:
         optimizer.step()
         thread.join()
     assert adder.num_sums == 1
+
+
+def two_models(adder: LocalAdder) -> tuple[Gradients, list[nn.Linear], list[Optimizer]]:
+    gradients, models = Gradients(adder, lambda: 1.0), [nn.Linear(2, 2), nn.Linear(2, 1)]
+    return gradients, models, [torch.optim.SGD(model.parameters(), lr=0.1) for model in models]
+
+
+def test_a_state_that_arrives_in_the_second_of_two_sums_gets_no_step_of_the_first_optimizer() -> None:
+    class Restoring(LocalAdder):
+        def add_up(self, vector: Tensor, contribution: Contribution) -> Sum:
+            if not self.num_sums:
+                return super().add_up(vector, contribution)
+            gradients.restore(member.state())
+            return Sum(0.0, 0, True, "")
+
+    member, wanted, its_optimizers = two_models(LocalAdder())
+    gradients, models, optimizers = two_models(Restoring())
+    for own, other in zip(optimizers, its_optimizers, strict=True):
+        gradients.register(own)
+        member.register(other)
+    with gradients.active():
+        models[1](models[0](torch.ones(2))).sum().backward()
+        nn.utils.clip_grad_norm_([*models[0].parameters(), *models[1].parameters()], 1.0)
+        for optimizer in optimizers:
+            optimizer.step()
+    torch.testing.assert_close([each.state_dict() for each in models], [each.state_dict() for each in wanted])
+
+
+def test_a_state_freezes_what_the_others_do_not_train_but_not_what_a_gan_freezes_for_a_moment() -> None:
+    member, (generator, critic), its_optimizers = two_models(LocalAdder())
+    gradients, models, optimizers = two_models(LocalAdder())
+    generator.bias.requires_grad_(False)
+    for own, other in zip(optimizers, its_optimizers, strict=True):
+        gradients.register(own)
+        member.register(other)
+    with member.active():
+        for optimizer in reversed(its_optimizers):
+            critic(generator(torch.ones(2))).sum().backward()
+            optimizer.step()
+            critic.requires_grad_(False)
+    gradients.restore(member.state())
+    assert [each.requires_grad for model in models for each in model.parameters()] == [True, False, True, True]
