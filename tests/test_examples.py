@@ -40,7 +40,7 @@ def loss(running: subprocess.Popen[str]) -> float:
 
 
 @needs_fashion
-@pytest.mark.slow
+@pytest.mark.scripts
 @pytest.mark.processes
 def test_fashion_has_the_same_loss_in_a_cluster() -> None:
     """One process trains alone first. Then two processes train together, and must reach the same loss. This is tested with the ordinary

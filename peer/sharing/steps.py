@@ -108,7 +108,8 @@ class Steps:
         self._num_elements = 0
         self._probe_elements = PROBE_ELEMENTS
         self._has_to_probe = True  # once for each lead, and after each rest
-        self._waits = False  # the last copy took too long
+        self._waits = False  # the last copy took too long, or the loop could not catch up after it
+        self._is_catching_up = False  # the loop has sent no gradient since the last copy
         self._mine: Gradient | None = None  # the gradient for whose step the loop waits
         self._kept: deque[Done] = deque()
         self._transfers: set[tuple[int, int]] = set()  # step and attempt of the present ones
@@ -253,7 +254,7 @@ class Steps:
         """Let the loop continue with the copied state, as soon as the state is there and the loop waits."""
         if self._has_copy and self._is_waiting:
             self._has_copy = self._is_waiting = False
-            self._mine, self._loop_origin = None, self._copied
+            self._mine, self._loop_origin, self._is_catching_up = None, self._copied, True
             self.events.append(Load(self._has_tried))
 
     def end(self, now: float) -> None:
@@ -519,7 +520,7 @@ class Steps:
             case Done():
                 self._receive_done(message, now)
             case Dropped():
-                self._waits |= self._is_copying
+                self._waits |= self._is_copying or self._is_catching_up
                 self._lag_behind()
                 self._join_if_waiting(now)
             case Rest(plan):
@@ -579,7 +580,7 @@ class Steps:
         self._kept.append(done)
         num_bytes = 0 if done.vector is None else done.vector.nbytes
         if len(self._kept) > MAX_MISSED or len(self._kept) * num_bytes > MAX_KEPT_BYTES:
-            self._waits |= self._is_copying
+            self._waits |= self._is_copying or self._is_catching_up
             self._lag_behind()
 
     def _change_team(self, plan: Plan, now: float) -> None:
@@ -625,7 +626,7 @@ class Steps:
 
     def _send_gradient(self, now: float) -> None:
         assert self._mine is not None
-        self._heard_at = now
+        self._heard_at, self._is_catching_up = now, False
         self._to_lead(self._mine, now)
 
     # the end

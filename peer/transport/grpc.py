@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import secrets
 import struct
 import sys
@@ -59,6 +60,14 @@ ExpectedStreams: TypeAlias = dict[int, "asyncio.Future[GrpcStream | LocalConnect
 """The streams for vectors that remote peers will open after their handshakes, by session token."""
 
 _TOKEN = struct.Struct("<Q")
+
+
+def _is_error(record: logging.LogRecord) -> bool:
+    """gRPC logs a traceback if a client disappears while the server ends its call. Peers may leave at any time."""
+    return not (record.exc_info and type(record.exc_info[1]).__name__ == "ExecuteBatchError")
+
+
+logging.getLogger("grpc._cython.cygrpc").addFilter(_is_error)
 
 
 class PeerService(Protocol):

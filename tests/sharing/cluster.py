@@ -106,7 +106,7 @@ class Machine:
             self._cluster.at(self._cluster.now, lambda: self.call(self.steps.end))
             return
         samples = len(range(BATCH)[self.steps.part(BATCH)])
-        seconds = max(samples, 1) * self.seconds
+        seconds = max(samples, self._cluster.min_samples) * self.seconds
         step, gradient = self.step, (self.x * 0.1 + self.slot + self.step * 0.01) * (samples > 0)
         about = Contribution("model", float(samples), 1, True, "{}")
 
@@ -162,6 +162,8 @@ class Cluster:
     ) -> None:
         self.num_elements, self.rates, self.num_sums = num_elements, dict[int, float](), 0
         self.exchange_seconds = exchange_seconds
+        self.min_samples = 1  # a smaller part takes as long
+        self.num_copies, self.copy_seconds = 0, 10 * latency
         self.busy_until = 0.0  # until then, messages wait behind the bytes of large vectors
         self._vectors: dict[tuple[int, int], dict[int, Tensor]] = {}  # of each sum
         self.now = 0.0
@@ -268,11 +270,12 @@ class Cluster:
 
     def send_state(self, sender: int, receiver: int, state: tuple[int, Tensor]) -> None:
         self._states[sender, receiver] = state
-        self.at(self.now + 10 * self.latency, lambda: self._deliver_state(receiver))
+        self.num_copies += 1
+        self.at(self.now + self.copy_seconds, lambda: self._deliver_state(receiver))
 
     def wait_for_state(self, machine: Machine, donor: int, origin: Origin | None) -> None:
         self._copying[machine.slot] = waits = donor, machine, None if origin is None else origin.step
-        self.at(self.now + 10 * self.latency, lambda: self._deliver_state(machine.slot))
+        self.at(self.now + self.copy_seconds, lambda: self._deliver_state(machine.slot))
 
         def give_up() -> None:
             if self._copying.get(machine.slot) is waits:

@@ -365,3 +365,15 @@ def test_a_late_loop_that_trains_other_parameters_gets_a_state_and_not_the_sum()
     machine.add(gradient_of(5), 0.3)
     assert not any(isinstance(event, Result) for event in machine.events)
     assert machine.outbox[-1] == (0, Join(origin, "model", waits=True))
+
+
+def test_the_others_wait_once_for_a_machine_whose_small_batches_are_too_slow_to_catch_up() -> None:
+    cluster = Cluster([SECONDS], num_steps=100)
+    cluster.min_samples, cluster.copy_seconds = BATCH, 0.4
+    cluster.machines[0].steps._can_rest = False
+    cluster.run(until=1)
+    late = cluster.add(1, SECONDS)
+    cluster.run(until=60)
+    cluster.check()
+    assert cluster.num_copies == 2
+    assert late.samples > 15 * BATCH
