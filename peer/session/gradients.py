@@ -322,9 +322,8 @@ class Gradients:
 
         scale: returns the scale of GradScaler. is_step: whether the step follows at once. is_needed: add up in any case."""
         is_by_backward, vector = trained.num_seen != self._changes.num, trained.vector
-        if vector is None or not (
-            is_step and is_by_backward and self.losses.is_idle
-        ):  # short steps alone need no exact vector
+        # A step alone uses no vector, so it needs no search for parameters that have changed.
+        if vector is None or not (is_step and is_by_backward and self.losses.is_idle):
             if self.refusal is not None or not (parameters := _trainable(optimizer)):
                 return loss
             vector = self._vector(optimizer, trained, parameters)
