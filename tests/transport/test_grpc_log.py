@@ -6,7 +6,7 @@ import importlib
 import logging
 
 import pytest
-from grpc._cython import cygrpc
+from grpc._cython import cygrpc  # type: ignore[attr-defined]
 
 
 def test_a_client_that_disappears_at_the_end_of_a_call_is_no_error(caplog: pytest.LogCaptureFixture) -> None:
