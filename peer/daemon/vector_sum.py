@@ -92,6 +92,9 @@ class VectorSum:
         """Return (the mean of the vectors of all machines, None), or (None, a machine with which an exchange failed).
 
         vector: that of this machine; None if it only receives the mean. The result is valid until the next call."""
+        is_other_size = self._slot in close.owners and (vector is None or vector.numel() != close.size[0])
+        if is_other_size or not close.owners or not 0 <= close.size[1] <= close.size[0]:
+            return None, self._slot
         await self._end_last_sum()
         # The loop of a late machine may still copy the last sum.
         if self._total.numel() < close.size[0] or self._slot not in close.weights:

@@ -72,6 +72,8 @@ RIVAL_SECONDS: Final = 1.0
 #: also waits as long as so many gradients with 8 bits need: weights and two moments of float32, and a reserve.
 HOLD_SECONDS: Final = 60.0
 HOLD_GRADIENTS: Final = 24
+#: The limit of this time, because the machine itself names the size of its gradient.
+MAX_HOLD_SECONDS: Final = 600.0
 
 
 class Machine:
@@ -489,7 +491,8 @@ class Lead:
             self._add(slot, is_awaited=False)
             self.outbox.append((slot, Welcome(after, donor, self.plan)))
             if join.waits and slot not in self._was_held:
-                self._held[slot] = now + HOLD_SECONDS + HOLD_GRADIENTS * self._link_seconds(slot, join)
+                seconds = HOLD_SECONDS + HOLD_GRADIENTS * self._link_seconds(slot, join)
+                self._held[slot] = now + min(seconds, MAX_HOLD_SECONDS)
                 self._was_held.add(slot)
         self._gradients, self._closing, self._half_at = {}, None, None
         before_step = self._durations.pop() if self._is_in_step else 0.0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -106,3 +107,9 @@ async def test_buffers_stay_exact_if_they_are_more_than_the_part_of_a_machine() 
             torch.testing.assert_close(total[1000:], vector[1000:])
     finally:
         await rig.stop()
+
+
+@pytest.mark.parametrize(("weight", "size"), [(0.0, (8, 0)), (1.0, (1 << 50, 0)), (1.0, (8, 9))])
+async def test_a_sum_that_does_not_fit_the_own_vector_fails(weight: float, size: tuple[int, int]) -> None:
+    machine = VectorSum(0, Mock())
+    assert await machine.add_up(Close(0, 0, {0: weight}, (), size, "int8"), torch.ones(8)) == (None, 0)

@@ -7,10 +7,11 @@ import random
 import pytest
 import torch
 
-from grapevine.sharing.lead import Lead
+from grapevine.sharing.lead import MAX_HOLD_SECONDS, Lead
 from grapevine.sharing.messages import Join, Origin, Probe
 from grapevine.sharing.planning import NUM_PROBES
 from tests.sharing.cluster import BATCH, Cluster
+from tests.sharing.test_steps import gradient_of
 
 #: A step takes 0.5 s alone, and a gradient at least 2 s on a link of 100 Mbit/s.
 SECONDS, SIZE, RATE = 0.5 / BATCH, 25_000_000, 12.5e6
@@ -129,3 +130,17 @@ def test_the_others_go_on_if_the_machine_that_should_take_over_is_lost() -> None
         cluster.kill(2)
         cluster.run(until=200)
         assert [cluster.machines[slot].step for slot in (0, 1)] == [10, 10], milliseconds
+
+
+def test_a_machine_can_not_stop_the_steps_for_long_with_the_size_that_it_names() -> None:
+    origin = Origin(5, 1, 0)
+    lead = Lead(0, 1, origin, 0.0, can_rest=False)
+    lead.join(0, Join(origin), 0.0)
+    for number in range(NUM_PROBES):
+        lead.probe(1, Probe(NUM_PROBES - 1 - number, None), float(number))
+    lead.join(1, Join(None, waits=True, num_elements=1 << 50), 20.0)
+    for step in (5, 6):
+        lead.add(0, gradient_of(step), 20.0)
+    assert lead.origin.step == 6
+    lead.tick(20.0 + MAX_HOLD_SECONDS)
+    assert lead.origin.step == 7
