@@ -61,8 +61,7 @@ def check(folder: Path, script: str) -> None:
     output(folder, *GRAPEVINE, "run", "--local", "2", "--metrics-port", "-1", "--log-dir", "logs", path)
     logs = [(folder / "logs" / f"peer-{copy}.log").read_text() for copy in range(2)]
     if re.search(RESULT, logs[1], re.MULTILINE):  # a process that rests at the end exits without the final model
-        # Each process evaluates the GAN with random samples of its own.
-        assert result(logs[0]) == pytest.approx(result(logs[1]), rel=0.2 if script == "gan" else 1e-3)
+        assert result(logs[0]) == pytest.approx(result(logs[1]), rel=1e-3)
     else:
         assert "it is not more because" in logs[0], logs
     assert result(logs[0]) == pytest.approx(alone, rel=OTHER_SAMPLES.get(script, TOLERANCE))

@@ -36,6 +36,7 @@ for _ in range(250):
     optimizer_g.step()
 
 generator.eval()
+torch.manual_seed(1)  # the same samples for each evaluation
 with torch.no_grad():
     real, fake = real_samples(2000), generator(torch.randn(2000, noise_size))
     # the energy distance between generated and real samples
