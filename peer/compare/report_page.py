@@ -151,7 +151,7 @@ def headline(results: Sequence[CellResult]) -> str:
 
 
 def _listed(names: Sequence[str]) -> str:
-    """Return a list of names as part of a sentence. Of more than three names, it has two and the number of the others."""
+    """Return a list of names as part of a sentence. A long list becomes "a, b and 3 others"."""
     shown = [*names[:2], f"{len(names) - 2} others"] if len(names) > 3 else list(names)
     return " and ".join([", ".join(shown[:-1]), shown[-1]] if len(shown) > 1 else shown)
 

@@ -393,9 +393,8 @@ class Cluster:
         if self._local is not None and self._has_begun:
             self._local.step(optimizer, is_alone=self.pace.num_making_steps == 1)
         if self._must_save:
-            self._position = json.dumps(
-                self.batches.state()
-            )  # another optimizer may make no step before the next batch
+            # If another optimizer makes no step, the state is saved only after the next batch.
+            self._position = json.dumps(self.batches.state())
             if self.gradients.is_between_steps:
                 self._save()
 
