@@ -9,6 +9,7 @@ import heapq
 import itertools
 import math
 import random
+from collections import deque
 from collections.abc import Callable
 
 import torch
@@ -43,18 +44,21 @@ class Machine:
         self._num_steps = num_steps
         self._tick_at: float | None = None
         self._copy: tuple[int, Tensor] | None = None
+        self._backlog: deque[Callable[[float], None]] = deque()
 
     def call(self, work: Callable[[float], None]) -> None:
-        """Run some work of this machine, now or when it is no longer paused."""
-        if self.is_dead:
-            return
-        now = self._cluster.now
-        if now < self.paused_until:
-            self._cluster.at(self.paused_until, lambda: self.call(work))
-            return
-        work(now)
-        assert (self.steps.lead == self.slot) == (self.steps.leading is not None)
-        self._handle()
+        """Run some work of this machine, now or when it is no longer paused. The order stays the same, as with a real transport."""
+        self._backlog.append(work)
+        self._catch_up()
+
+    def _catch_up(self) -> None:
+        while self._backlog and not self.is_dead:
+            if self._cluster.now < self.paused_until:
+                self._cluster.at(self.paused_until, self._catch_up)
+                return
+            self._backlog.popleft()(self._cluster.now)
+            assert (self.steps.lead == self.slot) == (self.steps.leading is not None)
+            self._handle()
 
     def begin(self) -> None:
         self.has_begun = True

@@ -100,6 +100,16 @@ def test_after_random_faults_all_machines_end_with_the_same_model(seed: int, mon
     assert all(torch.equal(machine.x, first.x) for machine in others)
 
 
+def test_a_paused_machine_gets_the_events_of_its_links_in_their_order() -> None:
+    cluster = Cluster([SECONDS] * 2, num_steps=100)
+    cluster.pause(0, 1.0)
+    cluster.kill(1)
+    cluster.pause(0, 2.0)
+    cluster.add(1, SECONDS)
+    cluster.run(until=3)
+    assert cluster.machines[0].steps.links == {1}
+
+
 def test_a_resting_machine_that_is_cut_off_at_the_end_copies_the_final_model() -> None:
     cluster = Cluster([SECONDS] * 2, num_steps=20, exchange_seconds=3.0, num_elements=SIZE)
     cluster.rates = dict.fromkeys(range(2), RATE)
