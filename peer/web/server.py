@@ -42,7 +42,7 @@ UPDATE_SECONDS: Final = 1.0
 #: A connection is closed if the client has not sent a complete request after this number of seconds.
 REQUEST_SECONDS: Final = 30.0
 
-#: The complete state is converted to JSON at most once in this number of seconds, even if many browsers connect at once.
+#: The state with which event streams begin is converted to JSON at most once in so many seconds, even if many browsers connect at once.
 FULL_STATE_SECONDS: Final = 0.25
 
 #: A client is disconnected if it has not read all data that were sent to it after this number of seconds.
@@ -211,7 +211,7 @@ class WebServer:
         return web.Response(body=encode(self._metrics.registry), headers={"Content-Type": content_type})
 
     async def _state(self, request: web.Request) -> web.Response:
-        return web.json_response(text=self._full_state())
+        return web.json_response(text=full_state(self._monitor))  # as new as the metrics
 
     async def _events(self, request: web.Request) -> web.StreamResponse:
         """Respond with an event stream. Send events until the client disconnects or the server stops.

@@ -57,6 +57,14 @@ async def test_the_server_returns_the_metrics_the_page_and_the_state() -> None:
         assert (await server.get("/nothing"))[0] == 404
 
 
+async def test_the_state_has_an_evaluation_as_soon_as_it_exists() -> None:
+    monitor = make_monitor()
+    async with running_server(monitor) as server:
+        assert json.loads((await server.get("/state"))[2])["evaluation"] == {}
+        monitor.evaluation = lambda: {"loss": 0.5}
+        assert json.loads((await server.get("/state"))[2])["evaluation"] == {"loss": 0.5}
+
+
 async def test_the_page_loads_nothing_and_runs_only_its_own_script() -> None:
     html = load_page().html.decode()
     assert set(re.findall(r"https?://[^\"' ]*", html)) == {"http://www.w3.org/2000/svg"}, (
