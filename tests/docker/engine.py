@@ -24,6 +24,11 @@ BUILD_SECONDS = 1500
 READY_SECONDS = 400.0
 
 
+def output_of(done: subprocess.CompletedProcess[str]) -> str:
+    """Return the exit code of a command and the end of both its outputs. Either of them may have the reason for a failure."""
+    return f"exit code {done.returncode}\nstdout: {done.stdout[-3000:]}\nstderr: {done.stderr[-3000:]}"
+
+
 @functools.cache
 def missing_tool() -> str:
     """Return a text that says why Docker can't be used on this machine. It is empty if Docker can be used."""
@@ -35,7 +40,7 @@ def missing_tool() -> str:
         except subprocess.TimeoutExpired:
             return f"`docker {words[0]}` did not finish within 20 s"
         if done.returncode != 0:
-            return f"`docker {words[0]}`: {(done.stderr or done.stdout).strip().splitlines()[0]}"
+            return f"`docker {words[0]}`: {' '.join(output_of(done).split())}"
     return ""
 
 
@@ -57,7 +62,7 @@ def docker(*words: str, timeout: float = 60, environment: dict[str, str] | None 
         cwd=ROOT,
         env={**os.environ, **(environment or {})},
     )
-    assert done.returncode == 0, f"docker {' '.join(words)}: {done.stderr[-3000:] or done.stdout[-3000:]}"
+    assert done.returncode == 0, f"docker {' '.join(words)}: {output_of(done)}"
     return done.stdout
 
 
@@ -181,5 +186,5 @@ def run_chaos(project: Project, script: Path, timeout: float) -> str:
         check=False,
         env={**os.environ, "DOCKER_HOST": f"unix://{engine_socket()}"},
     )
-    assert done.returncode == 0, done.stderr
+    assert done.returncode == 0, output_of(done)
     return done.stdout
