@@ -275,7 +275,7 @@ class Simulation:
         """Evaluate the mean of all models. End the run if the target loss is reached, otherwise schedule the next evaluation. The observer
         of a real run does the same."""
         before = self.curve[-1] if self.curve else None
-        if before is None or self._mean_round() > before.rounds:
+        if before is None or self._mean_round() != before.rounds:
             observation = self._evaluate()
         else:  # no model has changed
             observation = replace(before, seconds=self.event_queue.now)
@@ -301,11 +301,12 @@ class Simulation:
         return observation
 
     def _mean_round(self) -> float:
-        """Return the mean of the peers' round numbers. If one peer has the model of the run, return its round number."""
+        """Return the mean round number of the peers that have not crashed. If one of them has the model of the run, return its number."""
+        rounds = {i: self.peers[i].round for i in self.alive()}
         if self.config.method.shares_batches:
-            return max(peer.round for peer in self.peers)
+            return max(rounds.values())
         server = parameter_server_of(self.config)
-        return sum(peer.round for peer in self.peers) / len(self.peers) if server is None else self.peers[server].round
+        return rounds[server] if server in rounds else sum(rounds.values()) / len(rounds)
 
     def alive(self) -> list[int]:
         """Return the peers to which the rows of `models` belong."""

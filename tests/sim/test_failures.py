@@ -258,3 +258,9 @@ def test_phases_whose_vectors_have_already_arrived_do_not_nest_calls(tmp_path: P
     finally:
         sys.setrecursionlimit(usual)
     assert all(peer.round == 1 for peer in run.peers)
+
+
+def test_the_rounds_of_the_loss_curve_are_those_of_the_peers_that_have_not_crashed(tmp_path: Path) -> None:
+    run = play(tmp_path, "[[crash]]\npeer = 2\nat = '1s'\n", task=TASK, max_rounds=10)
+    assert run.crashed == {2}
+    assert run.curve[-1].rounds == 10
