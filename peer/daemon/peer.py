@@ -9,7 +9,7 @@ import math
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -116,11 +116,23 @@ class Peer:
         self._fates: Counter[str] = Counter()  # chunks by what happened to them; only the trainer's thread writes it
         self._stop_requested = asyncio.Event()
         self._rival_seen = Change()
+        self._time_limit: asyncio.TimerHandle | None = None
         self._last_round: asyncio.TimerHandle | None = None  # cancels the current round after a request to stop
 
-        self.parts = parts = make_parts(config, peer, self._on_trainer_event)  # first, because it may fork
-        self._checkpoints = Checkpointing(config, peer, parts.fingerprint)
-        self._spans = open_tracing(config, peer)
+        with ExitStack() as after_error:  # then the caller has no object that it could close
+            self.parts = make_parts(config, peer, self._on_trainer_event)  # first, because it may fork
+            after_error.callback(self.parts.trainer.stop, TRAINER_SECONDS)
+            self._checkpoints = Checkpointing(config, peer, self.parts.fingerprint)
+            after_error.callback(self._checkpoints.close)
+            self._spans = open_tracing(config, peer)
+            if self._spans is not None:
+                after_error.callback(self._spans.shut_down)
+            self._build(make_transport, begins=begins)
+            after_error.pop_all()
+
+    def _build(self, make_transport: Callable[[Peer], Transport], *, begins: bool) -> None:
+        """Create the objects that hold no process, thread or lock before the peer runs."""
+        config, peer, parts = self.config, self.peer, self.parts
         self.transport = make_transport(self)
         self.metrics = PeerMetrics(config.run, peer, parts.identity.settings)
         self.monitor = ClusterMonitor(peer, config, parts.schedule, self._digest, self.links)

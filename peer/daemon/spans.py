@@ -201,18 +201,22 @@ class PeerSpans:
         self._exchanges.pop(edge, None)
         exchange.span.end(exchange.ended or self.now())
 
+    def shut_down(self) -> None:
+        """Export the spans that have ended, and end the threads of the exporters. This blocks if there are such spans."""
+        self._provider.shutdown()
+
     async def close(self) -> None:
         """End and export all spans. Wait at most FLUSH_SECONDS, because the server that collects them may not respond."""
         for edge, exchange in list(self._exchanges.items()):
             self._end(edge, exchange)
         loop, flushed = asyncio.get_running_loop(), asyncio.Event()
 
-        def shut_down() -> None:
-            self._provider.shutdown()
+        def flush() -> None:
+            self.shut_down()
             with suppress(RuntimeError):  # the event loop has been closed
                 loop.call_soon_threadsafe(flushed.set)
 
-        threading.Thread(target=shut_down, name="last spans", daemon=True).start()
+        threading.Thread(target=flush, name="last spans", daemon=True).start()
         with suppress(TimeoutError):
             async with asyncio.timeout(FLUSH_SECONDS):
                 await flushed.wait()

@@ -13,6 +13,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -380,3 +381,18 @@ def test_a_peer_with_many_checkpoints_offers_the_newest_ones(monkeypatch: pytest
     found = Checkpointing(config(checkpoint=str(tmp_path)), 0, "f00d").found
     assert found[-1] == (19, 1900)
     assert invalid_member_field(Member(0, checkpoints=found), 3) is None
+
+
+@pytest.mark.parametrize("failing", ["open_tracing", "Evaluation"])
+async def test_a_peer_that_can_not_be_built_stops_its_trainer_and_unlocks_its_checkpoints(
+    tmp_path: Path, failing: str
+) -> None:
+    with (
+        mock.patch(f"grapevine.daemon.peer.{failing}", side_effect=OSError),
+        mock.patch("grapevine.training.chunk.LocalGradientWorker.close") as close,
+        pytest.raises(OSError) as kept,  # noqa: PT011
+    ):
+        Rig(config(checkpoint=tmp_path)).build()
+    close.assert_called_once()
+    CheckpointFolder(tmp_path, 0).close()
+    assert kept.traceback, "it refers to the peer, so the garbage collector has not closed anything"
