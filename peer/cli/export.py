@@ -32,7 +32,9 @@ SILENCE_SECONDS = 600.0
 
 class Mean:
     """Computes the mean of the models of several peers. Only the mean and one model are in memory at the same time. task: the name of a
-    task whose code the user allows to run here (--task)."""
+    task whose code the user allows to run here (--task).
+
+    If the peers share their batches, the result is the newest model, because the others belong to peers that rest or are late."""
 
     def __init__(self, task: str | None) -> None:
         self._allowed = task
@@ -47,6 +49,9 @@ class Mean:
             self.first = snapshot
         elif snapshot.fingerprint != self.first.fingerprint:
             raise ConfigError(f"export: peers {self.first.peer} and {snapshot.peer} have different models")
+        elif _shares_batches(snapshot):
+            self.first = max(self.first, snapshot, key=lambda each: each.round)
+            self.peers = [self.first.peer]
         else:
             self.first.model.add_(snapshot.model - self.first.model, alpha=1 / len(self.peers))
 
@@ -65,13 +70,15 @@ class Mean:
                 file.save(task, first.model, first.integers, {"rounds": first.round, "samples": first.samples_clock})
             except NotSaved as error:
                 raise Fatal(ExitCode.CONFIG, str(error)) from None
-        reporter.emit(
-            f"round {first.round}: the mean of {len(self.peers)} of {config.peers} peers",
-            "exported",
-            round=first.round,
-            peers=len(self.peers),
-        )
+        what = f"the mean of {len(self.peers)} of {config.peers} peers"
+        if _shares_batches(first):
+            what = f"the newest model, that of peer {first.peer}"
+        reporter.emit(f"round {first.round}: {what}", "exported", round=first.round, peers=len(self.peers))
         reporter.model(path)
+
+
+def _shares_batches(snapshot: Snapshot) -> bool:
+    return validated({"algorithm": snapshot.settings["algorithm"]}).method.shares_batches
 
 
 async def export_running(
@@ -96,9 +103,12 @@ def export_checkpoints(folders: Sequence[Path], path: Path, console: Console, ta
     """Write the mean of the models in the checkpoints of a run to a file. Raise ConfigError and Fatal.
 
     It uses the newest round of which all peers have a checkpoint. If there is none, it leaves out the peers whose checkpoints are too
-    old."""
+    old. If the peers share their batches, it uses only the newest checkpoint."""
     mean, reporter = Mean(task), Reporter(console)
     checkpoints = _find(folders, reporter)
+    newest = max((file for files in checkpoints.values() for file in files), key=lambda file: file.samples_clock)
+    if _shares_batches(facts := _read(newest.path, values=False)):
+        checkpoints = {facts.peer: [newest]}
     offers = {peer: [Checkpoint(*own[:2]) for own in found] for peer, found in checkpoints.items()}
     start = choose_start(offers, common=True, parameter_server=None)
     for peer in sorted(checkpoints):
@@ -111,11 +121,15 @@ def export_checkpoints(folders: Sequence[Path], path: Path, console: Console, ta
                 round=start.round,
             )
             continue
-        try:
-            mean.add(read(file))
-        except BadSnapshot as error:
-            raise Fatal(ExitCode.CONFIG, f"export: {file} {error}") from None
+        mean.add(_read(file))
     mean.write(path, reporter)
+
+
+def _read(file: Path, *, values: bool = True) -> Snapshot:
+    try:
+        return read(file, values=values)
+    except BadSnapshot as error:
+        raise Fatal(ExitCode.CONFIG, f"export: {file} {error}") from None
 
 
 def _find(folders: Sequence[Path], reporter: Reporter) -> dict[int, list[CheckpointFile]]:
