@@ -8,11 +8,13 @@ from __future__ import annotations
 import logging
 import os
 import queue
+import sys
 import threading
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from importlib import import_module
+from importlib.util import find_spec
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
@@ -107,6 +109,16 @@ class Tracker:
             log.warning("the experiment tracker failed: %s", error, extra=event("tracker-failed"))
 
 
+def check_tracker(config: Config) -> None:
+    """Raise ConfigError if the library of `--track` is missing. It is not imported, because it may start threads, which prevent a fork."""
+    if config.track is not None and not (sys.modules.get(config.track) or find_spec(config.track)):
+        raise _missing(config, config.track)
+
+
+def _missing(config: Config, package: str | None) -> ConfigError:
+    return ConfigError(f"--track {config.track} needs the package {package}: pip install {config.track}")
+
+
 def open_tracker(config: Config, peer: int | None = None) -> Tracker | None:
     """Return the object that sends values to the tracker of `--track`, None without this option. Raise ConfigError if the library is
     missing or fails. peer: the id of the peer whose values are sent, None for those of the whole run."""
@@ -116,9 +128,7 @@ def open_tracker(config: Config, peer: int | None = None) -> Tracker | None:
     try:
         adapter = ADAPTERS[config.track](config.run if peer is None else f"{config.run}-peer-{peer}", options)
     except ModuleNotFoundError as error:
-        raise ConfigError(
-            f"--track {config.track} needs the package {error.name}: pip install {config.track}"
-        ) from None
+        raise _missing(config, error.name) from None
     except Exception as error:
         raise ConfigError(f"--track {config.track}: {' '.join(str(error).split())}") from None
     return Tracker(adapter)

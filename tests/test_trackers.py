@@ -8,10 +8,14 @@ import threading
 import time
 from collections.abc import Mapping
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
+from grapevine.cluster import up
+from grapevine.cluster.results import Results
 from grapevine.config import ConfigError, validated
+from grapevine.exit_codes import Fatal
 from grapevine.trackers import Adapter, Tracker, open_tracker
 
 
@@ -67,3 +71,13 @@ def test_a_part_of_mlflow_is_not_enough_for_its_database(monkeypatch: pytest.Mon
     monkeypatch.setitem(sys.modules, "sqlalchemy", None)
     with pytest.raises(ConfigError, match="needs the package sqlalchemy: pip install mlflow"):
         open_tracker(validated({"track": "mlflow"}))
+
+
+async def test_up_connects_to_the_tracker_before_it_loads_the_data(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "wandb", SimpleNamespace(init=Mock(side_effect=OSError("not logged in"))))
+    monkeypatch.setattr(up, "check_task", lambda _: pytest.fail("the data are loaded"))
+    with (
+        Results(validated({"track": "wandb", "save": "none"}), Mock()) as results,
+        pytest.raises(Fatal, match="--track wandb: not logged in"),
+    ):
+        up.LocalRun(results, Mock())._load(lambda: False)

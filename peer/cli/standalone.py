@@ -51,11 +51,12 @@ async def run_peer(slot: Slot, reporter: Reporter, *, on_listening: Callable[[],
         reporter.emit(f"peer {slot.number}: the run has ended; {advice}", "ended")
         return
     with Results(slot.config, reporter) as results:
-        report = await _run(slot._replace(config=results.peer_config), reporter, results, on_listening)
+        report, has_resumed = await _run(slot._replace(config=results.peer_config), reporter, results, on_listening)
     reason = f" ({report['stop_reason']})" if results.fatal is None else ""  # an error is printed at the end
-    since = "" if report["rounds"] == report["round"] else f" ({report['rounds']} since this start)"
+    own = f" ({report['rounds']} since this start)" if has_resumed else f" (it took part in {report['rounds']})"
+    own = "" if report["rounds"] == report["round"] else own
     reporter.emit(
-        f"peer {report['peer']}: {report['round']} rounds{since}, {report['samples']} samples in {report['seconds']:.1f} s"
+        f"peer {report['peer']}: {report['round']} rounds{own}, {report['samples']} samples in {report['seconds']:.1f} s"
         f"{reason}; batch loss {report['train_loss']:.4f}, idle {report['idle_fraction']:.0%}",
         "summary",
         **{name: value for name, value in report.items() if name not in ("peer", "timeline")},
@@ -63,8 +64,10 @@ async def run_peer(slot: Slot, reporter: Reporter, *, on_listening: Callable[[],
     results.announce()
 
 
-async def _run(slot: Slot, reporter: Reporter, results: Results, on_listening: Callable[[], None]) -> dict[str, Any]:
-    """Run the peer until it stops, and write its results. Return the report."""
+async def _run(
+    slot: Slot, reporter: Reporter, results: Results, on_listening: Callable[[], None]
+) -> tuple[dict[str, Any], bool]:
+    """Run the peer until it stops, and write its results. Return the report, and whether the peer has continued an existing run."""
 
     async def announce(bound: BoundPorts) -> Mapping[int, str]:
         on_listening()
@@ -75,7 +78,10 @@ async def _run(slot: Slot, reporter: Reporter, results: Results, on_listening: C
     signal.signal(signal.SIGINT, signal.default_int_handler)
     with ExitStack() as signals:
         async with open_peer(slot) as host:
-            results.prepare(host.task, slot.number)
+            results.prepare(host.task)
+            results.connect(
+                slot.number
+            )  # only now, because a peer with the threads of a tracker could not fork its trainer
             results.explain_missing_model()
             signals.enter_context(Signals(host.request_stop, lambda: exit_at_once(ExitCode.INTERRUPTED)))
             host.on_start.append(lambda: _announce_training(host, reporter))
@@ -94,11 +100,16 @@ async def _run(slot: Slot, reporter: Reporter, results: Results, on_listening: C
             report["error"] = report["stop_reason"] = results.fatal.sentence
         if host.has_reached_limit or results.seconds_to_target is not None:
             _note_end(slot)
+        if host.newer_peer is not None:
+            old = f"peer {host.peer} has only an old model, of round {report['round']}; peer {host.newer_peer} has a newer one"
+            reporter.emit(old, "old-model", style="yellow", round=report["round"], member=host.newer_peer)
         if host.seconds():
             facts = {name: report[name] for name in ("peer", "rounds", "samples")}
+            if slot.config.method.shares_batches:  # the model also has the steps in which this peer took no part
+                facts["rounds"] = report["round"]
             await asyncio.to_thread(results.save_model, host.task, *host.final_model(), facts)
         await asyncio.to_thread(results.write_report, report)
-    return report
+    return report, bool(host.resumed)
 
 
 def _limits(config: Config) -> dict[str, Any]:

@@ -74,9 +74,9 @@ FINAL_EVALUATION_SECONDS: Final = 5.0
 FINAL_FETCH_SECONDS: Final = 5.0
 
 
-def check(config: Config) -> tuple[Task, int]:
+def check(config: Config, before_loading: Callable[[], None] = lambda: None) -> tuple[Task, int]:
     """Check all options and load the data sets. Return the task, which keeps them, and the number of elements of the model's vector. Raise
-    Fatal if an option is invalid."""
+    Fatal if an option is invalid. before_loading: called after the checks that need no data."""
     try:
         check_page_ports(config.metrics_port, config.peers)
         check_tracing(config)
@@ -85,6 +85,7 @@ def check(config: Config) -> tuple[Task, int]:
         make_wire(config)
         make_stragglers(config, make_real_scenario(config))
         task = load_task(config.task, check=False)
+        before_loading()
         # Loading a data set may take minutes, so the launcher does this only once.
         for name in ("train_data", "test_data"):
             setattr(task, name, cache(getattr(task, name)))
@@ -221,7 +222,7 @@ class LocalRun:
 
     def _load(self, _: IsCancelled) -> tuple[Task, int]:
         """Check all options, load the data, and prepare the results. Return what `check` returns."""
-        task, num_elements = check(self.config)
+        task, num_elements = check(self.config, self.results.connect)
         self.results.prepare(task)
         if self._compares:
             self._alone = SingleMachine(self.config, task)
@@ -352,7 +353,8 @@ class LocalRun:
         facts = {name: found[name] for name in ("rounds", "samples") if found[name] is not None}
         # The integer buffers are those of one peer, because a mean of integers is no integer.
         integers = {child.peer: child.integers for child in self.launcher.children if child.integers}
-        chosen = observer.parameter_server if observer.parameter_server in integers else min(integers, default=0)
+        owner = observer.answered[0] if observer.shares_batches else observer.parameter_server
+        chosen = owner if owner in integers else min(integers, default=0)
         self.results.save_model(task, vector, integers.get(chosen, {}), facts)
 
     async def _evaluated(self, run: Run, evaluator: asyncio.Future[Evaluator]) -> dict[str, Any]:

@@ -66,6 +66,8 @@ TRAINER_SECONDS = 10.0
 AFTER_ALL_ROUNDS = 1 << 62
 #: If the link to a peer is lost, how long to wait for the record in which that peer announces its exit.
 GOODBYE_SECONDS = 2.0
+#: After its time limit, a peer with an old model checks at this interval whether it has the newest one.
+OLD_MODEL_SECONDS = 0.1
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +91,8 @@ class Peer:
     make_transport: may use `peer` and `parts` of its argument.
     begins: whether this peer may start a new run together with others. Otherwise it waits for peers that already train.
     stop_reason: why the training ended; "" before its end. has_reached_limit: whether a limit for rounds, samples or seconds has ended it.
-    on_start: functions to call when the training starts."""
+    on_start: functions to call when the training starts.
+    newer_peer: after the training, the peer with the newest model if this one has missed steps, for instance because it rested."""
 
     def __init__(
         self,
@@ -106,6 +109,7 @@ class Peer:
         self.stop_reason = ""
         self.has_reached_limit = False
         self.on_start: list[Callable[[], object]] = []
+        self.newer_peer: int | None = None
         self._loop = asyncio.get_running_loop()
         self._offered: dict[int, float] = {}  # slots that a machine is about to take, and until when
         self._is_complete = False  # whether the training has ended because its goal is reached
@@ -278,10 +282,9 @@ class Peer:
             begin()
         trainer.start()
         self._evaluation.start()
-        timer = None
         if self.config.max_seconds is not None:
             seconds = max(self.config.max_seconds - self.snapshots.seconds_before, 0.0)
-            timer = self._loop.call_later(seconds, self._reach_limit, f"{self.config.max_seconds:g} s are over")
+            self._time_limit = self._loop.call_later(seconds, self._reach_time_limit)
         try:
             if task_steps is not None:
                 await task_steps.begin(len(control.coordination.ready()), is_late=self._joining.is_late)
@@ -301,7 +304,9 @@ class Peer:
             self.runner.host.exchanger.cancel_all()  # requests for the next round
             self.snapshots.end()
             self._ended_at = self._loop.time()
-            for running in (timer, self._last_round):
+            if task_steps is not None:
+                self.newer_peer = task_steps.newer_peer()
+            for running in (self._time_limit, self._last_round):
                 if running is not None:
                     running.cancel()
             await self._stop_trainer()
@@ -351,6 +356,14 @@ class Peer:
     def _check_samples(self) -> None:
         if self.parts.algorithm.state.samples_clock >= (self.config.max_samples or math.inf):
             self._reach_limit(f"{self.config.max_samples:,} samples are done")
+
+    def _reach_time_limit(self) -> None:
+        """End the training. A peer with an old model leaves that to the others, because all peers get the model of the one that ends it."""
+        steps = self.runner.task_steps
+        if steps is not None and steps.is_behind and steps.newer_peer() is not None:
+            self._time_limit = self._loop.call_later(OLD_MODEL_SECONDS, self._reach_time_limit)
+        else:
+            self._reach_limit(f"{self.config.max_seconds:g} s are over")
 
     def _reach_limit(self, reason: str) -> None:
         self.has_reached_limit = True

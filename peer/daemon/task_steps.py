@@ -115,6 +115,19 @@ class TaskSteps:
         self._stepping.end()
         await self._stepping.wait_until_needless()
 
+    @property
+    def is_behind(self) -> bool:
+        """Whether the others make steps that this peer does not have yet, because it rests or is late."""
+        return not self._steps.is_member or self._steps.num_steps > self._steps.next_step + 1
+
+    def newer_peer(self) -> int | None:
+        """Return the peer with the newest model, also if it has left. Return None if this peer lacks at most the present step."""
+        rounds = {peer: held.member.round for peer, held in self._control.coordination.members.held.items()}
+        ahead = [peer for peer in rounds if rounds[peer] > self._runner.master.rounds + 1]
+        if not ahead and self.is_behind and self._steps.plan is not None:  # a record can be a second old
+            ahead = [peer for peer in self._steps.plan.parts if peer != self._steps.slot]
+        return max(ahead, key=lambda peer: rounds.get(peer, 0), default=None)
+
     async def _wait(self) -> None:
         """Wait until something has changed. Raises Stopped if the training ends, and Fatal if this peer can't take part."""
         if self._done is None and self._state is None and not self.has_ended and self._fatal is None:

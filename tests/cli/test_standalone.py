@@ -1,13 +1,16 @@
-"""Tests what `grapevine peer` does if the evaluation of its model for `--target-loss` fails."""
+"""Tests how `grapevine peer` ends, with an object in the place of the peer."""
 
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from io import StringIO
+from pathlib import Path
 from types import SimpleNamespace
-from typing import ClassVar
+from typing import ClassVar, cast
 
 import pytest
 import torch
@@ -18,10 +21,15 @@ from grapevine.cli import standalone
 from grapevine.cluster.console import Reporter
 from grapevine.cluster.results import Results
 from grapevine.cluster.start import Slot
-from grapevine.config import validated
+from grapevine.config import ConfigError, validated
 from grapevine.exit_codes import ExitCode
 from grapevine.keyring import new_keyring
 from tests.daemon.tasks import Linear
+
+REPORT = {
+    **{"peer": 0, "round": 40, "rounds": 0, "samples": 0, "stop_reason": ""},
+    **{"seconds": 1.0, "train_loss": 0.5, "idle_fraction": 1.0},
+}
 
 
 class Failing(Linear):
@@ -42,7 +50,9 @@ class Host:
 
     state = "training"
     has_reached_limit = False
-    task = Failing()
+    newer_peer: int | None = None
+    resumed = ""
+    task: Linear = Failing()
 
     def __init__(self) -> None:
         self.peer = 0
@@ -51,7 +61,7 @@ class Host:
 
     async def run(self, *_: object) -> object:
         await self.stopped.wait()
-        return SimpleNamespace(as_dict=lambda: {"peer": 0, "rounds": 1, "samples": 1, "stop_reason": ""})
+        return SimpleNamespace(as_dict=lambda: REPORT)
 
     def final_model(self) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
         return torch.zeros(7), {}
@@ -67,17 +77,57 @@ class Host:
         self.stopped.set()
 
 
-async def test_a_failed_evaluation_of_the_target_ends_the_peer_with_a_report(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture
+def host(monkeypatch: pytest.MonkeyPatch) -> Host:
+    made = Host()
+
     @asynccontextmanager
     async def open_peer(*_: object) -> AsyncIterator[Host]:
-        yield Host()
+        yield made
 
     monkeypatch.setattr(standalone, "open_peer", open_peer)
+    monkeypatch.setattr(standalone, "configure_logs_from", lambda _: None)
+    return made
+
+
+async def output_of(**options: object) -> str:
+    """Run the peer, and return what it prints."""
+    console = Console(file=StringIO())
+    await standalone.run_peer(Slot(0, validated(options), new_keyring(), {}), Reporter(console))
+    return cast(StringIO, console.file).getvalue()
+
+
+async def test_a_peer_that_has_rested_saves_its_model_and_says_that_it_is_old(host: Host, tmp_path: Path) -> None:
+    host.task, host.newer_peer = Linear(), 2
+    host.stopped.set()
+    output = await output_of(save=tmp_path / "model")
+    assert "peer 0 has only an old model, of round 40; peer 2 has a newer one\n" in output
+    assert "40 rounds (it took part in 0)" in output
+    assert (tmp_path / "model").exists()
+
+
+async def test_a_restarted_peer_counts_its_rounds_since_the_start(host: Host) -> None:
+    host.resumed = "round 40, from its checkpoint"
+    host.stopped.set()
+    output = await output_of(save="none")
+    assert "40 rounds (0 since this start)" in output
+    assert "old model" not in output
+
+
+async def test_a_missing_tracker_is_reported_before_the_data_are_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "wandb", None)
+    monkeypatch.setattr(standalone, "_run", lambda *_: pytest.fail("the peer loads its data"))
+    with pytest.raises(ConfigError, match="--track wandb needs the package wandb"):
+        await output_of(save="none", track="wandb")
+
+
+@pytest.mark.usefixtures("host")
+async def test_a_failed_evaluation_of_the_target_ends_the_peer_with_a_report() -> None:
     config = validated({"target_loss": 0.1, "eval_every": 0.001, "save": "none"})
     slot, reporter = Slot(0, config, new_keyring(), {}), Reporter(Console(quiet=True))
     with Results(config, reporter) as results:
         async with asyncio.timeout(20):
-            report = await standalone._run(slot, reporter, results, lambda: None)
+            report, _ = await standalone._run(slot, reporter, results, lambda: None)
     assert results.fatal is not None
     assert results.fatal.code is ExitCode.TASK
     assert "the flux capacitor is empty" in results.fatal.sentence

@@ -1,0 +1,109 @@
+"""Tests the model that users get if peers rest while another one makes the steps alone."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+import torch
+from rich.console import Console
+from safetensors import safe_open
+from torch import Tensor
+
+from grapevine.cli.export import Mean, export_checkpoints
+from grapevine.cluster.observer import Observer
+from grapevine.cluster.up import LocalRun
+from grapevine.daemon.peer import Peer
+from grapevine.state.snapshot import unpack
+from grapevine.transport.message_stream import MessageStream, SlowNetwork, SlowStream
+from tests.daemon.rig import TASK
+from tests.daemon.test_joining import Machines, run_in_virtual_time
+
+
+class Far:
+    """Links on which a message takes longer than a step alone."""
+
+    def reachable(self, here: int, there: int) -> bool:
+        return True
+
+    def wire(
+        self, here: int, there: int, control: MessageStream, frames: MessageStream
+    ) -> tuple[MessageStream, MessageStream]:
+        return SlowStream(control, SlowNetwork(0.1), shares_uplink=False), frames
+
+
+async def start_resting(**values: object) -> tuple[Machines, Peer, Peer]:
+    """Start two peers, and wait until the slower peer 0 has missed some steps. Return all peers, the resting one and the active one."""
+    machines = Machines(
+        algorithm="shared-batch", peers=2, topology="complete", closing="none", straggler=("0=2x",), **values
+    )
+    machines.network.wiring = Far()
+    seconds = machines.config.max_seconds  # the clocks of two peers are never the same
+    resting, active = machines.start(0, max_seconds=seconds and seconds - 1), machines.start(1)
+    while active.runner.master.rounds < resting.runner.master.rounds + 20:
+        await asyncio.sleep(0.1)
+    assert resting.monitor.rests(0)
+    return machines, resting, active
+
+
+@pytest.mark.parametrize("is_last", [False, True])
+def test_a_resting_peer_that_stops_names_the_peer_with_the_newer_model(is_last: bool) -> None:
+    async def scene() -> None:
+        machines, resting, active = await start_resting()
+        if is_last:
+            active.request_stop("the test stops it")
+            await asyncio.sleep(1.0)
+            assert not resting.monitor.rests(0)
+        await machines.stop()
+        assert (resting.newer_peer, active.newer_peer) == (1, None)
+
+    run_in_virtual_time(scene())
+
+
+@pytest.mark.parametrize("limit", [{"max_rounds": 80}, {"max_seconds": 20.0}])
+def test_at_a_limit_a_resting_peer_gets_the_newest_model(limit: dict[str, object]) -> None:
+    async def scene() -> None:
+        machines, resting, active = await start_resting(**limit)
+        before = active.runner.master.rounds
+        await asyncio.gather(*machines.running)
+        assert resting.runner.master.rounds == active.runner.master.rounds > before
+        assert torch.equal(resting.final_model()[0], active.final_model()[0])
+        assert (resting.newer_peer, active.newer_peer) == (None, None)
+
+    run_in_virtual_time(scene())
+
+
+def test_the_export_has_the_newest_model(tmp_path: Path) -> None:
+    async def scene() -> None:
+        machines, _, active = await start_resting(checkpoint=tmp_path, checkpoint_every=0.5)
+        mean = Mean(TASK)
+        for peer in machines.peers:
+            mean.add(unpack((await peer.snapshots.take()).numpy().tobytes()))
+        assert mean.first is not None
+        assert torch.equal(mean.first.model, active.runner.master.params)
+        await machines.stop()
+        export_checkpoints([tmp_path], tmp_path / "model", Console(quiet=True), TASK)
+        with safe_open(tmp_path / "model", "pt") as file:
+            assert file.metadata()["rounds"] == str(active.runner.master.rounds)
+
+    run_in_virtual_time(scene())
+
+
+async def test_up_saves_the_newest_model_with_its_integer_buffers() -> None:
+    def client(round: int) -> Mock:
+        async def snapshot(model: Tensor, timeout: float) -> int:
+            model.fill_(round)
+            return round
+
+        return Mock(snapshot=snapshot)
+
+    observer = Observer([client(5), client(40)], torch.zeros(2, 1), 0.0, shares_batches=True)
+    await observer.fetch()
+    children = [SimpleNamespace(peer=0, integers={"batches": 5}), SimpleNamespace(peer=1, integers={"batches": 40})]
+    run = Mock(config=Machines().config, launcher=Mock(children=children, summaries=[]))
+    LocalRun._save_model(run, Mock(), observer)
+    _, model, integers, _ = run.results.save_model.call_args.args
+    assert (model.item(), integers) == (40, {"batches": 40})
