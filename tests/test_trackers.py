@@ -81,3 +81,9 @@ async def test_up_connects_to_the_tracker_before_it_loads_the_data(monkeypatch: 
         pytest.raises(Fatal, match="--track wandb: not logged in"),
     ):
         up.LocalRun(results, Mock())._load(lambda: False)
+
+
+def test_a_simulation_needs_no_tracker(monkeypatch: pytest.MonkeyPatch) -> None:
+    """GRAPEVINE_TRACK may be set for all commands, but only those with real peers use it."""
+    monkeypatch.setitem(sys.modules, "wandb", None)
+    Results(validated({"track": "wandb", "save": "none"}), Mock()).close()

@@ -27,6 +27,7 @@ from grapevine.exit_codes import ExitCode, Fatal
 from grapevine.logs import configure_logs_from
 from grapevine.own_process import exit_at_once
 from grapevine.state.checkpoints import has_ended, record_end
+from grapevine.trackers import check_tracker
 
 #: How many seconds the peer waits before it sends its next values to an experiment tracker.
 TRACK_SECONDS: Final = 1.0
@@ -46,6 +47,7 @@ async def run_peer(slot: Slot, reporter: Reporter, *, on_listening: Callable[[],
     on_listening: called when the peer accepts connections; then its options are valid."""
     configure_logs_from(slot.config)
     check_tracing(slot.config)
+    check_tracker(slot.config)
     if _has_ended(slot):
         advice = "to continue it, set a higher limit; for a new run, use --resume never"
         reporter.emit(f"peer {slot.number}: the run has ended; {advice}", "ended")

@@ -18,20 +18,19 @@ from grapevine.event_loop import IsCancelled
 from grapevine.exit_codes import ExitCode, Fatal
 from grapevine.statistics.model_file import NotSaved, open_model_file
 from grapevine.statistics.report import open_report, write_report
-from grapevine.trackers import CLOSE_SECONDS, Tracker, check_tracker, open_tracker
+from grapevine.trackers import CLOSE_SECONDS, Tracker, open_tracker
 from grapevine.training.evaluate import Cancelled, Evaluator
 from grapevine.training.task import Task, build_model
 
 
 class Results:
-    """The results of a run or of one peer, and the files for them. The constructor opens the files, and raises ConfigError at once for an
-    invalid path or a tracker that is not installed. Use this object in a `with` block.
+    """The results of a run or of one peer, and the files for them. The constructor opens the files, so that an invalid path is reported at
+    once, and raises ConfigError. Use this object in a `with` block.
 
     peer_config: the options for the peers, with the file for the model, which their web pages name. fatal: the error that ended the run.
     seconds_to_target: after how many seconds of training the target loss was reached. model_path: the written model."""
 
     def __init__(self, config: Config, reporter: Reporter) -> None:
-        check_tracker(config)
         self.config = config
         self.fatal: Fatal | None = None
         self.seconds_to_target: float | None = None
