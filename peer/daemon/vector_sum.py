@@ -26,12 +26,11 @@ from grapevine.transport.base import ExchangeHandle, ExchangeKey, LossReason, Tr
 #: An exchange fails after so many seconds, and one more for each of so many bytes.
 EXCHANGE_SECONDS: Final = 60.0
 SLOWEST_BYTES: Final = 1_000_000
-#: If equal exchanges have taken place before, it fails when it takes so many times as long as the longest of the last ones, but not before
-#: so many seconds. So a machine that is paused in the middle of a sum does not stop the others for long.
-PATIENCE: Final = 4.0
-MIN_SECONDS: Final = 1.0
+#: If equal exchanges have taken place before, it may be late by `Close.grace`, like a gradient. The time of an exchange varies, so it may
+#: also be late by as long as the longest of the last ones took, and by so many seconds, which TCP needs to repeat a lost packet.
 NUM_LAST: Final = 10
-#: So long a sum waits until late machines have received the last one.
+MIN_LATE_SECONDS: Final = 0.25
+#: Late machines get so many seconds to receive a sum, unless the next one would have to wait for longer than `Close.grace`.
 LATE_SECONDS: Final = 0.5
 #: A rounded vector has a segment for each of so many elements, but not more than the limit.
 SEGMENT_ELEMENTS: Final = 1 << 21
@@ -71,6 +70,31 @@ class _Exchanges(NamedTuple):
     payloads: Mapping[int, Tensor]
 
 
+class _Kind:
+    """What a machine remembers of the sums of one vector. waits: the longest wait in each of the last ones. machines: all their owners."""
+
+    def __init__(self) -> None:
+        self.waits: deque[float] = deque(maxlen=NUM_LAST)
+        self.machines: set[int] = set()
+        self._owners: list[int] = []
+        self._segments: list[_Segment] = []
+
+    def segments(self, close: Close) -> list[_Segment]:
+        if close.owners != self._owners:
+            (size, num_exact), is_rounded, self._owners = close.size, close.wire != "fp32", close.owners
+            ranges = _split(slice(0, size), min(size // SEGMENT_ELEMENTS + 1, MAX_SEGMENTS) if is_rounded else 1)
+            self._segments = [_Segment(each, close.owners, size - num_exact, is_rounded=is_rounded) for each in ranges]
+        return self._segments
+
+    def limit(self, close: Close, slot: int) -> float:
+        """Return how many seconds this machine waits for an exchange. One that is no owner waits for both exchanges of the owners, and
+        nobody waits for it."""
+        limit = time_limit(4 * close.size[0])
+        if slot not in close.owners or not self.machines.issuperset(close.owners):
+            return limit
+        return min(max(self.waits) + max(*self.waits, close.grace, MIN_LATE_SECONDS), limit)
+
+
 class _Lost(Exception):
     """The exchange with the machine in `args` has failed."""
 
@@ -84,9 +108,8 @@ class VectorSum:
         self._total = torch.zeros(0)
         self._opened: list[tuple[ExchangeHandle, bool]] = []  # in the last sum, each with whether it receives
         self._working: asyncio.Future[Tensor] | None = None  # in a thread
-        self._owners: list[int] = []  # of the last sum
-        # For each size and format of the vector: its segments, and the longest wait in each of the last sums.
-        self._kinds: dict[object, tuple[list[_Segment], deque[float]]] = {}
+        self._ended_at = 0.0  # of the last sum
+        self._kinds: dict[object, _Kind] = {}
 
     async def add_up(self, close: Close, vector: Tensor | None) -> tuple[Tensor | None, int | None]:
         """Return (the mean of the vectors of all machines, None), or (None, a machine with which an exchange failed).
@@ -95,42 +118,51 @@ class VectorSum:
         is_other_size = self._slot in close.owners and (vector is None or vector.numel() != close.size[0])
         if is_other_size or not close.owners or not 0 <= close.size[1] <= close.size[0]:
             return None, self._slot
-        await self._end_last_sum()
+        await self._end_last_sum(close.grace)
         # The loop of a late machine may still copy the last sum.
         if self._total.numel() < close.size[0] or self._slot not in close.weights:
             self._total = torch.empty(close.size[0])
         total = self._total[: close.size[0]]
+        kind, waits = self._kind_of(close), [0.0]
         try:
-            await self._add_up(close, vector, total)
+            await self._add_up(close, kind, vector, total, waits)
         except _Lost as lost:
             return None, lost.args[0]
         except ValueError:  # a vector was invalid, or an exchange of a later step has begun
             return None, self._slot
+        finally:
+            self._ended_at = _now()
+            if self._slot in close.owners:  # also after a failure, because the link may have become slower
+                kind.waits.append(max(waits))
+        if self._slot in close.owners:
+            kind.machines.update(close.owners)
         return total, None
 
-    async def _end_last_sum(self) -> None:
+    async def _end_last_sum(self, grace: float) -> None:
         """Wait until nothing uses the memory of the last sum. Late machines may still receive it.
 
         If it has failed, its other exchanges end only now. Otherwise the other machines would report this one as lost."""
         if self._working is not None and not self._working.done():
             await asyncio.wait([self._working])
-        for receives, seconds in ((True, 0.0), (False, LATE_SECONDS)):
+        late_seconds = min(max(self._ended_at + LATE_SECONDS - _now(), 0.0), grace)
+        for receives, seconds in ((True, 0.0), (False, late_seconds)):
             handles = [handle for handle, kind in self._opened if kind == receives and not handle.outcome.done()]
             await wait_for(dict(enumerate(handles)), seconds)
         self._opened.clear()
 
-    async def _add_up(self, close: Close, vector: Tensor | None, total: Tensor) -> None:
-        slot, (segments, last_waits) = self._slot, self._kind_of(close)
+    async def _add_up(
+        self, close: Close, kind: _Kind, vector: Tensor | None, total: Tensor, waits: list[float]
+    ) -> None:
+        """Write the mean into `total`, and add the duration of each wait to `waits`."""
+        slot, segments, limit = self._slot, kind.segments(close), kind.limit(close, self._slot)
         is_owner, others = slot in close.owners, [j for j in close.owners if j != slot]
-        limit, waits = time_limit(4 * close.size[0]), [0.0]
-        if is_owner and last_waits:  # any other machine waits for both exchanges of the owners, and nobody waits for it
-            limit = min(max(PATIENCE * max(last_waits), MIN_SECONDS), limit)
 
         async def received(exchanges: _Exchanges) -> Mapping[int, Tensor]:
-            clock = asyncio.get_running_loop().time
-            began = clock()
-            lost = await wait_for(exchanges.handles, limit)
-            waits.append(clock() - began)
+            began = _now()
+            try:
+                lost = await wait_for(exchanges.handles, limit)
+            finally:
+                waits.append(_now() - began)
             if lost is not None:
                 raise _Lost(lost)
             return exchanges.payloads
@@ -151,8 +183,6 @@ class VectorSum:
         for segment in segments:
             for j, payload in (await received(means.popleft())).items():
                 await self._work(segment.decode, j, payload, total[segment.parts[j]], is_long=segment.is_rounded)
-        if is_owner:
-            last_waits.append(max(waits))
 
     def _mean(
         self, close: Close, segment: _Segment, payloads: Mapping[int, Tensor], vector: Tensor, total: Tensor
@@ -163,16 +193,10 @@ class VectorSum:
         weighted_mean({**vectors, slot: vector[part]}, {j: close.weights[j] for j in close.owners}, total[part])
         return segment.encode(slot, total, reads_back=True)
 
-    def _kind_of(self, close: Close) -> tuple[list[_Segment], deque[float]]:
-        if close.owners != self._owners or len(self._kinds) > MAX_KINDS:
-            self._owners = close.owners
+    def _kind_of(self, close: Close) -> _Kind:
+        if len(self._kinds) > MAX_KINDS:
             self._kinds.clear()
-        if (key := (close.size, close.wire)) not in self._kinds:
-            (size, num_exact), is_rounded = close.size, close.wire != "fp32"
-            ranges = _split(slice(0, size), min(size // SEGMENT_ELEMENTS + 1, MAX_SEGMENTS) if is_rounded else 1)
-            segments = [_Segment(each, close.owners, size - num_exact, is_rounded=is_rounded) for each in ranges]
-            self._kinds[key] = segments, deque(maxlen=NUM_LAST)
-        return self._kinds[key]
+        return self._kinds.setdefault((close.kind, close.size, close.wire), _Kind())
 
     async def _work(self, function: Callable[..., Tensor], *args: object, is_long: bool = True) -> Tensor:
         if not is_long:
@@ -188,6 +212,10 @@ class VectorSum:
             handles[j] = self._transport.exchange(j, key, send.get(j), receive.get(j), atomic=False)
             self._opened.append((handles[j], j in receive))
         return _Exchanges({j: handles[j] for j in receive}, receive)
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()
 
 
 def _split(whole: slice, count: int) -> list[slice]:

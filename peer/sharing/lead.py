@@ -51,8 +51,9 @@ FIRST_STEPS: Final = 5
 FIRST_SECONDS: Final = 30.0
 #: If fewer than half of the gradients have arrived, the step ends after so many seconds, and the others get the parts of the lost machines.
 IDLE_SECONDS: Final = 1.0
-#: When one machine has the sum of a large model, the step waits for the others as long as the sum has taken, and at least so many seconds.
-HAVE_SECONDS: Final = 1.0
+#: When one machine has the sum of a large model, the others may also be late by as long as the sum has taken, and by so many seconds. This
+#: is a little longer than they wait for each other, so that they can report a failure.
+HAVE_SECONDS: Final = 0.3
 #: The lead sends a sign of life if a step takes longer than this.
 BEAT_SECONDS: Final = 0.15
 #: If a machine is behind by more steps, it gets no more results. It must copy the state when it returns.
@@ -78,12 +79,13 @@ MAX_HOLD_SECONDS: Final = 600.0
 
 class Machine:
     """What the lead knows about one machine. is_awaited: whether a step waits for its gradient. missed: how many steps it is
-    behind. num_empty: how many steps it has made without a sample. is_in_step: its next gradient is that of a further
+    behind. num_late: how many of its last gradients came too late. num_empty: how many steps it has made without a sample.
+    is_in_step: its next gradient is that of a further
     optimizer, and needs no computation."""
 
     def __init__(self, *, is_awaited: bool) -> None:
         self.is_awaited = is_awaited
-        self.missed = self.num_empty = 0
+        self.missed = self.num_late = self.num_empty = 0
         self.is_in_step = False
 
 
@@ -101,14 +103,23 @@ class Lead:
 
     origin: the state of the model before the current step. term: the number of this lead; a new one has a greater number.
     min_machines: how many machines must have joined before the first step.
-    can_rest: whether machines rest if the steps are faster without them.
+    can_rest: whether machines rest if the steps are faster without them. short_seconds: if a step alone is shorter, further processes of
+    a machine rest without an attempt, and the first step does not wait for them.
     outbox: the messages to send, each with the number of the machine.
     is_away: whether the loop of this machine makes steps alone, which the lead does not see. Other machines must not join then.
     wire: chooses the format of large vectors. too_far: as in `Plan`.
     can_donate: whether the loop of this machine can send its state before the first step. It can't while it waits for this step."""
 
     def __init__(
-        self, slot: int, term: int, origin: Origin, now: float, min_machines: int = 1, *, can_rest: bool = True
+        self,
+        slot: int,
+        term: int,
+        origin: Origin,
+        now: float,
+        min_machines: int = 1,
+        *,
+        can_rest: bool = True,
+        short_seconds: float = 0.0,
     ) -> None:
         self.slot = slot
         self.term = term
@@ -121,6 +132,7 @@ class Lead:
         self.can_donate = True
         self._min_machines = min_machines
         self._can_rest = can_rest
+        self._short_seconds = short_seconds if can_rest else 0.0
         self._has_started = origin.step > 0
         self._started_at = self._opened_at = now
         self._before_at = now  # when the step before the present one was opened
@@ -251,6 +263,7 @@ class Lead:
             self._speeds.add_delay(slot, now - opened_at - gradient.seconds)
         if gradient.step != self.origin.step or self._closing is not None:
             machine.missed = min(machine.missed, self.origin.step - gradient.step)
+            machine.num_late += 1
             return
         if any(gradient.about.kind != other.about.kind for other in self._gradients.values()):
             # A loop has made another decision, for instance to freeze a layer. The one that has missed fewer steps is right.
@@ -262,7 +275,7 @@ class Lead:
             if not is_right:
                 self._proceed(now)
                 return
-        machine.is_awaited, machine.missed = True, 0
+        machine.is_awaited, machine.missed, machine.num_late = True, 0, 0
         self._held.pop(slot, None)
         self._was_held.discard(slot)
         self._first_at = now if not self._gradients else self._first_at
@@ -278,7 +291,7 @@ class Lead:
             self._repeat(have.lost, now)
             return
         if not self._have:
-            self._have_until = now + max(now - self._closed_at, HAVE_SECONDS)
+            self._have_until = now + max(now - self._closed_at, self._grace(), HAVE_SECONDS)
         self._have.add(slot)
         self._proceed(now)
 
@@ -307,10 +320,16 @@ class Lead:
 
     def _start(self, now: float) -> None:
         """Begin with the first step if enough machines have joined. Those with another model copy that of this machine."""
-        is_enough = len(self._pending) >= self._min_machines or now >= self._started_at + START_SECONDS
-        if self.slot not in self._pending or not is_enough:
+        if (own := self._pending.get(self.slot)) is None:
+            return
+        is_short = not own.is_copy and self._is_short(own, own.whole_seconds)
+        num_machines = len(self._pending) + is_short * len(self._resting)
+        if num_machines < self._min_machines and now < self._started_at + START_SECONDS:
             return
         self._has_started, self._opened_at = True, now
+        if is_short:
+            self._send_away({slot: join for slot, join in self._pending.items() if join.is_copy})
+            self.too_far = dict.fromkeys(self._resting, 0.0)
         if not self._choose_first_team():
             return
         others = tuple(slot for slot, join in self._pending.items() if join.origin != self.origin and slot != self.slot)
@@ -324,7 +343,11 @@ class Lead:
             self.outbox.append((slot, Welcome(self.origin, donor, self.plan, others if slot == self.slot else ())))
         self._pending = later
 
-    # slow links
+    # machines that can't help
+
+    def _is_short(self, join: Join, step_seconds: float) -> bool:
+        """Return whether a sum would take longer than it saves. A machine that names no size has batches of its own, which always help."""
+        return bool(join.num_elements) and 0 < step_seconds < self._short_seconds
 
     def _link_seconds(self, slot: int, join: Join) -> float:
         return self._links.seconds(slot, join.num_elements)
@@ -336,9 +359,14 @@ class Lead:
     def _is_too_far(self, slot: int, join: Join) -> bool:
         """Return whether a machine that joins late would make the steps slower. One that is faster alone than the others is welcome."""
         seconds = self._link_seconds(slot, join)
-        if not (seconds and self._can_rest and self._has_started and self.machines) or slot in self.machines:
+        if not (self._can_rest and self._has_started and self.machines) or slot in self.machines:
             return False
         step = median(self._durations or [min(self._team.alone_seconds.get(other, seconds) for other in self.machines)])
+        if join.is_copy and len(self.machines) == 1:
+            # The first steps are slow, so until they are over, the step before them counts too.
+            first = self._team.alone_seconds.get(self.slot, step) if self._num_steps < FIRST_STEPS else step
+            if self._is_short(join, min(first, step)):
+                return True
         return seconds > step and join.whole_seconds > USEFUL * step
 
     def _choose_first_team(self) -> bool:
@@ -419,7 +447,11 @@ class Lead:
             slot for slot, machine in self.machines.items() if machine.is_awaited and slot not in self._gradients
         )
         delay = max(map(self._speeds.delay, missing), default=0.0)
-        return self._half_at + max(GRACE * median(self._durations), MIN_GRACE_SECONDS) + delay
+        return self._half_at + self._grace() + delay
+
+    def _grace(self) -> float:
+        """Return by how many seconds a machine may be late."""
+        return max(GRACE * median(self._durations or [0.0]), MIN_GRACE_SECONDS)
 
     def _close(self, now: float) -> None:
         """End the step with the gradients that have arrived."""
@@ -451,10 +483,9 @@ class Lead:
         receivers = tuple(slot for slot in self.machines if slot not in weights)
         first = next(iter(self._gradients.values()))
         size = first.num_elements, first.about.num_exact
-        self._closing, self._have = (
-            Close(self.origin.step, attempt, weights, receivers, size, self.wire.format(size[0])),
-            set(),
-        )
+        wire, kind = self.wire.format(size[0]), first.about.kind
+        self._closing = Close(self.origin.step, attempt, weights, receivers, size, wire, kind, self._grace())
+        self._have = set()
         self.outbox += [(slot, self._closing) for slot in (*weights, *receivers)]
 
     def _repeat(self, lost: int, now: float) -> None:
@@ -588,8 +619,8 @@ class Lead:
         duration = (now - self._opened_at) / (1 + self._num_unseen)
         size = self._team.add(len(speeds), len(everyone), duration, computing, now, exchanging)
         if size is None:
-            # Machines that are always late only cost time.
-            late = tuple(slot for slot in self.machines if slot not in speeds)
+            # Machines that are always late only cost time. One that was paused has caught up after fewer gradients.
+            late = tuple(slot for slot, machine in self.machines.items() if machine.num_late > 2 * MAX_MISSED)
             return late if late and len(speeds) in self._team.seconds else ()
         if size > len(speeds):
             self.outbox += [(slot, Wake()) for slot in self._resting]

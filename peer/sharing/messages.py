@@ -42,7 +42,7 @@ class Plan(NamedTuple):
 
     parts: the part of each machine, by its number. first: the number of the first batch that is divided in this way.
     resting: the machines that do not take part, because the steps would take longer with them.
-    too_far: those of them whose links are too slow, each with the seconds that its link needs for a gradient."""
+    too_far: those that rest without an attempt, each with the seconds that its link needs for a gradient; 0: the steps are too short."""
 
     parts: Annotated[dict[int, Part], _parts]
     first: Number
@@ -121,7 +121,8 @@ class Close(NamedTuple):
 
     attempt: greater than before if the step has to be repeated, because a machine was lost. weights: the weight of each gradient, by the
     number of its machine. receivers: machines that only get the result. size: the number of elements of the gradient, and how many of them,
-    at the end, must be exact. wire: the format of the vectors."""
+    at the end, must be exact. wire: the format of the vectors. kind: that of the gradients.
+    grace: by how many seconds a machine may be late."""
 
     step: Number
     attempt: Number
@@ -129,6 +130,8 @@ class Close(NamedTuple):
     receivers: tuple[Number, ...]
     size: tuple[Number, Number]
     wire: WireName
+    kind: str = ""
+    grace: Amount = 0.0
 
     @property
     def owners(self) -> list[int]:

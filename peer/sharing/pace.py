@@ -140,8 +140,8 @@ class Pace:
         """Return why the machines are not much faster together than one of them. Empty if they are."""
         if self.num_machines == 1 or not self._steps or self.gain >= GOOD * self.num_machines:
             return ""
-        if self._link_seconds:
-            return too_slow(min(self._link_seconds))
+        if any(self._link_seconds):
+            return too_slow(min(filter(None, self._link_seconds)))
         if self.num_gone:
             return f"{self.num_gone} of them left"
         computing, waiting = median([step[:2] for step in self._steps], axis=0)

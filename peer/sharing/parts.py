@@ -34,7 +34,7 @@ class Share(NamedTuple):
     """What one machine must know of a `Plan`. It computes this part of each batch, beginning with the batch number `first`.
 
     largest: the part of the fastest machine, as a fraction of the batch. num_machines: how many machines make the steps.
-    link_seconds: for each machine whose link is too slow, how long this link needs for a gradient."""
+    link_seconds: the values of `Plan.too_far`."""
 
     part: Part = WHOLE
     first: int = 0
@@ -60,6 +60,10 @@ class PartSchedule:
         self.part = WHOLE
         self.num_late = 0
         self._next: deque[tuple[int, Part]] = deque()
+
+    @property
+    def stays_whole(self) -> bool:
+        return self.part == WHOLE and not self._next and not self.num_late
 
     def add(self, part: Part, first: int) -> None:
         """Use this part from the training batch number `first` on, instead of the parts that were planned for these batches."""

@@ -66,8 +66,8 @@ class Steps:
     lead: the number of the lead; None if there is none yet. leading: the state of the lead if this machine is the lead.
     origin: the state of the model after the last result that this machine has received. None before the start.
     is_member: whether this machine gets the results of the steps.
-    min_machines: how many machines must have joined before the first step. can_rest: as in `Lead`. is_copy: as in
-    `Join`. has_slow_links: as in `Wire`."""
+    min_machines: how many machines must have joined before the first step. can_rest, short_seconds: as in `Lead`.
+    is_copy: as in `Join`. has_slow_links: as in `Wire`."""
 
     def __init__(
         self,
@@ -77,6 +77,7 @@ class Steps:
         can_rest: bool = True,
         is_copy: bool = False,
         has_slow_links: bool = False,
+        short_seconds: float = 0.0,
     ) -> None:
         self.slot = slot
         self.outbox: list[tuple[int, Message]] = []
@@ -96,6 +97,7 @@ class Steps:
         self._can_rest = can_rest
         self._is_copy = is_copy
         self._has_slow_links = has_slow_links
+        self._short_seconds = short_seconds
         self._has_begun = False
         self._is_copying = False
         self._copies_from = -1
@@ -460,12 +462,20 @@ class Steps:
         if self.origin is None:
             self.origin = self._loop_origin = Origin(0, self.term, self.slot)
         min_machines = self.min_machines if self.plan is None else 1  # the lost lead will not join
-        self.leading = Lead(self.slot, self.term, self.origin, now, min_machines, can_rest=self._can_rest)
+        self.leading = Lead(
+            self.slot,
+            self.term,
+            self.origin,
+            now,
+            min_machines,
+            can_rest=self._can_rest,
+            short_seconds=self._short_seconds,
+        )
         self.leading.can_donate, self.leading.wire = self._mine is None, Wire(has_slow_links=self._has_slow_links)
         if self.plan is not None:
             self.leading.plan = self.plan
             self.leading.too_far = {far: seconds for far, seconds in self.plan.too_far.items() if far in self.links}
-            self.leading.rest(self.links - self.plan.parts.keys())
+        self.leading.rest(self.links - ({} if self.plan is None else self.plan.parts).keys())
         self._announce_lead()
         self._join(now)
 

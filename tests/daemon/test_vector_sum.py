@@ -113,3 +113,36 @@ async def test_buffers_stay_exact_if_they_are_more_than_the_part_of_a_machine() 
 async def test_a_sum_that_does_not_fit_the_own_vector_fails(weight: float, size: tuple[int, int]) -> None:
     machine = VectorSum(0, Mock())
     assert await machine.add_up(Close(0, 0, {0: weight}, (), size, "int8"), torch.ones(8)) == (None, 0)
+
+
+async def test_a_paused_machine_holds_no_later_sum_for_longer_than_it_may_be_late(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """It gets the means, but does not read them. Then another machine is paused, in a team that has never made a sum."""
+    monkeypatch.setattr("grapevine.daemon.vector_sum.LATE_SECONDS", EXCHANGE_SECONDS)
+    rig, vector = Rig("memory"), torch.ones(GRADIENTS)
+    try:
+        machines = [VectorSum(slot, member.transport) for slot, member in enumerate(await rig.cluster(4))]
+        close = Close(0, 0, dict.fromkeys(range(4), 1.0), (), (GRADIENTS, 0), "fp32", grace=0.01)
+        await asyncio.gather(*(machine.add_up(close, vector) for machine in machines))
+        async with asyncio.timeout(EXCHANGE_SECONDS / 2):
+            for step in (1, 2):
+                close = close._replace(step=step, weights=dict.fromkeys(range(3), 1.0), receivers=(3,))
+                found = await asyncio.gather(*(machine.add_up(close, vector) for machine in machines[:3]))
+                assert [lost for _, lost in found] == [None] * 3
+            close = close._replace(step=3, weights={0: 1.0, 1: 1.0}, receivers=(2, 3))
+            assert await machines[0].add_up(close, vector) == (None, 1)
+    finally:
+        await rig.stop()
+
+
+async def test_optimizers_of_equal_size_do_not_get_the_rounding_errors_of_each_other() -> None:
+    rig, vector = Rig("memory"), torch.randn(GRADIENTS, generator=torch.Generator().manual_seed(0))
+    try:
+        machines = [VectorSum(slot, member.transport) for slot, member in enumerate(await rig.cluster(2))]
+        for step, scale in enumerate((1e6, 1.0)):
+            close = Close(step, 0, {0: 1.0, 1: 1.0}, (), (GRADIENTS, 0), "int8", kind=str(step))
+            (total, _), _ = await asyncio.gather(*(machine.add_up(close, scale * vector) for machine in machines))
+        torch.testing.assert_close(total, vector, atol=0.1, rtol=0)
+    finally:
+        await rig.stop()

@@ -8,7 +8,21 @@ import torch
 from grapevine.sharing.contribution import Contribution, Sum
 from grapevine.sharing.events import Copy, Ended, Load, Result, Transfer
 from grapevine.sharing.lead import HAVE_SECONDS, Lead
-from grapevine.sharing.messages import Close, Complete, Done, End, Gradient, Have, Hello, Join, Origin, Plan, Welcome
+from grapevine.sharing.messages import (
+    Close,
+    Complete,
+    Done,
+    End,
+    Gradient,
+    Have,
+    Hello,
+    Join,
+    Origin,
+    Plan,
+    Rest,
+    Wake,
+    Welcome,
+)
 from grapevine.sharing.parts import divide
 from grapevine.sharing.steps import SILENT_SECONDS, Steps
 from tests.sharing.cluster import BATCH, Cluster
@@ -270,7 +284,7 @@ def test_a_late_machine_makes_the_last_step_although_its_vector_arrives_after_th
     machine.receive(0, End(0, 0, 99), 0.3)
     machine.add(gradient_of(0), 0.4)
     machine.transferred(close, torch.ones(3), None, 0.5)
-    assert [type(event) for event in machine.events] == [Transfer, Result]
+    assert tuple(map(type, machine.events)) == (Transfer, Result)
 
 
 def test_a_machine_that_ends_first_stays_for_those_that_need_its_model() -> None:
@@ -377,3 +391,49 @@ def test_the_others_wait_once_for_a_machine_whose_small_batches_are_too_slow_to_
     cluster.check()
     assert cluster.num_copies == 2
     assert late.samples > 15 * BATCH
+
+
+@pytest.mark.parametrize("paused_at", [3.0, 4.0, 5.0, 6.0, 7.0])
+def test_a_machine_that_was_paused_for_a_few_long_steps_takes_part_again_at_once(paused_at: float) -> None:
+    def duration(pause: float) -> float:
+        cluster = Cluster([0.015] * 3, num_steps=80)
+        cluster.run(until=paused_at)
+        cluster.pause(2, pause)
+        cluster.run(until=100)
+        cluster.check()
+        return cluster.now
+
+    assert duration(3.0) - duration(0.0) < 3.0 / 3 + 0.5
+
+
+def short_join(seconds: float, *, is_copy: bool, size: int = 3) -> Join:
+    return Join(Origin(), whole_seconds=seconds, is_copy=is_copy, num_elements=size)
+
+
+@pytest.mark.parametrize(("seconds", "size", "waits"), [(0.002, 3, False), (0.01, 3, True), (0.002, 0, True)])
+def test_the_first_step_waits_for_other_processes_only_if_they_can_help(seconds: float, size: int, waits: bool) -> None:
+    lead = Lead(0, 1, Origin(), 0.0, 2, short_seconds=0.005)
+    lead.join(0, short_join(seconds, is_copy=False, size=size), 0.0)
+    assert not lead.machines  # the other process must be connected, or else it would not learn of the end
+    lead.rest({1})
+    lead.tick(0.1)
+    assert list(lead.machines) == ([] if waits else [0])
+    lead.join(1, short_join(seconds, is_copy=True, size=size), 0.2)
+    assert list(lead.machines) == ([0, 1] if waits else [0])
+    assert isinstance(lead.outbox[-1][1], Welcome if waits else Rest)
+
+
+def test_a_process_that_rests_because_of_short_steps_takes_part_when_they_are_longer() -> None:
+    lead, now = Lead(0, 1, Origin(), 0.0, short_seconds=0.005), 0.0
+    lead.join(0, short_join(0.002, is_copy=False), now)
+    lead.join(1, short_join(0.002, is_copy=True), now)
+    for seconds, until, takes_part in ((0.004, 20.0, False), (0.1, 60.0, True)):
+        num_woken = 0
+        while now < until and 1 not in lead.machines:
+            now += seconds
+            lead.outbox.clear()
+            lead.add(0, gradient_of(lead.origin.step)._replace(seconds=seconds), now)
+            if any(isinstance(message, Wake) for _, message in lead.outbox):
+                num_woken += 1
+                lead.join(1, short_join(0.002, is_copy=True), now)
+        assert (num_woken, 1 in lead.machines) == (1, takes_part)
