@@ -126,8 +126,9 @@ class Joining:
         """Return whether this peer has probably received the records of all running peers.
 
         Over its first link, it receives the records of all peers that are connected with each other. But there can be a second group of
-        peers. So the peer waits up to LINK_SECONDS for its other links. With `--min-peers 1`, it may also start without any link."""
-        wanted = self._neighbors.wanted
+        peers. So the peer waits up to LINK_SECONDS for its other links; one that can't begin a run only for those whose addresses it has.
+        With `--min-peers 1`, it may also start without any link."""
+        wanted = [j for j in self._neighbors.wanted if self._begins or j in self._neighbors.addresses]
         linked = [j for j in wanted if self._coordination.is_linked(j)]
         if linked and self._linked_at is None:
             self._linked_at = self._loop.time()
