@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 from enum import Enum
 from pathlib import Path
 from typing import Annotated
@@ -13,7 +14,7 @@ from grapevine.cluster.addresses import check_address, check_page_ports, free_ad
 from grapevine.config import ConfigError
 from grapevine.event_loop import run_loop
 from grapevine.session.copies import launch
-from grapevine.session.door import SLOTS, ClusterRequest
+from grapevine.session.door import SHORT_SECONDS, SLOTS, ClusterRequest
 
 PresetName = Enum("PresetName", {"local": "local", "lan": "lan", "wan": "wan"}, type=str)
 Preset = Annotated[
@@ -104,6 +105,8 @@ def run(
         whole_batches=whole_batches,
         local_steps=local_steps,
         listen=listen,
+        seed=None if join else secrets.randbits(32),
+        short_seconds=0.0 if min_peers or local_steps > 1 else SHORT_SECONDS,
     )
     _check_cluster(request)
     _check_script(script, is_module=module)

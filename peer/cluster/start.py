@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import secrets
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -156,7 +155,7 @@ class SlotSearch:
                         raise
                     problem = error.sentence
             if is_own:
-                config = validated({"run": f"script-{secrets.token_hex(4)}", **self.new_run, **own, "listen": here})
+                config = validated({**self.new_run, **own, "listen": here})
                 return Slot(0, config, keyrings_for(first, self.chosen)[0], {0: first})
             seconds = time.monotonic() - began
             if seconds > SILENT_SECONDS and not has_advised:

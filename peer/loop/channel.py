@@ -34,6 +34,8 @@ CORES: Final = "GRAPEVINE_CORES"
 STARTED: Final = "GRAPEVINE_STARTED"
 #: The environment variable with a folder for the files of a loop that nobody needs after the run.
 FILES: Final = "GRAPEVINE_FILES"
+#: The environment variable with the seed of the cluster, if it is known before the daemon has started.
+SEED: Final = "GRAPEVINE_LOOP_SEED"
 
 
 # from the loop

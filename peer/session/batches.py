@@ -41,6 +41,7 @@ from grapevine.session.passes import (
     replay,
 )
 from grapevine.session.patching import Method, patched
+from grapevine.session.quick_steps import QuickSteps, Record
 from grapevine.session.random_order import (
     OrderState,
     StepRandom,
@@ -93,12 +94,13 @@ def _reading_again(cycle: Any) -> Any:
 class Batches:
     """Divides the training batches of the script in this process.
 
-    num_empty_passes: how many epochs had no data, because the training is complete.
+    num_empty_passes: how many epochs had no data, because the training is complete. quick: the steps that are only counted.
 
     seed: the same on all machines of the cluster. begin: called once, before the first batch is divided. The script has made at least two
     steps by then. are_whole: this machine computes whole batches. It reads the batches of an epoch in another order than the others."""
 
     def __init__(self, seed: int, begin: Callable[[], None], *, are_whole: bool = False) -> None:
+        self.quick = QuickSteps()
         self._seed, self._begin = seed, begin
         self._are_whole, self._offset = (
             are_whole,
@@ -192,6 +194,19 @@ class Batches:
             return 0.0
         return weight
 
+    def begin_quick(self, optimizer: object, until: float, *records: Record) -> bool:
+        """After a step: begin `QuickSteps` with these arguments if the next batches allow it. Return whether they do."""
+        current = self._steps.latest[0] if self._steps.is_regular else None
+        if not (isinstance(current, Pass) and self._schedule.stays_whole and (max_batches := current.num_plain()) > 0):
+            return False
+
+        def record(num_batches: int, num_steps: int) -> None:
+            current.add_plain(num_batches)
+            self._steps.add_quick(num_batches, num_steps)
+
+        self.quick.begin(current, optimizer, max_batches, until, record, *records)
+        return True
+
     def state(self) -> dict[str, Any]:
         """Return where the loop is, as JSON. Call this after `samples_of_step`: the position is that of the next step."""
         positions = [latest.position for latest in self._steps.latest]
@@ -228,7 +243,7 @@ class Batches:
 
     def take_part(self, batch: T) -> T:
         """Return this machine's part of a batch that the loop has made itself. Each call counts as one batch."""
-        if not torch.is_grad_enabled() or self._steps.has_divided_batch:
+        if not torch.is_grad_enabled() or self._steps.has_divided_batch or self.quick.source is not None:
             return batch  # an evaluation, or a DataLoader has divided it already
         self._join(self._own.source)
         if isinstance(batch, list) and self._sources.longest and len(set(map(num_samples, batch)) - {0}) == 1:
@@ -263,6 +278,7 @@ class Batches:
                 self._replace(own, own.position)
 
     def _new_pass(self, loader: DataLoader[Any], source: Source) -> Pass:
+        self.quick.end()
         finish(source, loader)
         if source.is_training and self._missed:
             position = self._missed.popleft()
@@ -450,6 +466,11 @@ class Batches:
 
     def _request(self, next_index: Method) -> Method:
         def new(iterator: Any) -> Any:
+            if (current := pass_of(iterator)) is not None and current is self.quick.source:
+                indices = next_index(iterator)
+                if current.requested:
+                    current.draw_plain(indices, iterator._dataset)
+                return indices
             current = pass_of(iterator) if self._is_other_loop() else self._starting or pass_of(iterator)
             if current is None:
                 return next_index(iterator)
@@ -470,11 +491,12 @@ class Batches:
 
     def _next(self, read: Method) -> Method:
         def new(iterator: Any) -> Any:
-            if (current := pass_of(iterator)) is None:
+            if (current := pass_of(iterator)) is None or (current is self.quick.source and self.quick.count_batch()):
                 return read(iterator)
             if not self._is_own_thread():
                 current.source.is_training, iterator.grapevine_pass = False, None
                 return read(iterator)
+            self.quick.end()
             self._join(current.source)
             current = pass_of(iterator) or current  # `begin` may have restarted a loader with persistent workers
             if current.replacement is not None:

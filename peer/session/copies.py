@@ -19,7 +19,7 @@ from typing import IO, Final
 
 from grapevine.config import ConfigError
 from grapevine.event_loop import Signals
-from grapevine.loop.channel import CORES, FILES, STARTED, VARIABLE
+from grapevine.loop.channel import CORES, FILES, SEED, STARTED, VARIABLE
 from grapevine.own_process import command, print_notice
 from grapevine.session.door import ClusterRequest, Door
 
@@ -65,6 +65,7 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
             "PYTHONHASHSEED": os.environ.get("PYTHONHASHSEED", "0"),
             VARIABLE: door.variable,
             FILES: files,
+            **({} if request.seed is None else {SEED: str(request.seed)}),
         }
         threads = stack.enter_context(ThreadPoolExecutor(request.num_loops, "output"))
         # The copies get the default handlers of these signals, also if a shell has started this process with SIGINT ignored.

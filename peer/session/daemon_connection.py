@@ -28,7 +28,7 @@ class ClusterError(Exception):
 
 
 class DaemonConnection:
-    """Waits until the daemon has joined the cluster. Raises ClusterError.
+    """The first method that needs the daemon waits until it has joined the cluster, and raises ClusterError if it can't.
 
     on_lost: called with the reason if the daemon has ended. can_go_on: whether the loop continues alone if the daemon fails."""
 
@@ -39,7 +39,12 @@ class DaemonConnection:
         self._vectors: dict[int, int] = {}  # address of a vector -> its number
         self._has_rested = False
         self._is_far_behind = False  # it rests behind a slow link, and has not got a state since
-        self.joined = self._join()
+        self._joined: Joined | None = None
+
+    def join(self) -> Joined:
+        """Wait until the daemon has joined the cluster. Raises ClusterError."""
+        self._joined = self._joined or self._join()
+        return self._joined
 
     def _join(self) -> Joined:
         if not self.has_message(SILENT_SECONDS):
@@ -72,6 +77,7 @@ class DaemonConnection:
 
     def allocate(self, num_elements: int) -> Tensor:
         """Return a vector in memory that the daemon can use too."""
+        self.join()  # it is the daemon that deletes the file
         path = channel.make_file(4 * num_elements)
         vector = channel.map_vector(path, num_elements)
         self._vectors.setdefault(vector.data_ptr(), len(self._vectors))  # the address of a deleted vector can return

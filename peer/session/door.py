@@ -16,11 +16,14 @@ from grapevine.loop.channel import Enter, receive, send_at_once
 
 #: The largest number of machines in a cluster of scripts.
 SLOTS: Final = 32
+#: A sum between processes takes about half as long as this. So processes that the user has not asked to wait for share no shorter steps.
+SHORT_SECONDS: Final = 0.005
 
 
 class ClusterRequest(NamedTuple):
     """The cluster that loops want to join, as in `grapevine.join`. num_loops: how many loops this daemon connects. local_steps,
-    whole_batches: as in `Cluster`."""
+    whole_batches: as in `Cluster`. seed: that of the cluster, if it is a new one; its loops then start before their daemon.
+    short_seconds: as in `Lead`."""
 
     addresses: list[str]
     num_loops: int = 1
@@ -32,6 +35,8 @@ class ClusterRequest(NamedTuple):
     local_steps: int = 1
     whole_batches: bool = False
     listen: str | None = None
+    seed: int | None = None
+    short_seconds: float = 0.0
 
 
 class Door:

@@ -31,6 +31,7 @@ from grapevine.session.gradient_vector import GradientVector, one_thread
 from grapevine.session.losses import Losses
 from grapevine.session.model_buffers import ModelBuffers
 from grapevine.session.patching import Method, before_clipping, patched
+from grapevine.session.quick_steps import QuickSteps
 from grapevine.session.step_settings import StepSettings
 from grapevine.session.training_state import TrainingState, read_state, restore_state
 from grapevine.sharing.contribution import Adder, Contribution
@@ -106,6 +107,7 @@ class Gradients:
     whole_loss: the loss of the last whole batch, in several numbers if the step has accumulated batches.
     is_alone: called with the weight of a gradient, a function for its kind, and whether it is the last sum before the steps. Returns
     whether this machine makes the step without the others. Then nothing is done, so that short steps stay short.
+    quick: the steps that are only counted, between `suspend` and `resume`.
     on_refusal: called with a sentence when the script creates an optimizer whose gradients can't be added up. From then on, there are no
     sums. So the script must compute whole batches itself."""
 
@@ -121,6 +123,7 @@ class Gradients:
         self.loss: float | None = None
         self.whole_loss: Sequence[float | Tensor] = ()
         self.refusal: str | None = None
+        self.quick = QuickSteps()
         self._adder = adder
         self._weight = weight
         self._trained: WeakKeyDictionary[Optimizer, _Trained] = WeakKeyDictionary()
@@ -138,7 +141,7 @@ class Gradients:
     @property
     def optimizers(self) -> list[Optimizer]:
         """All optimizers that the script still uses, in the order of their creation."""
-        if self._has_new:
+        if self._has_new and len(self._trained) > 1:
             # A new optimizer often replaces an old one, which exists until the next garbage collection. All machines need the same list.
             gc.collect()
             self._has_new = False
@@ -172,6 +175,18 @@ class Gradients:
     def register(self, optimizer: Optimizer) -> None:
         """Add an optimizer to the list. This is necessary only for those that were created before `active`."""
         self._find(optimizer)
+
+    def suspend(self, optimizer: Optimizer) -> None:
+        """Stop watching the gradients of this optimizer, because quick steps have begun."""
+        self._watch(self._trained[optimizer], [])
+        self.losses.keeps_only_last = True
+
+    def resume(self, optimizer: Optimizer) -> None:
+        """Watch the gradients again, after quick steps. The script may be in the middle of a step."""
+        self._watch(self._trained[optimizer], _trainable(optimizer))
+        self._changes.num += 1
+        self.losses.keeps_only_last = False
+        self.whole_loss = self.losses.take(0.0, 0.0)[0] or self.whole_loss
 
     def state(self) -> TrainingState:
         """Return everything that a machine needs to continue the training: parameters, buffers, the state and settings of all optimizers,
@@ -233,7 +248,9 @@ class Gradients:
 
         @wraps(method)
         def new(scaler: GradScaler, optimizer: Optimizer, *args: Any, **options: Any) -> Any:
-            if scaler.is_enabled():
+            if self.quick.source is not None:
+                self.quick.may_skip_step()
+            elif scaler.is_enabled():
                 self._scalers.setdefault(scaler)
                 self._add_up_if_new(optimizer, self._find(optimizer), scaler.get_scale)
             return method(scaler, optimizer, *args, **options)
@@ -241,6 +258,8 @@ class Gradients:
         return new
 
     def _before_clipping(self, tensors: Sequence[Tensor]) -> None:
+        if self.quick.source is not None:
+            return
         used = {id(tensor) for tensor in tensors}
         for optimizer in self.optimizers:
             if any(id(p) in used or id(p.grad) in used for group in optimizer.param_groups for p in group["params"]):
@@ -248,6 +267,8 @@ class Gradients:
 
     def _before_step(self, optimizer: Optimizer, args: Any, options: Any) -> Any:
         """Add up the gradients before a step. If the step calls a closure, which runs the backward pass, do so after each call."""
+        if self.quick.count_step(optimizer):
+            return None
         trained = self._find(optimizer)
         if self._outermost is None:
             self._outermost = id(optimizer)
@@ -271,6 +292,8 @@ class Gradients:
         return new
 
     def _after_step(self, optimizer: Optimizer, _args: Any, _options: Any) -> None:
+        if self.quick.source is not None:
+            return
         trained = self._trained[optimizer]
         self._recent.append((optimizer, trained.modules))
         trained.settings.restore()
@@ -298,6 +321,7 @@ class Gradients:
         """Return what is stored for an optimizer. Add it to the list if it is new."""
         trained = self._trained.get(optimizer)
         if trained is None:
+            self.quick.end()
             trained = self._trained[optimizer] = _Trained(self._num_optimizers, self._changes.num)
             self._num_optimizers += 1
             self._has_new = True

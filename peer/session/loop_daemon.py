@@ -10,6 +10,7 @@ import asyncio
 import json
 import logging
 import os
+import secrets
 import signal
 import sys
 from collections.abc import Callable, Mapping
@@ -70,7 +71,8 @@ class Session:
             None if path is None else Path(path) for path in (request.certificates, request.secret_file)
         )
         chosen = find_keyring(certificates, secret_file, os.environ)
-        return SlotSearch(request.addresses, chosen, print_notice, new_run=NEW_RUN, listen=request.listen)
+        new_run = {**NEW_RUN, "run": f"script-{secrets.randbits(32) if request.seed is None else request.seed:08x}"}
+        return SlotSearch(request.addresses, chosen, print_notice, new_run=new_run, listen=request.listen)
 
     async def connect(self, number: int, connection: asyncio.Future[Connection]) -> None:
         """Connect one loop to the cluster until it has ended. Errors are reported to the loop."""
@@ -107,9 +109,13 @@ class Session:
             return slot.address_book(bound.address)
 
         def make_stepping(transport: Transport) -> Stepping:
-            can_rest, is_slow = not self._request.whole_batches, self._request.local_steps > 1
             steps = Steps(
-                slot.number, self._request.min_peers, can_rest=can_rest, is_copy=number > 0, has_slow_links=is_slow
+                slot.number,
+                self._request.min_peers,
+                can_rest=not self._request.whole_batches,
+                is_copy=number > 0,
+                has_slow_links=self._request.local_steps > 1,
+                short_seconds=self._request.short_seconds,
             )
             loop.stepping = Stepping(steps, transport, loop, self._neighbors)
             loop.stepping.pace.is_whole = self._request.whole_batches

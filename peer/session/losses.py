@@ -54,6 +54,10 @@ class Term(NamedTuple):
         return self._replace(divisor=self.divisor * number, has_divisor=True)
 
 
+#: The terms of a loss that is not examined.
+ONE_MEAN: Final = [Term()]
+
+
 class Weighting(NamedTuple):
     """How the gradient of a part enters that of the whole batch. factor: turns it into an estimate for the whole batch. density: how much
     each of its samples counts, for instance its mean number of tokens."""
@@ -83,10 +87,11 @@ class _Sum:
 class Losses:
     """The losses of the script in this process. warn: gets a sentence if parts of a batch can't give the result of a whole one, once.
 
-    is_idle: this machine makes the next step alone, so the kind of a loss does not matter."""
+    is_idle: this machine makes the next step alone, so the kind of a loss does not matter. keeps_only_last: nobody calls `take` after
+    a step."""
 
     def __init__(self, warn: Callable[[str], object]) -> None:
-        self.is_idle = False
+        self.is_idle = self.keeps_only_last = False
         self._warn = warn
         self._warnings: set[str] = set()
         self._values: list[Tensor | None] = []  # of the backward passes since the last call of `take`
@@ -177,13 +182,14 @@ class Losses:
         return new
 
     def _observe(self, loss: Any) -> None:
-        del self._values[MAX_OPERATIONS:], self._terms[MAX_OPERATIONS:]  # a script can compute gradients without steps
+        num_kept = 0 if self.keeps_only_last else MAX_OPERATIONS  # a script can compute gradients without steps
+        del self._values[num_kept:], self._terms[num_kept:]
         # A view can be a part of the model.
         if not isinstance(loss, Tensor) or loss.numel() != 1 or loss.is_leaf or loss._is_view():
             self._values.append(None)
             return
         self._values.append(loss.data)
-        self._terms.append([Term()] if self.is_idle else terms_of(loss))
+        self._terms.append(ONE_MEAN if self.is_idle else terms_of(loss))
         if self._shapes is None and not self.is_idle:
             self._shapes = _shapes_in(loss)
 

@@ -15,7 +15,7 @@ from typing import Any, Final, TypedDict
 from zlib import crc32
 
 from torch import nn
-from torch.utils.data import DataLoader, IterableDataset, Subset
+from torch.utils.data import BatchSampler, DataLoader, IterableDataset, Subset
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from grapevine.session.random_order import (
@@ -187,6 +187,7 @@ class Pass(Progress):
             self.length = None if self.is_stream else len(loader)
         self.order = (seed, number)
         self.draws_at_start = draws_at_start(loader)
+        self._has_equal_batches = type(loader.batch_sampler) is BatchSampler
         only_torch = self.draws_at_start and not self.is_stream
         self.random = CommonRandom(*self.order, only_torch=only_torch, order=None if self.is_stream else order)
         self.iterator: Callable[[], Any] = lambda: None
@@ -204,6 +205,27 @@ class Pass(Progress):
         self.first, self.source.ignores_mode = position["first"], position["ignores_mode"]
         self.wanted = position["batch"] + self.num_ahead
         self.num_foreign = self.num_requested
+
+    def num_plain(self) -> int:
+        """Return how many of the next batches the loader can request without Grapevine, if they are not divided. They have the same size,
+        and the sampler needs no random numbers for them."""
+        is_plain = self._has_equal_batches and self.draws_at_start and self.replacement is None and not self.is_over
+        is_behind = self.num_received < max(self.wanted, self.num_foreign)
+        if not is_plain or is_behind or any(batch.num_own < batch.num_samples for batch in self.requested):
+            return 0
+        return (self.length or 0) - self.num_requested - 1
+
+    def draw_plain(self, indices: Any, dataset: Any) -> None:
+        """Record that worker processes load such a batch in advance, and have finished an earlier one."""
+        batch = self.requested.popleft()
+        batch.index, batch.digest = batch.index + len(self.requested) + 1, digest_of(indices, dataset)
+        self.requested.append(batch)
+
+    def add_plain(self, num_batches: int) -> None:
+        """Record that the loader has requested and returned so many of these batches."""
+        self.num_draws += num_batches
+        self.num_requested += num_batches
+        self.num_received += num_batches
 
     def rotate(self, iterator: Any, start: float) -> None:
         """Begin at a fraction of the batches, once. iterator: that of the loader."""

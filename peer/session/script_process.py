@@ -30,7 +30,7 @@ if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
 
 import torch
 
-from grapevine.loop.channel import CORES, FILES, STARTED, VARIABLE
+from grapevine.loop.channel import CORES, FILES, SEED, STARTED, VARIABLE
 from grapevine.own_process import print_notice
 from grapevine.session.batches import TrainingComplete
 from grapevine.session.daemon_connection import ClusterError, connect
@@ -148,7 +148,11 @@ def main() -> NoReturn:
     writes_for_all = bool(started_at) and not int(number)
     try:
         cluster = Cluster(
-            connect(variable, int(number)), int(min_peers), int(local_steps), whole_batches=batches == "whole"
+            connect(variable, int(number)),
+            int(min_peers),
+            int(local_steps),
+            whole_batches=batches == "whole",
+            seed=int(os.environ.pop(SEED)) if SEED in os.environ else None,
         )
         cluster.num_cores = int(os.environ.pop(CORES, 0))
         cluster.gradients.is_whole_process = True

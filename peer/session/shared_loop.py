@@ -54,6 +54,8 @@ MAX_LATE: Final = 5
 #: for so many seconds. Machines that join wait for the end of this time.
 ALONE_FACTOR: Final = 100.0
 MAX_ALONE_SECONDS: Final = 5.0
+#: The hooks only count these steps (quick_steps.py) if so many of them fit into this time.
+MIN_QUICK_STEPS: Final = 8
 #: The result of a step that this loop must not make.
 SKIPPED: Final = Sum(0.0, 0, True, "")
 #: A loop that does not use a DataLoader joins at this step of an optimizer, or after so many steps of different ones.
@@ -69,18 +71,22 @@ class Cluster:
     """The steps of a training loop with its cluster. If the connection is lost, the loop continues alone.
 
     Attributes:
-    peer: the number of this machine in the cluster.
-    steps: how many steps the loop has made with the cluster.
     pace: the measured speed of the steps.
     num_cores: how many threads this process may use while all others on this computer rest. 0: don't change their number."""
 
     def __init__(
-        self, connection: Connection, min_peers: int = 1, local_steps: int = 1, *, whole_batches: bool = False
+        self,
+        connection: Connection,
+        min_peers: int = 1,
+        local_steps: int = 1,
+        *,
+        whole_batches: bool = False,
+        seed: int | None = None,
     ) -> None:
-        """Wait until the daemon has joined the cluster. connection: to the daemon. local_steps: how many steps each machine makes before
-        it exchanges its model. With 1, machines exchange gradients. whole_batches: this machine computes whole batches.
-        Raises ClusterError."""
-        self.steps = 0
+        """connection: to the daemon. local_steps: how many steps each machine makes before it exchanges its model. With 1, machines
+        exchange gradients. whole_batches: this machine computes whole batches. seed: that of the cluster. If it is unknown, this waits
+        until the daemon has joined the cluster; otherwise the first step does. Raises ClusterError."""
+        self._num_steps = 0
         self.pace = Pace(is_whole=whole_batches)
         self.num_cores = 0
         self._min_peers = min_peers
@@ -104,10 +110,9 @@ class Cluster:
         self._loss: float | None = None
         self._computes_since = time.monotonic()
         self._daemon = DaemonConnection(connection, self._continue_alone)
-        self.peer = self._daemon.joined.peer
-        self.batches = Batches(self._daemon.joined.seed, self._begin, are_whole=whole_batches)
+        self.batches = Batches(self._daemon.join().seed if seed is None else seed, self._begin, are_whole=whole_batches)
         self.gradients = Gradients(self, self._weight, print_notice)
-        self.gradients.on_step = self._after_step
+        self.gradients.on_step, self.gradients.quick = self._after_step, self.batches.quick
         self.gradients.agreement = Agreement(
             lambda: 0.0 if whole_batches else self.batches.digest / 2**32, print_notice
         )
@@ -131,6 +136,16 @@ class Cluster:
         if not 0 <= samples < math.inf:
             raise ValueError(f"a step can't have {samples} samples")
         self._samples, self._loss = float(samples), None if loss is None else float(loss)
+
+    @property
+    def steps(self) -> int:
+        """How many steps the loop has made with the cluster."""
+        return self._num_steps + self.batches.quick.num_steps
+
+    @property
+    def peer(self) -> int:
+        """The number of this machine in the cluster."""
+        return self._daemon.join().peer
 
     @property
     def is_connected(self) -> bool:
@@ -159,6 +174,7 @@ class Cluster:
         for all machines."""
         if os.getpid() != self._pid:
             return
+        self.batches.quick.end()
         self._patches.close()
         if not self.is_connected:
             return
@@ -317,11 +333,28 @@ class Cluster:
         """The vector of a step without a gradient."""
         return self.allocate(1)
 
-    def _count_alone(self, samples: float, now: float) -> None:
+    def _count_alone(self, samples: float, now: float, count: int = 1) -> None:
         num_steps, before, seconds = self._alone
-        self._alone = Alone(num_steps + 1, before + samples, seconds + now - self._computes_since)
-        self.steps += 1
+        self._alone = Alone(num_steps + count, before + count * samples, seconds + now - self._computes_since)
+        self._num_steps += count
         self._computes_since = now
+
+    def _begin_quick(self, optimizer: Optimizer) -> None:
+        """Only count the next steps alone, if they are short."""
+        (num_steps, _, seconds), left = self._alone, self._alone_until - time.monotonic()
+        if not num_steps or MIN_QUICK_STEPS * seconds > num_steps * left or len(self.gradients.optimizers) > 1:
+            return
+
+        def record(_: int, count: int) -> None:
+            now, samples = time.monotonic(), self.batches.num_whole
+            self.gradients.resume(optimizer)
+            for _ in range(count):
+                self.pace.add(0.0, samples, samples, computing=(now - self._computes_since) / count)
+            self._count_alone(samples, now, count)
+            self._num_sums += count
+
+        if self.batches.begin_quick(optimizer, self._alone_until, record):
+            self.gradients.suspend(optimizer)
 
     def _weight(self) -> float:
         samples = self.batches.samples_of_step()
@@ -353,7 +386,7 @@ class Cluster:
         self.batches.end()
 
     def _take_result(self, result: Summed) -> Sum:
-        self.steps += 1
+        self._num_steps += 1
         self._use(result.share)
         self._report_problem()
         if result.num_behind > max(self._num_small, 0):
@@ -397,6 +430,8 @@ class Cluster:
             self._position = json.dumps(self.batches.state())
             if self.gradients.is_between_steps:
                 self._save()
+        elif self._alone_until and self._local is None:
+            self._begin_quick(optimizer)
 
     def _state(self) -> dict[str, object]:
         """Return what another machine needs to continue the training. Raises StateError."""
@@ -457,6 +492,7 @@ class Cluster:
         if self._has_begun or not self.is_connected:
             return
         self._has_begun = True
+        self._daemon.join()
         size = self._num_elements if self.batches.problem is None else 0  # whole batches of its own always help
         after = self._kind if self._local is None else ""
         self._daemon.send(channel.Ready(after, self._local_steps * self._whole_seconds, self._digest(), size))

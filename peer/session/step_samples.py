@@ -17,13 +17,14 @@ class StepSamples:
     latest: the passes whose batches the last step has used. next_number: the number of the next training batch that the loop receives.
     batches_per_step: None until the script has made two steps. num_samples: how many samples this machine has computed.
     num_whole: how many samples the last step should have on all machines together; 0: unknown. digest: identifies the samples of the last
-    batch. num_repeated: how many steps in a row have used the same whole batches again."""
+    batch. num_repeated: how many steps in a row have used the same whole batches again. is_regular: whether the last step has used just
+    the next batch of the same pass."""
 
     def __init__(self, modes: Modes) -> None:
         self._modes = modes
         self._received: deque[LoaderBatch] = deque(maxlen=MAX_RECEIVED)
         self._weight = 1.0
-        self._has_used_part = False
+        self._has_used_part = self.is_regular = False
         self.latest: list[Progress] = []
         self.batches_per_step: int | None = None
         self.count = self.next_number = self.num_samples = self.num_whole = self.digest = self.num_repeated = 0
@@ -53,7 +54,8 @@ class StepSamples:
     def finish(self) -> float:
         """Return how much the gradient of this step counts (`Batches.samples_of_step`)."""
         self.count += 1
-        if self._is_as_before():
+        self.is_regular = self._is_as_before()
+        if self.is_regular:
             batch = self._received.pop()
             batch.origin.num_new = 0
             self._weight, self.num_whole, self.digest = float(batch.num_own), batch.num_samples, batch.digest
@@ -74,6 +76,13 @@ class StepSamples:
         self.num_repeated = 0 if used or self.num_whole else self.num_repeated + 1
         self._modes.on_step()
         return self._weight
+
+    def add_quick(self, num_batches: int, num_steps: int) -> None:
+        """Record further regular steps with whole batches."""
+        self.count += num_steps
+        self.next_number += num_batches
+        self.num_samples += num_batches * self.num_whole
+        self.digest = 0
 
     def _is_as_before(self) -> bool:
         """Return whether this step has one more batch of the same pass, so that there is nothing to learn. This saves time."""
