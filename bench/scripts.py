@@ -214,18 +214,21 @@ def median(results: Sequence[Result], name: str) -> float | None:
 
 
 def times(part: Part, results: Sequence[Sequence[Result]]) -> str:
-    """Return a table with the duration of each run, and how many times as fast as the first one it is."""
+    """Return a table with the duration of each run, and how many times as fast as the first one it is.
+
+    The speed of the computer changes over minutes, so each run is compared with the first one of the same repetition."""
     lines = [
-        f"| {part.title} | training | times as fast | goal | final loss | with start |",
-        "|---|--:|--:|--:|--:|--:|",
+        f"| {part.title} | training | times as fast | from, to | goal | final loss | with start |",
+        "|---|--:|--:|--:|--:|--:|--:|",
     ]
-    reference = median(results[0], "seconds")
     for run, found in zip(part.runs, results, strict=True):
         seconds, loss, whole = (median(found, name) for name in ("seconds", "loss", "whole"))
-        if seconds is None or loss is None or reference is None:
-            lines.append(f"| {run.name} | – | – | {run.goal} | – | – |")
+        gains = [first["seconds"] / one["seconds"] for first, one in zip(results[0], found, strict=False)]
+        if not gains:
+            lines.append(f"| {run.name} | – | – | | {run.goal} | – | – |")
             continue
-        cells = f"{seconds:.1f} s | {reference / seconds:.2f} | {run.goal} | {loss:.4f} | {whole:.0f} s"
+        spread = "" if found is results[0] else f"{min(gains):.2f}, {max(gains):.2f}"
+        cells = f"{seconds:.1f} s | {statistics.median(gains):.2f} | {spread} | {run.goal} | {loss:.4f} | {whole:.0f} s"
         lines.append(f"| {run.name} | {cells} |")
     return "\n".join(lines)
 
@@ -354,9 +357,12 @@ PARTS = {
             Run("2 processes, torch DDP", "lora.py", "ddp", 2),
         ],
         times,
+        repeats=5,
     ),
-    "short": Part("small recurrent network, steps of 10 ms", both_ways(SHORT, 2, "1.0"), times),
-    "fashion": Part("the model of examples/fashion.py, steps of 1.5 ms", both_ways(FASHION, 2, "1.0"), times),
+    "short": Part("small recurrent network, steps of 10 ms", both_ways(SHORT, 2, "1.0"), times, repeats=5),
+    "fashion": Part(
+        "the model of examples/fashion.py, steps of 1.5 ms", both_ways(FASHION, 2, "1.0"), times, repeats=7
+    ),
     "sum": Part(
         "cost of a sum in the process of the script",
         [Run(f"{name} parameters", f"sum.py --size {size}", "alone", goal=goal) for name, size, goal in SUMS],

@@ -46,12 +46,25 @@ def test_fashion_has_the_same_loss_in_a_cluster() -> None:
     """One process trains alone first. Then two processes train together, and must reach the same loss. This is tested with the ordinary
     script and `grapevine run`, and with the script that uses `grapevine.join`.
 
-    The steps take less than 2 ms. So on a busy computer, a process is often late with its part of a batch, which is then left out. The
-    losses can therefore differ by a few percent. tests/session compares losses exactly, with longer steps."""
+    The steps take about 2 ms, so only `--min-peers` makes the processes try to share them. On a busy computer, a process is often late
+    with its part of a batch, which is then left out. The losses can therefore differ by a few percent.
+    tests/session compares losses exactly, with longer steps."""
     words = ["--data", str(FASHION), "--steps", "400"]
     alone = loss(start("examples/fashion.py", *words))
     together = loss(
-        start("-m", "grapevine", "run", "--local", "2", "--metrics-port", "-1", "examples/fashion.py", *words)
+        start(
+            "-m",
+            "grapevine",
+            "run",
+            "--local",
+            "2",
+            "--min-peers",
+            "2",
+            "--metrics-port",
+            "-1",
+            "examples/fashion.py",
+            *words,
+        )
     )
     assert together == pytest.approx(alone, rel=0.12)
     address = free_address()

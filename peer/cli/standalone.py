@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import signal
 import time
 from collections.abc import Callable, Mapping
@@ -57,9 +58,10 @@ async def run_peer(slot: Slot, reporter: Reporter, *, on_listening: Callable[[],
     reason = f" ({report['stop_reason']})" if results.fatal is None else ""  # an error is printed at the end
     own = f" ({report['rounds']} since this start)" if has_resumed else f" (it took part in {report['rounds']})"
     own = "" if report["rounds"] == report["round"] else own
+    loss = "" if math.isnan(report["train_loss"]) else f"batch loss {report['train_loss']:.4f}, "
     reporter.emit(
         f"peer {report['peer']}: {report['round']} rounds{own}, {report['samples']} samples in {report['seconds']:.1f} s"
-        f"{reason}; batch loss {report['train_loss']:.4f}, idle {report['idle_fraction']:.0%}",
+        f"{reason}; {loss}idle {report['idle_fraction']:.0%}",
         "summary",
         **{name: value for name, value in report.items() if name not in ("peer", "timeline")},
     )

@@ -335,7 +335,11 @@ def gain_text(report: Mapping[str, Any]) -> str:
 
 
 def speed_up(report: Mapping[str, Any]) -> float | None:
-    """Return how many times as fast as the fastest peer alone all peers together have computed samples. None if it is not known."""
+    """Return how many times as fast as the fastest peer alone all peers together are. None if it is not known.
+
+    Real peers measure this. The steps of simulated ones consist only of gradients and messages, so it follows from their samples."""
+    if measured := max(row.get("gain", 0.0) for row in report["peers"]):
+        return float(measured)
     rates = [row["samples"] / row["seconds_computing"] for row in report["peers"] if row["seconds_computing"]]
     if not any(rates) or not report["wall_seconds"]:
         return None

@@ -75,6 +75,7 @@ def test_the_summary_of_shared_batches_has_the_speed_up() -> None:
     report = {"config": {"algorithm": "shared-batch"}, "peers": peers, "samples": 100, "wall_seconds": 5.0, **compared}
     text = "2 machines: 2.0 times as fast as the fastest one alone; peer 1 contributed 10% of the samples"
     assert gain_text(report) == text
+    assert gain_text({**report, "peers": [{**row, "gain": 1.1} for row in peers]}) == text.replace("2.0", "1.1")
 
 
 @pytest.mark.parametrize(
