@@ -71,10 +71,11 @@ class _Exchanges(NamedTuple):
 
 
 class _Kind:
-    """What a machine remembers of the sums of one vector. waits: the longest wait in each of the last ones. machines: all their owners."""
+    """What a machine remembers of the sums of one vector. waits: the longest wait in each of the last ones, and the number of its owners.
+    machines: all owners so far."""
 
     def __init__(self) -> None:
-        self.waits: deque[float] = deque(maxlen=NUM_LAST)
+        self.waits: deque[tuple[float, int]] = deque(maxlen=NUM_LAST)
         self.machines: set[int] = set()
         self._owners: list[int] = []
         self._segments: list[_Segment] = []
@@ -92,7 +93,9 @@ class _Kind:
         limit = time_limit(4 * close.size[0])
         if slot not in close.owners or not self.machines.issuperset(close.owners):
             return limit
-        return min(max(self.waits) + max(*self.waits, close.grace, MIN_LATE_SECONDS), limit)
+        # With fewer owners, each has a larger part.
+        longest = max(seconds * max(num_owners / len(close.owners), 1.0) for seconds, num_owners in self.waits)
+        return min(longest + max(longest, close.grace, MIN_LATE_SECONDS), limit)
 
 
 class _Lost(Exception):
@@ -133,7 +136,7 @@ class VectorSum:
         finally:
             self._ended_at = _now()
             if self._slot in close.owners:  # also after a failure, because the link may have become slower
-                kind.waits.append(max(waits))
+                kind.waits.append((max(waits), len(close.owners)))
         if self._slot in close.owners:
             kind.machines.update(close.owners)
         return total, None

@@ -8,8 +8,9 @@ Small models travel to the lead, which sends back the mean gradient. Large ones 
 
 from __future__ import annotations
 
+import math
 from collections import Counter, deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from statistics import median
 from typing import Final
 
@@ -35,7 +36,7 @@ from grapevine.sharing.messages import (
     Welcome,
 )
 from grapevine.sharing.parts import WHOLE, divide
-from grapevine.sharing.planning import USEFUL, Links, Speeds, Team, Wire, choose, is_balanced
+from grapevine.sharing.planning import RETRY_COST, USEFUL, Links, Speeds, Team, Wire, choose, is_balanced
 
 #: The usual duration of a step is the median of so many steps.
 STEPS_OF_DURATION: Final = 9
@@ -46,13 +47,15 @@ LOCAL_BYTES: Final = 1 << 18
 #: A machine may be late by this part of a usual step, and at least by so many seconds. The usual delay of its messages does not count.
 GRACE: Final = 0.3
 MIN_GRACE_SECONDS: Final = 0.02
+#: A machine delays the steps if its smallest part takes so many times as long as the parts of the others.
+DELAYS: Final = 1.1
 #: The first steps can take much longer than later ones. So many seconds the lead waits for a late machine in so many steps.
 FIRST_STEPS: Final = 5
 FIRST_SECONDS: Final = 30.0
 #: If fewer than half of the gradients have arrived, the step ends after so many seconds, and the others get the parts of the lost machines.
 IDLE_SECONDS: Final = 1.0
 #: When one machine has the sum of a large model, the others may also be late by as long as the sum has taken, and by so many seconds. This
-#: is a little longer than they wait for each other, so that they can report a failure.
+#: is about as long as they wait for each other. One whose exchange fails later has to copy the state.
 HAVE_SECONDS: Final = 0.3
 #: The lead sends a sign of life if a step takes longer than this.
 BEAT_SECONDS: Final = 0.15
@@ -79,9 +82,9 @@ MAX_HOLD_SECONDS: Final = 600.0
 
 class Machine:
     """What the lead knows about one machine. is_awaited: whether a step waits for its gradient. missed: how many steps it is
-    behind. num_late: how many of its last gradients came too late. num_empty: how many steps it has made without a sample.
-    is_in_step: its next gradient is that of a further
-    optimizer, and needs no computation."""
+    behind. num_late: how many of its last gradients came too late, or delayed a step with one sample or none.
+    num_empty: how many steps it has made without a sample. is_in_step: its next gradient is that of a further optimizer, and
+    needs no computation."""
 
     def __init__(self, *, is_awaited: bool) -> None:
         self.is_awaited = is_awaited
@@ -104,7 +107,7 @@ class Lead:
     origin: the state of the model before the current step. term: the number of this lead; a new one has a greater number.
     min_machines: how many machines must have joined before the first step.
     can_rest: whether machines rest if the steps are faster without them. short_seconds: if a step alone is shorter, further processes of
-    a machine rest without an attempt, and the first step does not wait for them.
+    a machine rest without an attempt.
     outbox: the messages to send, each with the number of the machine.
     is_away: whether the loop of this machine makes steps alone, which the lead does not see. Other machines must not join then.
     wire: chooses the format of large vectors. too_far: as in `Plan`.
@@ -160,6 +163,7 @@ class Lead:
         self._copies: set[int] = set()
         self._held: dict[int, float] = {}  # machines for which the steps wait, and until when
         self._was_held: set[int] = set()  # machines for which steps have waited since their last gradient
+        self._next_hold: dict[int, float] = {}  # from when on steps may wait for a machine again
         self._stopped_until: float | None = None
         self._unmatched: Counter[int] = Counter()  # after how many steps a machine could not join
 
@@ -213,7 +217,9 @@ class Lead:
             self._repeat(slot, now)  # it has left the cluster for a moment, and will not report its sum
         last = self.last
         self.too_far.pop(slot, None)
-        if self._is_too_far(slot, join):
+        if self._is_too_far(slot, join) or (
+            join.waits and now < self._next_hold.get(slot, now) and self._may_rest({slot})
+        ):
             self._send_away({slot: join})
             return
         if self._has_started:
@@ -234,6 +240,7 @@ class Lead:
         """Handle a machine that was lost or has left."""
         self._pending.pop(slot, None)
         self._held.pop(slot, None)
+        self._next_hold.pop(slot, None)
         self._resting.discard(slot)
         self._speeds.forget(slot)
         self._links.forget(slot)
@@ -275,8 +282,8 @@ class Lead:
             if not is_right:
                 self._proceed(now)
                 return
-        machine.is_awaited, machine.missed, machine.num_late = True, 0, 0
-        self._held.pop(slot, None)
+        machine.is_awaited, machine.missed = True, 0
+        self._end_hold(slot, now)
         self._was_held.discard(slot)
         self._first_at = now if not self._gradients else self._first_at
         self._gradients[slot] = gradient
@@ -320,16 +327,13 @@ class Lead:
 
     def _start(self, now: float) -> None:
         """Begin with the first step if enough machines have joined. Those with another model copy that of this machine."""
-        if (own := self._pending.get(self.slot)) is None:
-            return
-        is_short = not own.is_copy and self._is_short(own, own.whole_seconds)
-        num_machines = len(self._pending) + is_short * len(self._resting)
-        if num_machines < self._min_machines and now < self._started_at + START_SECONDS:
+        is_enough = len(self._pending) >= self._min_machines or now >= self._started_at + START_SECONDS
+        if self.slot not in self._pending or not is_enough:
             return
         self._has_started, self._opened_at = True, now
-        if is_short:
-            self._send_away({slot: join for slot, join in self._pending.items() if join.is_copy})
-            self.too_far = dict.fromkeys(self._resting, 0.0)
+        fastest = min(join.whole_seconds for join in self._pending.values())
+        if not self._pending[self.slot].is_copy:
+            self._send_away({slot: join for slot, join in self._pending.items() if self._is_short(join, fastest)})
         if not self._choose_first_team():
             return
         others = tuple(slot for slot, join in self._pending.items() if join.origin != self.origin and slot != self.slot)
@@ -346,8 +350,13 @@ class Lead:
     # machines that can't help
 
     def _is_short(self, join: Join, step_seconds: float) -> bool:
-        """Return whether a sum would take longer than it saves. A machine that names no size has batches of its own, which always help."""
-        return bool(join.num_elements) and 0 < step_seconds < self._short_seconds
+        """Return whether this is a further process that can't make such steps shorter. One that names no size has batches of its own, which
+        always help."""
+        return join.is_copy and bool(join.num_elements) and 0 < step_seconds < self._short_seconds
+
+    def _may_rest(self, slots: Collection[int]) -> bool:
+        """Return whether a process whose output somebody sees would continue without these machines."""
+        return self._can_rest and bool(self.machines.keys() - slots - self._copies)
 
     def _link_seconds(self, slot: int, join: Join) -> float:
         return self._links.seconds(slot, join.num_elements)
@@ -362,11 +371,10 @@ class Lead:
         if not (self._can_rest and self._has_started and self.machines) or slot in self.machines:
             return False
         step = median(self._durations or [min(self._team.alone_seconds.get(other, seconds) for other in self.machines)])
-        if join.is_copy and len(self.machines) == 1:
-            # The first steps are slow, so until they are over, the step before them counts too.
-            first = self._team.alone_seconds.get(self.slot, step) if self._num_steps < FIRST_STEPS else step
-            if self._is_short(join, min(first, step)):
-                return True
+        # The first steps are slow, so until they are over, those before them count too.
+        first = self._team.alone_seconds.values() if self._num_steps < FIRST_STEPS else ()
+        if len(self.machines) == 1 and self._is_short(join, min([step, *first])):
+            return True
         return seconds > step and join.whole_seconds > USEFUL * step
 
     def _choose_first_team(self) -> bool:
@@ -426,8 +434,14 @@ class Lead:
             is_complete = all(slot in self._gradients for slot in (awaited if num_useful else self.machines))
             deadline = self._deadline()
             if (is_complete and not self._held) or (deadline is not None and now >= deadline):
-                self._held.clear()
+                for slot in list(self._held):
+                    self._end_hold(slot, now)
                 self._close(now)
+
+    def _end_hold(self, slot: int, now: float) -> None:
+        """Wait no longer until a machine has the state. If it needs this again soon, it can't follow the steps, and rests instead."""
+        if self._held.pop(slot, None) is not None:
+            self._next_hold[slot] = now + RETRY_COST * (now - self._opened_at)
 
     def _deadline(self) -> float | None:
         """Return when the current step ends without the late machines. None: not known yet."""
@@ -455,8 +469,12 @@ class Lead:
 
     def _close(self, now: float) -> None:
         """End the step with the gradients that have arrived."""
+        usual = max((each.seconds for each in self._gradients.values() if each.samples > 1), default=math.inf)
         for slot, machine in list(self.machines.items()):
-            if slot not in self._gradients:
+            if (gradient := self._gradients.get(slot)) is not None:
+                if not self._is_in_step:
+                    machine.num_late = machine.num_late + 1 if gradient.seconds > DELAYS * usual else 0
+            else:
                 machine.is_awaited, machine.missed = False, machine.missed + 1
                 if machine.missed > MAX_MISSED:
                     del self.machines[slot]
@@ -621,7 +639,8 @@ class Lead:
         if size is None:
             # Machines that are always late only cost time. One that was paused has caught up after fewer gradients.
             late = tuple(slot for slot, machine in self.machines.items() if machine.num_late > 2 * MAX_MISSED)
-            return late if late and len(speeds) in self._team.seconds else ()
+            is_measured = len(speeds) in self._team.seconds
+            return late if is_measured and speeds.keys() - late and self._may_rest(late) else ()
         if size > len(speeds):
             self.outbox += [(slot, Wake()) for slot in self._resting]
             return ()

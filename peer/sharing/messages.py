@@ -42,7 +42,8 @@ class Plan(NamedTuple):
 
     parts: the part of each machine, by its number. first: the number of the first batch that is divided in this way.
     resting: the machines that do not take part, because the steps would take longer with them.
-    too_far: those that rest without an attempt, each with the seconds that its link needs for a gradient; 0: the steps are too short."""
+    too_far: those that were refused when they joined, each with the seconds that its link needs for a gradient. The number is 0 if the link
+    is fast: then the steps are too short for the machine."""
 
     parts: Annotated[dict[int, Part], _parts]
     first: Number

@@ -14,7 +14,7 @@ few bytes before this machine takes part.
 from __future__ import annotations
 
 import math
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Collection, Iterable, Mapping
 from itertools import pairwise
 from statistics import median
@@ -159,8 +159,7 @@ class Team:
         self._before: int | None = None  # the size of the larger team that is compared with the present one
         self._pause = RETRY_SECONDS
         self._retry_at: float | None = None
-        self._since: float | None = None  # when the present comparison of teams began
-        self._num_compared = 0  # steps since then
+        self._tried: Counter[int] = Counter()  # the steps of each team in the present comparison
         self._exchanging = 0.0  # how long the last exchange of a large vector has taken
 
     def is_hopeless(self, exchanging: float) -> bool:
@@ -180,8 +179,7 @@ class Team:
             return self._return_to(num_all)
         if self._retry_at is not None:
             return None
-        self._since = now - seconds if self._since is None else self._since
-        self._num_compared += 1
+        self._tried[size] += 1
         self._exchanging = exchanging if size > 1 else self._exchanging
         self._steps.append((seconds, computing))
         if size > 1 and self.is_hopeless(exchanging):
@@ -209,16 +207,18 @@ class Team:
             self._before = size
             return size // 2
         if size < num_all:
-            cost = now - self._since - self._num_compared * duration + COPY_COST * (num_all - size) * self._exchanging
+            # Only usual steps count, and not an evaluation or a fault during the comparison.
+            cost = sum(count * (self.seconds.get(team, duration) - duration) for team, count in self._tried.items())
+            cost += COPY_COST * (num_all - size) * self._exchanging
             self._retry_at = now + max(self._pause, RETRY_COST * cost)
-        self._since, self._num_compared = None, 0
+        self._tried.clear()
         return None
 
     def _return_to(self, size: int) -> int:
         """Let more machines take part again. A team that was slower is not tried again before the next retry."""
         if self._retry_at is not None:
             self.seconds.clear()
-            self._since, self._num_compared = None, 0
+            self._tried.clear()
         self._steps.clear()
         self._retry_at = self._before = None
         return size
@@ -227,8 +227,8 @@ class Team:
         """Begin anew. Call this when a machine has joined or left."""
         self.seconds.clear()
         self._steps.clear()
-        self._before = self._retry_at = self._since = None
-        self._num_compared = 0
+        self._before = self._retry_at = None
+        self._tried.clear()
 
 
 def choose(size: int, speeds: Mapping[int, float], copies: Collection[int] = ()) -> list[int]:

@@ -475,7 +475,7 @@ class Steps:
         if self.plan is not None:
             self.leading.plan = self.plan
             self.leading.too_far = {far: seconds for far, seconds in self.plan.too_far.items() if far in self.links}
-        self.leading.rest(self.links - ({} if self.plan is None else self.plan.parts).keys())
+            self.leading.rest(self.links - self.plan.parts.keys())
         self._announce_lead()
         self._join(now)
 

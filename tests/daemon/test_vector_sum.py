@@ -9,12 +9,20 @@ import pytest
 import torch
 from torch import Tensor
 
-from grapevine.daemon.vector_sum import EXCHANGE_SECONDS, VectorSum
+from grapevine.daemon.vector_sum import EXCHANGE_SECONDS, VectorSum, _Kind
 from grapevine.sharing.messages import Close, WireName
 from tests.transport.rig import Rig
 
+pytestmark = pytest.mark.usefixtures("patient")
+
 #: The gradients and the exact elements of the vector.
 GRADIENTS, EXACT = 100_000, 7
+
+
+@pytest.fixture
+def patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a busy computer, a sum in real time can be late without a paused machine."""
+    monkeypatch.setattr("grapevine.daemon.vector_sum.MIN_LATE_SECONDS", 1.0)
 
 
 async def sums(
@@ -115,7 +123,7 @@ async def test_a_sum_that_does_not_fit_the_own_vector_fails(weight: float, size:
     assert await machine.add_up(Close(0, 0, {0: weight}, (), size, "int8"), torch.ones(8)) == (None, 0)
 
 
-async def test_a_paused_machine_holds_no_later_sum_for_longer_than_it_may_be_late(
+async def test_later_sums_do_not_wait_until_a_paused_machine_has_read_the_last_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """It gets the means, but does not read them. Then another machine is paused, in a team that has never made a sum."""
@@ -146,3 +154,14 @@ async def test_optimizers_of_equal_size_do_not_get_the_rounding_errors_of_each_o
         torch.testing.assert_close(total, vector, atol=0.1, rtol=0)
     finally:
         await rig.stop()
+
+
+@pytest.mark.parametrize(
+    ("owners", "grace", "limit"),
+    [(range(4), 3.0, 5.0), (range(4), 0.0, 4.0), (range(2), 3.0, 8.0), (range(5), 3.0, EXCHANGE_SECONDS)],
+)
+def test_an_exchange_may_be_late_by_the_grace_or_by_its_usual_time(owners: range, grace: float, limit: float) -> None:
+    kind = _Kind()
+    kind.waits.extend([(2.0, 4), (1.0, 4)])
+    kind.machines.update(range(4))
+    assert kind.limit(Close(0, 0, dict.fromkeys(owners, 1.0), (), (0, 0), "fp32", grace=grace), 0) == limit

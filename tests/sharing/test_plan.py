@@ -73,3 +73,14 @@ def test_a_team_that_is_clearly_slower_than_one_machine_ends_after_a_few_short_s
     team = Team()
     team.alone_seconds = {0: 0.002}
     assert [team.add(2, 2, 0.003, 0.001, 0.003 * step) for step in range(8)] == [None] * 7 + [1]
+
+
+def test_an_evaluation_during_the_comparison_does_not_make_the_rest_longer() -> None:
+    team, now, size, sizes = Team(), 0.0, 2, []
+    team.alone_seconds = {0: 0.1}
+    while now < 100:
+        step = 30.0 if not now else 0.1 * size
+        now += step
+        if (chosen := team.add(size, 2, step, 0.1 / size, now)) is not None:
+            sizes.append(size := chosen)
+    assert sizes[:2] == [1, 2]

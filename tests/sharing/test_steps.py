@@ -410,17 +410,27 @@ def short_join(seconds: float, *, is_copy: bool, size: int = 3) -> Join:
     return Join(Origin(), whole_seconds=seconds, is_copy=is_copy, num_elements=size)
 
 
-@pytest.mark.parametrize(("seconds", "size", "waits"), [(0.002, 3, False), (0.01, 3, True), (0.002, 0, True)])
-def test_the_first_step_waits_for_other_processes_only_if_they_can_help(seconds: float, size: int, waits: bool) -> None:
+@pytest.mark.parametrize(("seconds", "size", "rests"), [(0.002, 3, True), (0.01, 3, False), (0.002, 0, False)])
+def test_further_processes_rest_from_the_start_if_the_steps_are_short(seconds: float, size: int, rests: bool) -> None:
+    """The first step waits for them all the same, because until they join, they may delete or read the results of the first process."""
     lead = Lead(0, 1, Origin(), 0.0, 2, short_seconds=0.005)
-    lead.join(0, short_join(seconds, is_copy=False, size=size), 0.0)
-    assert not lead.machines  # the other process must be connected, or else it would not learn of the end
+    lead.join(0, short_join(0.02, is_copy=False, size=size), 0.0)
     lead.rest({1})
     lead.tick(0.1)
-    assert list(lead.machines) == ([] if waits else [0])
+    assert not lead.machines
     lead.join(1, short_join(seconds, is_copy=True, size=size), 0.2)
-    assert list(lead.machines) == ([0, 1] if waits else [0])
-    assert isinstance(lead.outbox[-1][1], Welcome if waits else Rest)
+    assert list(lead.machines) == ([0] if rests else [0, 1])
+    assert isinstance(dict(lead.outbox)[1], Rest if rests else Welcome)
+
+
+@pytest.mark.parametrize("slow", [0.03, 0.045, 0.1])
+def test_a_machine_that_is_too_slow_for_one_sample_does_not_stop_the_others_again_and_again(slow: float) -> None:
+    cluster = Cluster([0.001] * 3 + [slow], num_steps=1500)
+    cluster.copy_seconds = 0.5
+    cluster.run(until=200)
+    cluster.check()
+    assert cluster.is_over
+    assert cluster.now < 1.1 * 1500 * 0.022 + 2
 
 
 def test_a_process_that_rests_because_of_short_steps_takes_part_when_they_are_longer() -> None:
