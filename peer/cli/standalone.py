@@ -83,9 +83,8 @@ async def _run(
     with ExitStack() as signals:
         async with open_peer(slot) as host:
             results.prepare(host.task)
-            results.connect(
-                slot.number
-            )  # only now, because a peer with the threads of a tracker could not fork its trainer
+            # Only now, because a peer with the threads of a tracker could not fork its trainer.
+            results.connect(slot.number)
             results.explain_missing_model()
             signals.enter_context(Signals(host.request_stop, lambda: exit_at_once(ExitCode.INTERRUPTED)))
             host.on_start.append(lambda: _announce_training(host, reporter))

@@ -66,8 +66,8 @@ TRAINER_SECONDS = 10.0
 AFTER_ALL_ROUNDS = 1 << 62
 #: If the link to a peer is lost, how long to wait for the record in which that peer announces its exit.
 GOODBYE_SECONDS = 2.0
-#: After its time limit, a peer with an old model checks at this interval whether it has the newest one.
-OLD_MODEL_SECONDS = 0.1
+#: After its time limit, a peer with an old model waits so long until the others end the training, because their clocks differ.
+OLD_MODEL_SECONDS = 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -358,12 +358,12 @@ class Peer:
             self._reach_limit(f"{self.config.max_samples:,} samples are done")
 
     def _reach_time_limit(self) -> None:
-        """End the training. A peer with an old model leaves that to the others, because all peers get the model of the one that ends it."""
-        steps = self.runner.task_steps
+        """End the training. A peer with an old model only ends its own part, because all peers get the model of the one that ends it."""
+        steps, reason = self.runner.task_steps, f"{self.config.max_seconds:g} s are over"
         if steps is not None and steps.is_behind and steps.newer_peer() is not None:
-            self._time_limit = self._loop.call_later(OLD_MODEL_SECONDS, self._reach_time_limit)
+            self._time_limit = self._loop.call_later(OLD_MODEL_SECONDS, self._end, reason)
         else:
-            self._reach_limit(f"{self.config.max_seconds:g} s are over")
+            self._reach_limit(reason)
 
     def _reach_limit(self, reason: str) -> None:
         self.has_reached_limit = True

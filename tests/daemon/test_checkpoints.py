@@ -395,4 +395,4 @@ async def test_a_peer_that_can_not_be_built_stops_its_trainer_and_unlocks_its_ch
         Rig(config(checkpoint=tmp_path)).build()
     close.assert_called_once()
     CheckpointFolder(tmp_path, 0).close()
-    assert kept.traceback, "it refers to the peer, so the garbage collector has not closed anything"
+    del kept  # until here, its traceback has kept the peer from the garbage collector

@@ -35,14 +35,14 @@ class Far:
         return SlowStream(control, SlowNetwork(0.1), shares_uplink=False), frames
 
 
-async def start_resting(**values: object) -> tuple[Machines, Peer, Peer]:
+async def start_resting(earlier: float = 1.0, **values: object) -> tuple[Machines, Peer, Peer]:
     """Start two peers, and wait until the slower peer 0 has missed some steps. Return all peers, the resting one and the active one."""
     machines = Machines(
         algorithm="shared-batch", peers=2, topology="complete", closing="none", straggler=("0=2x",), **values
     )
     machines.network.wiring = Far()
     seconds = machines.config.max_seconds  # the clocks of two peers are never the same
-    resting, active = machines.start(0, max_seconds=seconds and seconds - 1), machines.start(1)
+    resting, active = machines.start(0, max_seconds=seconds and seconds - earlier), machines.start(1)
     while active.runner.master.rounds < resting.runner.master.rounds + 20:
         await asyncio.sleep(0.1)
     assert resting.monitor.rests(0)
@@ -66,12 +66,23 @@ def test_a_resting_peer_that_stops_names_the_peer_with_the_newer_model(is_last: 
 @pytest.mark.parametrize("limit", [{"max_rounds": 80}, {"max_seconds": 20.0}])
 def test_at_a_limit_a_resting_peer_gets_the_newest_model(limit: dict[str, object]) -> None:
     async def scene() -> None:
-        machines, resting, active = await start_resting(**limit)
+        machines, resting, active = await start_resting(1.0, **limit)
         before = active.runner.master.rounds
         await asyncio.gather(*machines.running)
         assert resting.runner.master.rounds == active.runner.master.rounds > before
         assert torch.equal(resting.final_model()[0], active.final_model()[0])
         assert (resting.newer_peer, active.newer_peer) == (None, None)
+
+    run_in_virtual_time(scene())
+
+
+def test_a_resting_peer_keeps_a_time_limit_that_is_much_shorter() -> None:
+    async def scene() -> None:
+        machines, resting, active = await start_resting(985.0, max_seconds=1000.0)
+        await machines.running[0]
+        assert 15 <= resting.seconds() < 23
+        assert (resting.newer_peer, active.stop_reason) == (1, "")
+        await machines.stop()
 
     run_in_virtual_time(scene())
 
