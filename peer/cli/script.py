@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 from enum import Enum
 from pathlib import Path
@@ -13,8 +14,9 @@ from grapevine.cli.options import Certificates, SecretFile, switch
 from grapevine.cluster.addresses import check_address, check_page_ports, free_address
 from grapevine.config import ConfigError
 from grapevine.event_loop import run_loop
+from grapevine.keyring import find_keyring
 from grapevine.session.copies import launch
-from grapevine.session.door import SHORT_SECONDS, SLOTS, ClusterRequest
+from grapevine.session.door import MIN_SHARED_SECONDS, SLOTS, ClusterRequest
 
 PresetName = Enum("PresetName", {"local": "local", "lan": "lan", "wan": "wan"}, type=str)
 Preset = Annotated[
@@ -106,9 +108,10 @@ def run(
         local_steps=local_steps,
         listen=listen,
         seed=None if join else secrets.randbits(32),
-        short_seconds=0.0 if min_peers or local_steps > 1 else SHORT_SECONDS,
+        short_seconds=0.0 if min_peers or local_steps > 1 else MIN_SHARED_SECONDS,
     )
     _check_cluster(request)
+    find_keyring(certificates, secret_file, os.environ)  # the daemon would report an error only at the first step
     _check_script(script, is_module=module)
     raise typer.Exit(run_loop(launch(request, [script, *(arguments or [])], is_module=module, log_dir=log_dir)))
 

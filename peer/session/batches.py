@@ -195,7 +195,8 @@ class Batches:
         return weight
 
     def begin_quick(self, optimizer: object, until: float, *records: Record) -> bool:
-        """After a step: begin `QuickSteps` with these arguments if the next batches allow it. Return whether they do."""
+        """After a step: begin quick steps if the next batches allow it, and return whether they do. For the arguments, see
+        `QuickSteps.begin`."""
         current = self._steps.latest[0] if self._steps.is_regular else None
         if not (isinstance(current, Pass) and self._schedule.stays_whole and (max_batches := current.num_plain()) > 0):
             return False
@@ -469,7 +470,7 @@ class Batches:
             if (current := pass_of(iterator)) is not None and current is self.quick.source:
                 indices = next_index(iterator)
                 if current.requested:
-                    current.draw_plain(indices, iterator._dataset)
+                    current.advance_requested(indices, iterator._dataset)
                 return indices
             current = pass_of(iterator) if self._is_other_loop() else self._starting or pass_of(iterator)
             if current is None:
@@ -491,8 +492,14 @@ class Batches:
 
     def _next(self, read: Method) -> Method:
         def new(iterator: Any) -> Any:
-            if (current := pass_of(iterator)) is None or (current is self.quick.source and self.quick.count_batch()):
+            if (current := pass_of(iterator)) is None:
                 return read(iterator)
+            if current is self.quick.source and self.quick.count_batch():
+                self._reading.add(thread := threading.get_ident())  # as `_read_samples`, but faster
+                try:
+                    return read(iterator)
+                finally:
+                    self._reading.discard(thread)
             if not self._is_own_thread():
                 current.source.is_training, iterator.grapevine_pass = False, None
                 return read(iterator)

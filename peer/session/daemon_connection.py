@@ -39,11 +39,16 @@ class DaemonConnection:
         self._vectors: dict[int, int] = {}  # address of a vector -> its number
         self._has_rested = False
         self._is_far_behind = False  # it rests behind a slow link, and has not got a state since
-        self._joined: Joined | None = None
+        self._joined: Joined | ClusterError | None = None
 
     def join(self) -> Joined:
         """Wait until the daemon has joined the cluster. Raises ClusterError."""
-        self._joined = self._joined or self._join()
+        try:
+            self._joined = self._joined or self._join()
+        except ClusterError as error:
+            self._joined = error
+        if isinstance(self._joined, ClusterError):
+            raise self._joined
         return self._joined
 
     def _join(self) -> Joined:
@@ -68,6 +73,8 @@ class DaemonConnection:
 
     def finish(self, save: Callable[[], object]) -> None:
         """End the training of all machines. save: sends the final state, which others may need."""
+        if self._joined is None:  # the loop has made no step
+            return
         self.send(channel.Finish())
         with suppress(EOFError, OSError, ValueError):
             while not isinstance(message := channel.receive(self._connection), channel.Left):

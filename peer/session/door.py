@@ -16,8 +16,9 @@ from grapevine.loop.channel import Enter, receive, send_at_once
 
 #: The largest number of machines in a cluster of scripts.
 SLOTS: Final = 32
-#: A sum between processes takes about half as long as this. So processes that the user has not asked to wait for share no shorter steps.
-SHORT_SECONDS: Final = 0.005
+#: The processes of `--local` share no steps that are shorter than this, because a sum takes about half as long. `--min-peers` makes them
+#: try it.
+MIN_SHARED_SECONDS: Final = 0.005
 
 
 class ClusterRequest(NamedTuple):

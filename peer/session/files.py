@@ -39,9 +39,11 @@ CHECKPOINTS: Final = (".ckpt", ".pt", ".pth", ".safetensors")
 
 
 class OwnFiles:
-    """Redirects the files that this process writes. folder: an empty folder for them. has_begun: returns whether the training has begun."""
+    """Redirects the files that this process writes. folder: an empty folder for them. has_begun: returns whether the training has begun.
+    is_late: returns whether the first copy trains already, so that the files which this one wants to delete may be new results."""
 
-    def __init__(self, folder: Path, has_begun: Callable[[], bool]) -> None:
+    def __init__(self, folder: Path, has_begun: Callable[[], bool], is_late: Callable[[], bool]) -> None:
+        self._is_late = is_late
         self._folder = folder
         self._has_begun = has_begun
         self._numbers = count()
@@ -113,7 +115,7 @@ class OwnFiles:
                     unused, self._written[moved] = self._written.get(moved), file
                 if unused is not None:
                     _delete(unused)
-            if own or ("dir_fd" not in options and self._has_begun() and self._is_result(source)):
+            if own or ("dir_fd" not in options and (self._has_begun() or self._is_late()) and self._is_result(source)):
                 return
             if target and self._has_begun() and self._is_result(target[0]) and os.path.isfile(source):
                 self._copy(source, target[0])  # a temporary file becomes a result
@@ -242,14 +244,14 @@ def place_of_model(written: Sequence[Path]) -> Path | None:
 
 
 @contextmanager
-def own_files(folder: Path, has_begun: Callable[[], bool]) -> Iterator[OwnFiles]:
-    """Redirect the files that this process writes inside a `with` block. folder, has_begun: as in `OwnFiles`.
+def own_files(folder: Path, has_begun: Callable[[], bool], is_late: Callable[[], bool]) -> Iterator[OwnFiles]:
+    """Redirect the files that this process writes inside a `with` block. The arguments are those of `OwnFiles`.
 
     Call `begin` of the result at the first step."""
     import safetensors.torch as safetensors
 
     with ExitStack() as stack:
-        files = OwnFiles(folder, has_begun)
+        files = OwnFiles(folder, has_begun, is_late)
         for owner, name, make in (
             (torch, "save", files.write),
             (safetensors, "save_file", files.write),

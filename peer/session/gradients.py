@@ -96,7 +96,7 @@ class Gradients:
     """Replaces the gradients of a script by the mean over all machines.
 
     adder: the connection to the other machines. weight: returns the number of samples in the gradient; called once for each sum.
-    warn: as in `Losses`.
+    warn: as in `Losses`. quick: the steps that are only counted, between `suspend` and `resume`.
 
     Attributes that the owner can set:
     on_step: called with the optimizer after each step. Steps that GradScaler skips do not count, nor does a step inside another one.
@@ -107,12 +107,15 @@ class Gradients:
     whole_loss: the loss of the last whole batch, in several numbers if the step has accumulated batches.
     is_alone: called with the weight of a gradient, a function for its kind, and whether it is the last sum before the steps. Returns
     whether this machine makes the step without the others. Then nothing is done, so that short steps stay short.
-    quick: the steps that are only counted, between `suspend` and `resume`.
     on_refusal: called with a sentence when the script creates an optimizer whose gradients can't be added up. From then on, there are no
     sums. So the script must compute whole batches itself."""
 
     def __init__(
-        self, adder: Adder, weight: Callable[[], float], warn: Callable[[str], object] = lambda _: None
+        self,
+        adder: Adder,
+        weight: Callable[[], float],
+        warn: Callable[[str], object] = lambda _: None,
+        quick: QuickSteps | None = None,
     ) -> None:
         self.on_step: Callable[[Optimizer], object] = lambda _: None
         self.is_whole_process = False
@@ -123,7 +126,7 @@ class Gradients:
         self.loss: float | None = None
         self.whole_loss: Sequence[float | Tensor] = ()
         self.refusal: str | None = None
-        self.quick = QuickSteps()
+        self.quick = quick or QuickSteps()
         self._adder = adder
         self._weight = weight
         self._trained: WeakKeyDictionary[Optimizer, _Trained] = WeakKeyDictionary()
@@ -175,6 +178,10 @@ class Gradients:
     def register(self, optimizer: Optimizer) -> None:
         """Add an optimizer to the list. This is necessary only for those that were created before `active`."""
         self._find(optimizer)
+
+    def may_suspend(self, optimizer: Optimizer) -> bool:
+        """Return whether `resume` would find out again when the gradients of this optimizer are new."""
+        return len(self.optimizers) == 1 and not self._trained[optimizer].is_by_hand
 
     def suspend(self, optimizer: Optimizer) -> None:
         """Stop watching the gradients of this optimizer, because quick steps have begun."""
@@ -248,11 +255,11 @@ class Gradients:
 
         @wraps(method)
         def new(scaler: GradScaler, optimizer: Optimizer, *args: Any, **options: Any) -> Any:
-            if self.quick.source is not None:
-                self.quick.may_skip_step()
-            elif scaler.is_enabled():
+            if self.quick.source is None and scaler.is_enabled():
                 self._scalers.setdefault(scaler)
                 self._add_up_if_new(optimizer, self._find(optimizer), scaler.get_scale)
+            elif method.__name__ == "step":
+                self.quick.may_skip_step()
             return method(scaler, optimizer, *args, **options)
 
         return new

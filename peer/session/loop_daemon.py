@@ -14,6 +14,7 @@ import secrets
 import signal
 import sys
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import cached_property, partial
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -29,7 +30,7 @@ from grapevine.config import SCRIPT, Config, ConfigError
 from grapevine.daemon.loop_link import LoopLink
 from grapevine.daemon.peer import BoundPorts, Peer
 from grapevine.daemon.peer_parts import Parts, identity
-from grapevine.daemon.stepping import Stepping
+from grapevine.daemon.stepping import FINAL_SECONDS, Stepping
 from grapevine.event_loop import run_loop
 from grapevine.exit_codes import ExitCode, Fatal
 from grapevine.gossip.algorithm import PeerState
@@ -62,6 +63,7 @@ class Session:
         self._stopped = stopped or asyncio.Event()
         self._neighbors: dict[int, Stepping] = {}
         self._first_listens = asyncio.Event()
+        self._arrived = [asyncio.Event() for _ in range(request.num_loops)]  # a loop has joined, or never will
 
     @cached_property
     def search(self) -> SlotSearch:
@@ -87,14 +89,23 @@ class Session:
             loop = LoopLink(number, await connection, lambda _: None)
             loop.send(DaemonFailed(str(error), int(error.code if isinstance(error, Fatal) else ExitCode.CONFIG)))
             loop.close()
+        finally:
+            self._arrived[number].set()
 
     async def _serve(self, number: int, connection: asyncio.Future[Connection], slot: Slot) -> None:
         """Run the peer until its loop has ended."""
         leaving: list[asyncio.Future[None]] = []
 
-        def finished(has_ended: bool) -> None:
+        async def leave(has_ended: bool) -> None:
+            # A loop that finds no cluster would begin a new one.
+            with suppress(TimeoutError):
+                async with asyncio.timeout(FINAL_SECONDS):
+                    for arrived in () if number else self._arrived:
+                        await arrived.wait()
             if has_ended:
-                leaving.append(asyncio.ensure_future(_leave(host, loop)))
+                await loop.stepping.wait_until_needless()
+                loop.send(Left())
+                host.request_stop("the training loop has ended", is_complete=True)
             elif loop.is_complete:
                 host.request_stop("the training is complete", is_complete=True)
             elif loop.was_interrupted or self._stopped.is_set():
@@ -102,7 +113,9 @@ class Session:
             else:
                 host.request_stop("the training loop has ended with an error, or was killed", has_failed=True)
 
-        loop = LoopLink(slot.number, await connection, finished)
+        loop = LoopLink(
+            slot.number, await connection, lambda has_ended: leaving.append(asyncio.ensure_future(leave(has_ended)))
+        )
 
         async def listening(bound: BoundPorts) -> Mapping[int, str]:
             self._first_listens.set()
@@ -125,6 +138,7 @@ class Session:
             port, num_others = host.bound.metrics_port, host.num_ready() - 1
             page = page_address(slot.config.listen, port, slot.keyring) if port > 0 else ""
             self.joined.add(number)
+            self._arrived[number].set()
             seed = int(slot.config.run.rpartition("-")[2], 16)  # all machines of the run have this number
             loop.send(Joined(seed, slot.number, num_others, slot.address(host.bound.address), page))
             loop.run()
@@ -145,13 +159,6 @@ def _report_others(host: Peer, loop: LoopLink, before: int) -> None:
         loop.send(Others(now))
     if host.state in ("starting", "ready", "training"):
         asyncio.get_running_loop().call_later(COUNT_SECONDS, _report_others, host, loop, now)
-
-
-async def _leave(host: Peer, loop: LoopLink) -> None:
-    """Leave the cluster after the loop has ended normally, when no other machine needs its final state any more."""
-    await loop.stepping.wait_until_needless()
-    loop.send(Left())
-    host.request_stop("the training loop has ended", is_complete=True)
 
 
 def make_parts(loop: LoopLink, config: Config, peer: int, notify: Callable[[ChunkEvent], None]) -> Parts:

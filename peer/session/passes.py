@@ -215,8 +215,8 @@ class Pass(Progress):
             return 0
         return (self.length or 0) - self.num_requested - 1
 
-    def draw_plain(self, indices: Any, dataset: Any) -> None:
-        """Record that worker processes load such a batch in advance, and have finished an earlier one."""
+    def advance_requested(self, indices: Any, dataset: Any) -> None:
+        """Turn the oldest batch that worker processes have loaded in advance into the newest one, which has these indices."""
         batch = self.requested.popleft()
         batch.index, batch.digest = batch.index + len(self.requested) + 1, digest_of(indices, dataset)
         self.requested.append(batch)

@@ -93,6 +93,7 @@ class Cluster:
         self._pid = os.getpid()
         self._patches = ExitStack()
         self.on_first_step: Callable[[], object] = lambda: None
+        self.on_begin: Callable[[], object] = lambda: None  # called when the loop goes on after it has joined
         self._has_begun = self._takes_part = self._has_ended = self._must_save = False
         self._num_sums = self._num_small = 0
         # Before the loop joins: the kind of the last gradient, the size of the largest one, and the steps of each optimizer.
@@ -111,8 +112,8 @@ class Cluster:
         self._computes_since = time.monotonic()
         self._daemon = DaemonConnection(connection, self._continue_alone)
         self.batches = Batches(self._daemon.join().seed if seed is None else seed, self._begin, are_whole=whole_batches)
-        self.gradients = Gradients(self, self._weight, print_notice)
-        self.gradients.on_step, self.gradients.quick = self._after_step, self.batches.quick
+        self.gradients = Gradients(self, self._weight, print_notice, self.batches.quick)
+        self.gradients.on_step = self._after_step
         self.gradients.agreement = Agreement(
             lambda: 0.0 if whole_batches else self.batches.digest / 2**32, print_notice
         )
@@ -342,7 +343,7 @@ class Cluster:
     def _begin_quick(self, optimizer: Optimizer) -> None:
         """Only count the next steps alone, if they are short."""
         (num_steps, _, seconds), left = self._alone, self._alone_until - time.monotonic()
-        if not num_steps or MIN_QUICK_STEPS * seconds > num_steps * left or len(self.gradients.optimizers) > 1:
+        if not num_steps or MIN_QUICK_STEPS * seconds > num_steps * left or not self.gradients.may_suspend(optimizer):
             return
 
         def record(_: int, count: int) -> None:
@@ -512,6 +513,7 @@ class Cluster:
                     self._end(has_model)
                     break
         self._takes_part = self._daemon.can_go_on = True
+        self.on_begin()
         if self._local is not None:
             self._local.begin()
         self._computes_since = time.monotonic()

@@ -22,6 +22,7 @@ class Training:
     """folder: contains what this copy writes."""
 
     has_begun = False
+    is_late = False
     files: OwnFiles
     folder: Path
 
@@ -36,12 +37,20 @@ def training(
         Path(name).write_text("first\n")
     training = Training()
     training.folder = tmp_path_factory.mktemp("own")
-    with own_files(training.folder, lambda: training.has_begun) as training.files:
+    with own_files(training.folder, lambda: training.has_begun, lambda: training.is_late) as training.files:
         yield training
 
 
 def names(folder: Path) -> list[str]:
     return sorted(path.name for path in folder.iterdir())
+
+
+def test_a_late_copy_does_not_delete_the_results_of_the_first_one(training: Training, tmp_path: Path) -> None:
+    """Scripts often begin by deleting the checkpoints of an earlier run."""
+    os.remove("old.pt")
+    training.is_late = True
+    os.remove("best.pt")
+    assert names(tmp_path) == ["best.pt", "log.csv"]
 
 
 def test_only_the_first_copy_writes_results(training: Training, tmp_path: Path) -> None:

@@ -55,6 +55,19 @@ class Daemon:
                     self.answers.append(channel.Summed(total, share, 0, not self.states))
 
 
+class Nested:
+    """A data set that reads another loader."""
+
+    def __init__(self, data: torch.Tensor) -> None:
+        self._data = data
+
+    def __len__(self) -> int:
+        return len(self._data)
+
+    def __getitem__(self, index: int) -> Any:
+        return next(iter(DataLoader(cast(Any, self._data[index:]))))[0]
+
+
 def train(monkeypatch: pytest.MonkeyPatch, kind: str, *, is_quick: bool) -> tuple[list[object], int]:
     """Return everything that the script and the daemon see, and the number of steps that were only counted."""
     daemon, clock = Daemon(), [1.0]
@@ -65,7 +78,9 @@ def train(monkeypatch: pytest.MonkeyPatch, kind: str, *, is_quick: bool) -> tupl
     monkeypatch.setattr(shared_loop, "MIN_QUICK_STEPS", 8 if is_quick else math.inf)
     torch.manual_seed(0)
     data, model = torch.rand(BATCH * NUM_BATCHES - 1, 3), torch.nn.Linear(3, 1)
-    loader = DataLoader(cast(Any, data), BATCH, shuffle=True, num_workers=2 * (kind == "workers"))
+    loader = DataLoader(
+        cast(Any, Nested(data) if kind == "nested" else data), BATCH, shuffle=True, num_workers=2 * (kind == "workers")
+    )
     seen: list[object] = []
     num_quick = 0
     with Cluster(Mock()) as cluster:
@@ -76,14 +91,22 @@ def train(monkeypatch: pytest.MonkeyPatch, kind: str, *, is_quick: bool) -> tupl
             for number, batch in enumerate(loader):
                 is_odd = number in (10, 30) and not epoch
                 loss = (model(batch) - 1).square().mean() * (math.inf if is_odd and kind == "scaler" else 1)
-                scaler.scale(loss).backward()
+                if kind == "by hand":
+                    if model.weight.grad is None:
+                        model.weight.grad = torch.zeros_like(model.weight)
+                    model.weight.grad.copy_(torch.autograd.grad(loss, model.weight)[0])
+                else:
+                    scaler.scale(loss).backward()
                 if is_odd and kind == "accumulation":
                     continue
                 scaler.unscale_(optimizer)
                 torch.nn.utils.clip_grad_norm_(model.parameters(), 0.5)
+                if number == 40 and kind == "scaler":
+                    with torch.no_grad():
+                        seen.append([len(each) for each in DataLoader(cast(Any, data), 100)])
                 scaler.step(optimizer)
                 scaler.update()
-                optimizer.zero_grad()
+                optimizer.zero_grad(set_to_none=kind != "by hand")
                 clock[0] += STEP_SECONDS
                 num_quick += cluster.batches.quick.num_steps > 0
                 seen.append((batch.tolist(), cluster.steps, cluster.batches.digest if daemon.states else 0))
@@ -99,10 +122,12 @@ def train(monkeypatch: pytest.MonkeyPatch, kind: str, *, is_quick: bool) -> tupl
 
 
 @pytest.mark.filterwarnings("ignore:This DataLoader will create")
-@pytest.mark.parametrize("kind", ["plain", "workers", "evaluation", "break", "accumulation", "scaler"])
+@pytest.mark.parametrize(
+    "kind", ["plain", "workers", "evaluation", "break", "accumulation", "scaler", "nested", "by hand"]
+)
 def test_quick_steps_change_nothing(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     expected, num_quick = train(monkeypatch, kind, is_quick=False)
     assert num_quick == 0
     found, num_quick = train(monkeypatch, kind, is_quick=True)
-    assert num_quick >= (10 if kind == "break" else JOINS_AFTER / 2)
+    assert num_quick >= {"break": 10, "by hand": 0}.get(kind, JOINS_AFTER / 2)
     assert found == expected

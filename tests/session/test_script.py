@@ -11,9 +11,10 @@ from unittest.mock import Mock
 
 import pytest
 
+from grapevine.loop import channel
 from grapevine.loop.channel import VARIABLE, Joined
 from grapevine.session import script_process as script
-from grapevine.session.daemon_connection import DaemonConnection
+from grapevine.session.daemon_connection import ClusterError, DaemonConnection
 from grapevine.session.own_batches import num_samples
 from grapevine.session.shared_loop import Cluster
 
@@ -118,3 +119,15 @@ def test_the_mean_of_an_epoch_without_data_is_no_error(
     assert ("Traceback" in capsys.readouterr().err) == bool(code)
     with nullcontext() if code == 0 else pytest.raises((OSError, ZeroDivisionError)), cluster:  # as in `grapevine.join`
         eval(line, {"losses": []})
+
+
+def test_a_loop_with_a_seed_needs_its_daemon_only_at_the_first_step(monkeypatch: pytest.MonkeyPatch) -> None:
+    """If the daemon has failed, a loop that catches the error gets the same one again."""
+    receive = Mock(side_effect=[channel.DaemonFailed("no port", 2), EOFError])
+    monkeypatch.setattr(channel, "receive", receive)
+    Cluster(Mock(), seed=7).close()
+    receive.assert_not_called()
+    cluster = Cluster(Mock(), seed=7)
+    for _ in range(2):
+        with pytest.raises(ClusterError, match="no port"):
+            cluster.allocate(1)

@@ -58,7 +58,9 @@ def check(folder: Path, script: str) -> None:
     shutil.copy(Path(digits.__file__).with_name("digits.npz"), folder)
     path = str(SCRIPTS / f"{script}.py")
     alone = result(output(folder, sys.executable, path))
-    output(folder, *GRAPEVINE, "run", "--local", "2", "--metrics-port", "-1", "--log-dir", "logs", path)
+    output(
+        folder, *GRAPEVINE, "run", "--local", "2", "--min-peers", "2", "--metrics-port", "-1", "--log-dir", "logs", path
+    )
     logs = [(folder / "logs" / f"peer-{copy}.log").read_text() for copy in range(2)]
     if re.search(RESULT, logs[1], re.MULTILINE):  # a process that rests at the end exits without the final model
         assert result(logs[0]) == pytest.approx(result(logs[1]), rel=1e-3)
