@@ -135,6 +135,11 @@ class Batches:
         return max(running, default=self._steps.next_number)
 
     @property
+    def is_ahead(self) -> bool:
+        """Whether the loader or a framework has fetched batches that no step has used yet."""
+        return self.num_fetched > self._steps.next_number or self._steps.has_divided_batch
+
+    @property
     def num_samples(self) -> int:
         """How many samples this machine has computed."""
         return self._steps.num_samples

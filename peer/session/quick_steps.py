@@ -48,7 +48,7 @@ class QuickSteps:
         if optimizer is self._optimizer and (
             self.num_steps < self._num_batches or self.num_steps == self._num_scaled > 0
         ):
-            self.num_steps = self._num_batches
+            self.num_steps, self._num_scaled = self._num_batches, 0
             return True
         self.end()
         return False

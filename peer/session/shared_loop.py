@@ -285,7 +285,9 @@ class Cluster:
         computed: how many seconds this machine has computed since the last exchange."""
         if not self.is_connected:
             return None
-        contribution = contribution._replace(has_own_batch=self.batches.problem is not None, num_made=self._num_sums)
+        contribution = contribution._replace(
+            has_own_batch=self.batches.problem is not None, num_made=self._num_sums, is_ahead=self.batches.is_ahead
+        )
         memory, samples = self._daemon.number_of(vector), contribution.weight
         num_fetched, alone, self._alone, self._alone_until = self.batches.num_fetched, self._alone, Alone(), 0.0
         loss = self.gradients.loss if self._loss is None else self._loss
@@ -310,6 +312,8 @@ class Cluster:
                 self._local.add(weight, self.batches.num_whole)
         self._num_sums += is_alone
         if is_alone and not self.gradients.is_in_step:
+            if self._local is None:  # a machine that has left can have parts of batches that were fetched in advance
+                self.pace.num_missing += max(self.batches.num_whole - weight, 0.0)
             self.pace.add(0.0, weight, weight if self._local is None else max(weight, self.batches.num_whole))
         return is_alone
 

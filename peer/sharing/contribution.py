@@ -26,7 +26,8 @@ class Contribution(NamedTuple):
     num_made: how many gradients the script has computed. A script that has missed steps is behind in its learning-rate schedule, so the
     settings of the one with the most gradients apply.
     last_kind: if the script adds up the gradients of several optimizers before their steps, the number of the last one. Only after this
-    one can a state be copied."""
+    one can a state be copied.
+    is_ahead: whether the loop has fetched its parts of further batches already."""
 
     kind: str
     weight: Amount
@@ -37,6 +38,7 @@ class Contribution(NamedTuple):
     has_own_batch: bool = False
     num_made: Number = 0
     last_kind: str = ""
+    is_ahead: bool = False
 
 
 def optimizer_of(kind: str) -> str:

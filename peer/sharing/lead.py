@@ -84,12 +84,12 @@ class Machine:
     """What the lead knows about one machine. is_awaited: whether a step waits for its gradient. missed: how many steps it is
     behind. num_late: how many of its last gradients came too late, or delayed a step with one sample or none.
     num_empty: how many steps it has made without a sample. is_in_step: its next gradient is that of a further optimizer, and
-    needs no computation."""
+    needs no computation. was_late: its last gradient with samples came too late."""
 
     def __init__(self, *, is_awaited: bool) -> None:
         self.is_awaited = is_awaited
         self.missed = self.num_late = self.num_empty = 0
-        self.is_in_step = False
+        self.is_in_step = self.was_late = False
 
 
 def weighted_mean(vectors: Mapping[int, Tensor], weights: Mapping[int, float], out: Tensor) -> None:
@@ -160,6 +160,7 @@ class Lead:
         self._closed_at = now
         self._resting: set[int] = set()
         self._woken: set[int] = set()  # machines that have rested, and join again
+        self._leaving: tuple[int, ...] = ()  # machines that will rest when they have used the batches that they have
         self._copies: set[int] = set()
         self._held: dict[int, float] = {}  # machines for which the steps wait, and until when
         self._was_held: set[int] = set()  # machines for which steps have waited since their last gradient
@@ -211,7 +212,7 @@ class Lead:
             self._woken.add(slot)
         if join.is_copy:
             self._copies.add(slot)
-        if join.whole_seconds:
+        if join.whole_seconds and slot not in self._woken & self._team.alone_seconds.keys():
             self._team.alone_seconds[slot] = join.whole_seconds
         if self._closing is not None and slot in self._closing.weights.keys() - self._have:
             self._repeat(slot, now)  # it has left the cluster for a moment, and will not report its sum
@@ -259,16 +260,19 @@ class Lead:
         machine = self.machines.get(slot)
         if machine is None:
             return
+        is_late = gradient.step != self.origin.step or self._closing is not None
         if gradient.samples and not machine.is_in_step:
+            if is_late and machine.was_late:  # one late part can be an accident
+                self._speeds.forget(slot)
             self._speeds.add(slot, gradient.samples, gradient.seconds)
-            machine.num_empty = 0
+            machine.num_empty, machine.was_late = 0, is_late
         elif not machine.is_in_step:
             self._measure_again(slot, machine)
         machine.is_in_step = bool(gradient.about.last_kind)
         opened_at = {self.origin.step: self._opened_at, self.origin.step - 1: self._before_at}.get(gradient.step)
         if opened_at is not None:
             self._speeds.add_delay(slot, now - opened_at - gradient.seconds)
-        if gradient.step != self.origin.step or self._closing is not None:
+        if is_late:
             machine.missed = min(machine.missed, self.origin.step - gradient.step)
             machine.num_late += 1
             return
@@ -320,6 +324,8 @@ class Lead:
 
     def _add(self, slot: int, *, is_awaited: bool) -> None:
         if slot not in self.machines:
+            if slot in self._woken:
+                self._speeds.limit(slot, self.machines)
             self.machines[slot] = Machine(is_awaited=is_awaited)
             if slot not in self._woken:
                 self._team.reset()
@@ -478,6 +484,7 @@ class Lead:
                 machine.is_awaited, machine.missed = False, machine.missed + 1
                 if machine.missed > MAX_MISSED:
                     del self.machines[slot]
+                    self._team.reset()
                     self._speeds.forget(slot)
                     # Otherwise it would get a part that is too large again when it returns.
                     if own := self._samples_of(slot):
@@ -607,8 +614,14 @@ class Lead:
         if not present:
             return None
         speeds = self._speeds.of(present)
-        resting = self._choose_team(speeds, now)
-        speeds = {slot: speed for slot, speed in speeds.items() if slot not in resting}
+        leaving = self._leaving or self._choose_team(speeds, now)
+        leaving = tuple(slot for slot in leaving if slot in self.machines and speeds.keys() - leaving)
+        # Their parts of the batches that loaders have fetched in advance would be lost.
+        has_parts = any(
+            gradients[slot].samples and gradients[slot].about.is_ahead for slot in gradients.keys() & leaving
+        )
+        self._leaving, resting = (leaving, ()) if has_parts or self._pending else ((), leaving)
+        speeds = {slot: speed for slot, speed in speeds.items() if slot not in leaving}
         if not resting and self.plan is not None and self.plan.too_far == self.too_far and is_balanced(parts, speeds):
             return None
         first = max(gradient.num_fetched for gradient in gradients.values())
@@ -633,14 +646,17 @@ class Lead:
             or len(everyone := self.machines.keys() | self._resting) == 1
         ):
             return ()
-        computing = max(gradient.seconds for gradient in self._gradients.values())
-        duration = (now - self._opened_at) / (1 + self._num_unseen)
-        size = self._team.add(len(speeds), len(everyone), duration, computing, now, exchanging)
+        # Machines that are always late only cost time. One that was paused has caught up after fewer gradients.
+        late = tuple(slot for slot, machine in self.machines.items() if machine.num_late > 2 * MAX_MISSED)
+        if late and self._may_rest(late):
+            return late
+        if not all(slot in self._gradients for slot in self.machines):
+            return ()  # this step says nothing about the team
+        computing, count = max(gradient.seconds for gradient in self._gradients.values()), 1 + self._num_unseen
+        duration = (now - self._opened_at) / count
+        size = self._team.add(len(speeds), len(everyone), duration, computing, now, exchanging, count)
         if size is None:
-            # Machines that are always late only cost time. One that was paused has caught up after fewer gradients.
-            late = tuple(slot for slot, machine in self.machines.items() if machine.num_late > 2 * MAX_MISSED)
-            is_measured = len(speeds) in self._team.seconds
-            return late if is_measured and speeds.keys() - late and self._may_rest(late) else ()
+            return ()
         if size > len(speeds):
             self.outbox += [(slot, Wake()) for slot in self._resting]
             return ()

@@ -14,6 +14,8 @@ from grapevine.sharing.parts import Share
 
 #: The speed is that of so many steps at most. Medians ignore those with an evaluation.
 MAX_STEPS: Final = 1000
+#: No sentence names a speed that comes from fewer steps.
+MIN_STEPS: Final = 3
 #: The summary names a reason if the gain is below this fraction of the number of machines.
 GOOD: Final = 0.75
 #: The reason is the exchange of gradients if it takes more than this fraction of a step.
@@ -130,7 +132,7 @@ class Pace:
             yield from self._sentences()
 
     def _sentences(self) -> Iterator[str]:
-        if self.num_machines > 1 and self._steps:
+        if self.num_machines > 1 and len(self._steps) >= MIN_STEPS:
             gain = "times as many samples as" if self.is_whole else "times as fast as"
             yield f"{self.num_machines} machines: {self.gain:.1f} {gain} the fastest one alone"
             if reason := self.reason():

@@ -53,6 +53,10 @@ GAIN: Final = 0.95
 RETRY_SECONDS: Final = 15.0
 MAX_RETRY_SECONDS: Final = 60.0
 RETRY_COST: Final = 50.0
+#: They also take part again if the steps have become so many times as long.
+LONGER: Final = 3.0
+#: A machine alone reports many steps at once. At most so many of them count.
+MAX_COUNT: Final = 1000
 #: To copy the state to one machine that has rested costs about as much as so many exchanges of a large vector.
 COPY_COST: Final = 10.0
 
@@ -88,6 +92,11 @@ class Speeds:
 
     def forget(self, machine: int) -> None:
         self._rates.pop(machine, None)
+
+    def limit(self, machine: int, team: Iterable[int]) -> None:
+        """Handle a machine that has rested. It was not faster than the team, but all steps may have become longer since then."""
+        if machine in self._rates and (speeds := self.of(list(team))):
+            self._rates[machine] = deque([min(self.of([machine])[machine], max(speeds.values()))], STEPS_OF_SPEED)
 
     def of(self, machines: Iterable[int]) -> dict[int, float]:
         """Return the speeds of these machines in samples per second. A machine without a measurement gets the mean of the others."""
@@ -167,21 +176,25 @@ class Team:
         return exchanging > max(HOPELESS_SECONDS, HOPELESS * min([self.at_most, *self.alone_seconds.values()]))
 
     def add(
-        self, size: int, num_all: int, seconds: float, computing: float, now: float, exchanging: float = 0.0
+        self,
+        size: int,
+        num_all: int,
+        seconds: float,
+        computing: float,
+        now: float,
+        exchanging: float = 0.0,
+        count: int = 1,
     ) -> int | None:
         """Record a step of a team. Return the size of the next team if it changes now, otherwise None. If it is greater than the present
         one, all machines must take part again.
 
         num_all: the number of machines, including those that rest. seconds: the duration of the step. computing: how long the slowest
-        machine has computed. exchanging: how long an exchange of a large vector takes."""
-        if self._retry_at is not None and now >= self._retry_at:
-            self._pause = min(2 * self._pause, MAX_RETRY_SECONDS)
-            return self._return_to(num_all)
+        machine has computed. exchanging: how long an exchange of a large vector takes. count: for how many such steps this one stands."""
         if self._retry_at is not None:
-            return None
-        self._tried[size] += 1
+            return self._rest(size, num_all, seconds, now)
+        self._tried[size] += count
         self._exchanging = exchanging if size > 1 else self._exchanging
-        self._steps.append((seconds, computing))
+        self._steps += [(seconds, computing)] * min(count, MAX_COUNT)
         if size > 1 and self.is_hopeless(exchanging):
             self.seconds[size], self._before = seconds, size
             self._steps.clear()
@@ -194,6 +207,8 @@ class Team:
         if not is_clear and (len(counted) < num_enough or measured < enough):
             return None
         duration = self.seconds[size] = median(each for each, _ in counted)
+        if size == 1:
+            self._set_alone(duration)
         overhead = 1 - median(each for _, each in counted) / duration
         # a part of a batch can take almost as long as a whole one
         is_slow = duration > USEFUL * alone if self.alone_seconds else overhead > OVERHEAD
@@ -213,6 +228,24 @@ class Team:
             self._retry_at = now + max(self._pause, RETRY_COST * cost)
         self._tried.clear()
         return None
+
+    def _rest(self, size: int, num_all: int, seconds: float, now: float) -> int | None:
+        """Record a step while some machines rest. Return the number of all machines if they must try it together again."""
+        assert self._retry_at is not None
+        self._steps = [*self._steps[1 - STEPS_OF_SPEED :], (seconds, 0.0)]
+        before, duration = self.seconds.get(size, math.inf), min(self._steps)[0]
+        has_changed = len(self._steps) == STEPS_OF_SPEED and duration > LONGER * before
+        if has_changed and size == 1:
+            self._set_alone(duration)
+        if now < self._retry_at and not has_changed:
+            return None
+        self._pause = min(2 * self._pause, MAX_RETRY_SECONDS)
+        return self._return_to(num_all)
+
+    def _set_alone(self, seconds: float) -> None:
+        """Correct `alone_seconds`, because the fastest machine needs so long now."""
+        fastest = min(self.alone_seconds.values(), default=0.0)
+        self.alone_seconds = {machine: old * seconds / fastest for machine, old in self.alone_seconds.items()}
 
     def _return_to(self, size: int) -> int:
         """Let more machines take part again. A team that was slower is not tried again before the next retry."""

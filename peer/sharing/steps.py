@@ -203,6 +203,8 @@ class Steps:
         if self._is_copying or self._has_copy:
             self._load()
         elif self._kept:
+            if gradient.samples and self.is_member and not self.has_ended:  # so that the next parts are smaller
+                self._to_lead(gradient._replace(vector=None), now)
             self._deliver(self._kept.popleft(), now)
         elif self.has_ended:
             self._finish_if_due()

@@ -129,6 +129,7 @@ class Machine:
         if done.vector is not None:
             self.x = self.x - 0.1 * done.vector
         self.step += 1
+        self._cluster.weights[done.before.step] = done.sum.weight
 
     def _donate(self, machines: tuple[int, ...]) -> None:
         for slot in machines:
@@ -166,6 +167,7 @@ class Cluster:
     ) -> None:
         self.num_elements, self.rates, self.num_sums = num_elements, dict[int, float](), 0
         self.exchange_seconds = exchange_seconds
+        self.weights: dict[int, float] = {}  # the samples in each step
         self.min_samples = 1  # a smaller part takes as long
         self.num_copies, self.copy_seconds = 0, 10 * latency
         self.busy_until = 0.0  # until then, messages wait behind the bytes of large vectors

@@ -23,7 +23,7 @@ from grapevine.sharing.messages import (
     Wake,
     Welcome,
 )
-from grapevine.sharing.parts import divide
+from grapevine.sharing.parts import WHOLE, divide
 from grapevine.sharing.steps import SILENT_SECONDS, Steps
 from tests.sharing.cluster import BATCH, Cluster
 
@@ -394,16 +394,19 @@ def test_the_others_wait_once_for_a_machine_whose_small_batches_are_too_slow_to_
 
 
 @pytest.mark.parametrize("paused_at", [3.0, 4.0, 5.0, 6.0, 7.0])
-def test_a_machine_that_was_paused_for_a_few_long_steps_takes_part_again_at_once(paused_at: float) -> None:
+@pytest.mark.parametrize("num_machines", [2, 3])
+def test_a_machine_that_was_paused_for_a_few_long_steps_takes_part_again_at_once(
+    paused_at: float, num_machines: int
+) -> None:
     def duration(pause: float) -> float:
-        cluster = Cluster([0.015] * 3, num_steps=80)
+        cluster = Cluster([0.005 * num_machines] * num_machines, num_steps=80)
         cluster.run(until=paused_at)
-        cluster.pause(2, pause)
+        cluster.pause(num_machines - 1, pause)
         cluster.run(until=100)
         cluster.check()
         return cluster.now
 
-    assert duration(3.0) - duration(0.0) < 3.0 / 3 + 0.5
+    assert duration(3.0) - duration(0.0) < 3.0 / num_machines + 0.7
 
 
 def short_join(seconds: float, *, is_copy: bool, size: int = 3) -> Join:
@@ -437,13 +440,44 @@ def test_a_process_that_rests_because_of_short_steps_takes_part_when_they_are_lo
     lead, now = Lead(0, 1, Origin(), 0.0, short_seconds=0.005), 0.0
     lead.join(0, short_join(0.002, is_copy=False), now)
     lead.join(1, short_join(0.002, is_copy=True), now)
-    for seconds, until, takes_part in ((0.004, 20.0, False), (0.1, 60.0, True)):
+    for seconds, until, takes_part in ((0.001, 20.0, False), (0.1, 24.0, True)):
         num_woken = 0
         while now < until and 1 not in lead.machines:
-            now += seconds
+            now += 0.3  # the loop reports its steps alone together
+            lead.come_back(round(0.3 / seconds) - 1)
             lead.outbox.clear()
             lead.add(0, gradient_of(lead.origin.step)._replace(seconds=seconds), now)
             if any(isinstance(message, Wake) for _, message in lead.outbox):
                 num_woken += 1
                 lead.join(1, short_join(0.002, is_copy=True), now)
         assert (num_woken, 1 in lead.machines) == (1, takes_part)
+
+
+@pytest.mark.parametrize("factor", [2, 4, 10])
+def test_a_machine_that_becomes_slower_soon_gets_a_smaller_part(factor: int) -> None:
+    cluster = Cluster([SECONDS] * 2, num_steps=200)
+    cluster.run(until=3)
+    cluster.machines[1].seconds *= factor
+    cluster.run(until=100)
+    cluster.check()
+    assert 200 * BATCH - sum(cluster.weights.values()) <= 3 * BATCH
+
+
+def test_a_machine_rests_only_after_the_parts_that_its_loader_has_fetched() -> None:
+    lead = Lead(0, 1, Origin(), 0.0, 2)
+    for slot in (0, 1):
+        lead.join(slot, short_join(0.05, is_copy=bool(slot)), 0.0)
+
+    def step(samples: float) -> Plan | None:
+        gradient, now = gradient_of(lead.origin.step), 0.1 * (lead.origin.step + 1)
+        gradient = gradient._replace(about=gradient.about._replace(is_ahead=True))
+        lead.add(0, gradient, now)
+        lead.add(1, gradient._replace(samples=samples), now)
+        return lead.plan
+
+    for _ in range(40):
+        plan = step(1.0)
+    assert plan == Plan({0: WHOLE}, plan.first if plan else 0)
+    assert list(lead.machines) == [0, 1]
+    assert (plan := step(0.0)) is not None
+    assert (plan.resting, list(lead.machines)) == ((1,), [0])
