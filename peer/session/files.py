@@ -40,10 +40,10 @@ CHECKPOINTS: Final = (".ckpt", ".pt", ".pth", ".safetensors")
 
 class OwnFiles:
     """Redirects the files that this process writes. folder: an empty folder for them. has_begun: returns whether the training has begun.
-    is_late: returns whether the first copy trains already, so that the files which this one wants to delete may be new results."""
+    since: when the copies were started."""
 
-    def __init__(self, folder: Path, has_begun: Callable[[], bool], is_late: Callable[[], bool]) -> None:
-        self._is_late = is_late
+    def __init__(self, folder: Path, has_begun: Callable[[], bool], since: float) -> None:
+        self._since = since
         self._folder = folder
         self._has_begun = has_begun
         self._numbers = count()
@@ -103,6 +103,7 @@ class OwnFiles:
     def change(self, old: Method) -> Method:
         """Return a new version of a function that moves or deletes a file or folder. The first copy of the script does this with the common
         ones."""
+        is_deleting = old.__name__ not in ("rename", "replace")
 
         @wraps(old)
         def new(source: Any, *target: Any, **options: Any) -> None:
@@ -115,7 +116,9 @@ class OwnFiles:
                     unused, self._written[moved] = self._written.get(moved), file
                 if unused is not None:
                     _delete(unused)
-            if own or ("dir_fd" not in options and (self._has_begun() or self._is_late()) and self._is_result(source)):
+            # Scripts often begin by deleting old results. The first copy may have done so already, and created new ones.
+            is_kept = self._has_begun() or (is_deleting and self._is_new(source))
+            if own or ("dir_fd" not in options and is_kept and self._is_result(source)):
                 return
             if target and self._has_begun() and self._is_result(target[0]) and os.path.isfile(source):
                 self._copy(source, target[0])  # a temporary file becomes a result
@@ -136,6 +139,11 @@ class OwnFiles:
                 self._copy(own, target)
 
         return _by_position(new, "src", "dst")
+
+    def _is_new(self, path: Any) -> bool:
+        with suppress(OSError):
+            return _is_path(path) and os.lstat(path).st_mtime >= self._since
+        return False
 
     def _copy(self, source: Any, target: Any) -> Path:
         """Copy a file to the path of this process for another one, and return this path."""
@@ -244,14 +252,14 @@ def place_of_model(written: Sequence[Path]) -> Path | None:
 
 
 @contextmanager
-def own_files(folder: Path, has_begun: Callable[[], bool], is_late: Callable[[], bool]) -> Iterator[OwnFiles]:
+def own_files(folder: Path, has_begun: Callable[[], bool], since: float) -> Iterator[OwnFiles]:
     """Redirect the files that this process writes inside a `with` block. The arguments are those of `OwnFiles`.
 
     Call `begin` of the result at the first step."""
     import safetensors.torch as safetensors
 
     with ExitStack() as stack:
-        files = OwnFiles(folder, has_begun, is_late)
+        files = OwnFiles(folder, has_begun, since)
         for owner, name, make in (
             (torch, "save", files.write),
             (safetensors, "save_file", files.write),

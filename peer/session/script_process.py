@@ -158,13 +158,8 @@ def main() -> NoReturn:
         cluster.gradients.is_whole_process = True
         cluster.activate()
         has_trained = partial(getattr, cluster, "has_trained")
-        first_trains = Path(folder or "", "first-trains")
-        if writes_for_all:
-            cluster.on_begin = first_trains.touch
         with (
-            own_files(Path(mkdtemp(dir=folder)), has_trained, first_trains.exists)
-            if int(number)
-            else recorded_files() as files,
+            own_files(Path(mkdtemp(dir=folder)), has_trained, started_at) if int(number) else recorded_files() as files,
             common_folders(started_at) if started_at else nullcontext(),
         ):
             if isinstance(files, OwnFiles):

@@ -93,7 +93,6 @@ class Cluster:
         self._pid = os.getpid()
         self._patches = ExitStack()
         self.on_first_step: Callable[[], object] = lambda: None
-        self.on_begin: Callable[[], object] = lambda: None  # called when the loop goes on after it has joined
         self._has_begun = self._takes_part = self._has_ended = self._must_save = False
         self._num_sums = self._num_small = 0
         # Before the loop joins: the kind of the last gradient, the size of the largest one, and the steps of each optimizer.
@@ -517,7 +516,6 @@ class Cluster:
                     self._end(has_model)
                     break
         self._takes_part = self._daemon.can_go_on = True
-        self.on_begin()
         if self._local is not None:
             self._local.begin()
         self._computes_since = time.monotonic()

@@ -22,7 +22,6 @@ class Training:
     """folder: contains what this copy writes."""
 
     has_begun = False
-    is_late = False
     files: OwnFiles
     folder: Path
 
@@ -35,9 +34,10 @@ def training(
     monkeypatch.chdir(tmp_path)
     for name in ("log.csv", "old.pt", "best.pt"):
         Path(name).write_text("first\n")
+        os.utime(name, (0, 0))
     training = Training()
     training.folder = tmp_path_factory.mktemp("own")
-    with own_files(training.folder, lambda: training.has_begun, lambda: training.is_late) as training.files:
+    with own_files(training.folder, lambda: training.has_begun, 1e9) as training.files:
         yield training
 
 
@@ -47,10 +47,12 @@ def names(folder: Path) -> list[str]:
 
 def test_a_late_copy_does_not_delete_the_results_of_the_first_one(training: Training, tmp_path: Path) -> None:
     """Scripts often begin by deleting the checkpoints of an earlier run."""
+    os.utime("best.pt")
+    os.mkdir("new")
     os.remove("old.pt")
-    training.is_late = True
     os.remove("best.pt")
-    assert names(tmp_path) == ["best.pt", "log.csv"]
+    shutil.rmtree("new")
+    assert names(tmp_path) == ["best.pt", "log.csv", "new"]
 
 
 def test_only_the_first_copy_writes_results(training: Training, tmp_path: Path) -> None:

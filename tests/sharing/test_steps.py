@@ -415,7 +415,7 @@ def short_join(seconds: float, *, is_copy: bool, size: int = 3) -> Join:
 
 @pytest.mark.parametrize(("seconds", "size", "rests"), [(0.002, 3, True), (0.01, 3, False), (0.002, 0, False)])
 def test_further_processes_rest_from_the_start_if_the_steps_are_short(seconds: float, size: int, rests: bool) -> None:
-    """The first step waits for them all the same, because until they join, they may delete or read the results of the first process."""
+    """The first step waits for them all the same, because until they join, they may move or read the results of the first process."""
     lead = Lead(0, 1, Origin(), 0.0, 2, short_seconds=0.005)
     lead.join(0, short_join(0.02, is_copy=False, size=size), 0.0)
     lead.rest({1})
