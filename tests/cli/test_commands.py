@@ -261,7 +261,7 @@ def test_errors_have_the_format_of_the_option_log_format(
 
 
 def test_an_unexpected_exception_is_one_json_line(grapevine: Grapevine, monkeypatch: pytest.MonkeyPatch) -> None:
-    def broken(config: object) -> None:
+    def broken(*_: object) -> None:
         raise ZeroDivisionError("a bug")
 
     monkeypatch.setattr("grapevine.cluster.up.check", broken)

@@ -23,7 +23,7 @@ from tests.session.test_finding import find
 from tests.transport.proxy import Proxy
 
 HOME = Path(__file__).parents[2]
-#: An ordinary training script. A step takes 2 ms for each sample, as on an accelerator.
+#: An ordinary training script. A step takes some time for each sample, as on an accelerator.
 SCRIPT = """
 import sys
 import time
@@ -42,7 +42,7 @@ steps = samples = 0
 for epoch in range(4):
     began = time.monotonic()
     for a, b in loader:
-        time.sleep(0.002 * len(a))
+        time.sleep(float(sys.argv[2]) * len(a))
         loss = torch.nn.functional.cross_entropy(model(a), b)
         optimizer.zero_grad()
         loss.backward()
@@ -132,7 +132,9 @@ def started(folder: Path, script: str, *words: str) -> Iterator[subprocess.Popen
 def run(folder: Path, *words: str, copies: int = 1, **variables: str) -> tuple[str, str]:
     """Run the script, and return what it has printed, and the lines of Grapevine."""
     (folder / "train.py").write_text(SCRIPT)
-    command = [sys.executable, "-m", "grapevine", "run", "--local", str(copies), *words, "train.py", "model.pt"]
+    # The steps must be so long that a busy computer makes no copy late.
+    script = ["train.py", "model.pt", "0.008" if copies > 1 else "0"]
+    command = [sys.executable, "-m", "grapevine", "run", "--local", str(copies), *words, *script]
     environment = {**os.environ, "PYTHONPATH": str(HOME), **variables}
     done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=150)
     assert done.returncode == 0, done.stderr
@@ -147,11 +149,11 @@ def numbers(text: str) -> list[float]:
 def test_two_copies_share_the_batches_and_reach_the_same_loss(tmp_path: Path) -> None:
     """The two copies also show that nothing is needed that only Linux has."""
     alone, _ = run(tmp_path)
-    shared, _ = run(tmp_path, copies=2, PYTHONPATH=f"{HOME / 'tests' / 'other_system'}{os.pathsep}{HOME}")
+    shared, notices = run(tmp_path, copies=2, PYTHONPATH=f"{HOME / 'tests' / 'other_system'}{os.pathsep}{HOME}")
     steps, loss, samples, _ = numbers(alone)
     shared_steps, shared_loss, shared_samples, _ = numbers(shared)
     assert shared_steps == steps == 48
-    assert shared_loss == pytest.approx(loss, abs=1e-4)
+    assert shared_loss == pytest.approx(loss, abs=1e-4), notices
     assert shared_samples < 0.85 * samples  # half of them, except before the second copy is ready
 
 
