@@ -61,6 +61,8 @@ HAVE_SECONDS: Final = 0.3
 BEAT_SECONDS: Final = 0.15
 #: If a machine is behind by more steps, it gets no more results. It must copy the state when it returns.
 MAX_MISSED: Final = 8
+#: The same for the only process that writes results. If it skipped steps, their logs and checkpoints would be missing.
+MAX_MISSED_BY_WRITER: Final = 1000
 #: After so many steps with an empty part, a machine gets a small one, to measure its speed again.
 RETRY_STEPS: Final = 200
 #: Each lead has so many numbers for its attempts to add up the gradients of a step.
@@ -178,6 +180,11 @@ class Lead:
         """Whether this machine rests after the last step, so that another one leads."""
         plan = None if self.last is None else self.last.plan
         return plan is not None and self.slot in plan.resting
+
+    def max_missed(self, slot: int) -> int:
+        """Return by how many steps a machine may be behind."""
+        is_writer = slot == self.slot and self.machines.keys() - self._copies == {slot}
+        return MAX_MISSED_BY_WRITER if is_writer else MAX_MISSED
 
     def come_back(self, num_steps: int) -> None:
         """Handle that this machine has made so many steps alone."""
@@ -482,7 +489,7 @@ class Lead:
                     machine.num_late = machine.num_late + 1 if gradient.seconds > DELAYS * usual else 0
             else:
                 machine.is_awaited, machine.missed = False, machine.missed + 1
-                if machine.missed > MAX_MISSED:
+                if machine.missed > self.max_missed(slot):
                     del self.machines[slot]
                     self._team.reset()
                     self._speeds.forget(slot)

@@ -591,7 +591,8 @@ class Steps:
             return
         self._kept.append(done)
         num_bytes = 0 if done.vector is None else done.vector.nbytes
-        if len(self._kept) > MAX_MISSED or len(self._kept) * num_bytes > MAX_KEPT_BYTES:
+        max_missed = MAX_MISSED if self.leading is None else self.leading.max_missed(self.slot)
+        if len(self._kept) > max_missed or len(self._kept) * num_bytes > MAX_KEPT_BYTES:
             self._waits |= self._is_copying or self._is_catching_up
             self._lag_behind()
 

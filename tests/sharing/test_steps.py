@@ -481,3 +481,19 @@ def test_a_machine_rests_only_after_the_parts_that_its_loader_has_fetched() -> N
     assert list(lead.machines) == [0, 1]
     assert (plan := step(0.0)) is not None
     assert (plan.resting, list(lead.machines)) == ((1,), [0])
+
+
+@pytest.mark.parametrize("is_copy", [True, False])
+def test_the_only_process_that_writes_results_skips_no_step_after_a_stall(is_copy: bool) -> None:
+    cluster = Cluster([SECONDS] * 2, num_steps=100)
+    first, second = cluster.machines.values()
+    second.steps = Steps(1, 2, is_copy=is_copy)
+    second.steps.link_up(0, 0.0)
+    cluster.run(until=1)
+    first.seconds *= 50  # only its loop stands still, for one step
+    cluster.run(until=1.1)
+    first.seconds /= 50
+    cluster.run(until=60)
+    cluster.check()
+    assert torch.equal(first.x, second.x)
+    assert (len(first.models) == 100) == is_copy
