@@ -357,11 +357,10 @@ PARTS = {
             Run("2 processes, torch DDP", "lora.py", "ddp", 2),
         ],
         times,
-        repeats=5,
     ),
     "short": Part("small recurrent network, steps of 10 ms", both_ways(SHORT, 2, "1.0"), times, repeats=5),
     "fashion": Part(
-        "the model of examples/fashion.py, steps of 1.5 ms", both_ways(FASHION, 2, "1.0"), times, repeats=7
+        "the model of examples/fashion.py, steps of 1.5 ms", both_ways(FASHION, 2, "1.0"), times, repeats=5
     ),
     "sum": Part(
         "cost of a sum in the process of the script",
