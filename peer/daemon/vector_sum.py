@@ -26,8 +26,8 @@ from grapevine.transport.base import ExchangeHandle, ExchangeKey, LossReason, Tr
 #: An exchange fails after so many seconds, and one more for each of so many bytes.
 EXCHANGE_SECONDS: Final = 60.0
 SLOWEST_BYTES: Final = 1_000_000
-#: If equal exchanges have taken place before, it may be late by `Close.grace`, like a gradient. The time of an exchange varies, so it may
-#: also be late by as long as the longest of the last ones took, and by so many seconds, which TCP needs to repeat a lost packet.
+#: Later exchanges with the same machines fail sooner. The longest of so many last ones counts as usual. An exchange may be late by that
+#: time, by `Close.grace`, or by the time that TCP needs to repeat a lost packet, whichever is longest.
 NUM_LAST: Final = 10
 MIN_LATE_SECONDS: Final = 0.25
 #: Late machines get so many seconds to receive a sum, unless the next one would have to wait for longer than `Close.grace`.
