@@ -123,6 +123,10 @@ class Member:
         """Wait until this peer is connected to all of these peers."""
         await self.recorder.until(lambda: set(peers) <= set(self.transport.linked()))
 
+    async def not_linked_to(self, *peers: int) -> None:
+        """Wait until this peer is connected to none of these peers."""
+        await self.recorder.until(lambda: set(peers).isdisjoint(self.transport.linked()))
+
 
 def identity(peer: int, num_peers: int = 2, **settings: str) -> Identity:
     """Return the identity with which a test peer introduces itself.

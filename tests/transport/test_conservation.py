@@ -45,12 +45,16 @@ async def run_rounds(rig: Rig, members: list[Member], first: int, rounds: int, *
 
 
 async def heal_all(members: list[Member], wiring: FaultyWiring) -> None:
-    """Restore all connections, and wait until the peers have connected again."""
+    """Restore all connections, and wait until the peers have connected again.
+
+    A peer does not notice a cut at once. Until then, its broken link looks like a new one."""
+    others = [without(dict.fromkeys(range(len(members)), ""), i).keys() for i in range(len(members))]
     for i, member in enumerate(members):
-        others = without(dict.fromkeys(range(len(members)), ""), i)
-        for j in others:
+        await member.not_linked_to(*(j for j in others[i] if not wiring.reachable(i, j)))
+    for i, member in enumerate(members):
+        for j in others[i]:
             wiring.heal(i, j)
-        await member.linked_to(*others)
+        await member.linked_to(*others[i])
 
 
 async def run_round(wiring: FaultyWiring, members: list[Member], me: int, k: int) -> dict[int, Outcome]:
@@ -112,14 +116,15 @@ async def test_a_cut_link_causes_at_most_one_different_result() -> None:
     try:
         members = await rig.cluster(3)
         record = await run_rounds(rig, members, 0, ROUNDS, cutting=True)
+        rig.wiring.cut(0, 1)  # the last cut can also come after all exchanges of its round
         await heal_all(members, rig.wiring)
         rig.wiring.drop = 0.0
         after = await run_rounds(rig, members, ROUNDS, 3)
     finally:
         await rig.stop()
-    assert all(outcome.lost is None for outcome in after.values())
+    assert {outcome.lost for outcome in after.values()} == {None}
     different = disagreements(record)
-    assert len(different) <= rig.wiring.counts.cuts
+    assert len(different) < rig.wiring.counts.cuts
     for pair in different:
         assert {outcome.lost for outcome in pair} == {None, LossReason.LINK_DOWN}
     lost = [outcome.lost for outcome in record.values()]
