@@ -8,9 +8,8 @@ Small models travel to the lead, which sends back the mean gradient. Large ones 
 
 from __future__ import annotations
 
-import math
 from collections import Counter, deque
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Mapping
 from statistics import median
 from typing import Final
 
@@ -31,12 +30,11 @@ from grapevine.sharing.messages import (
     Plan,
     Probe,
     Refused,
-    Rest,
-    Wake,
     Welcome,
 )
-from grapevine.sharing.parts import WHOLE, divide
-from grapevine.sharing.planning import RETRY_COST, USEFUL, Links, Speeds, Team, Wire, choose, is_balanced
+from grapevine.sharing.parts import divide
+from grapevine.sharing.planning import RETRY_COST, Speeds, Wire, is_balanced
+from grapevine.sharing.resting import FIRST_STEPS, EndedStep, RestingMachines
 
 #: The usual duration of a step is the median of so many steps.
 STEPS_OF_DURATION: Final = 9
@@ -47,10 +45,7 @@ LOCAL_BYTES: Final = 1 << 18
 #: A machine may be late by this part of a usual step, and at least by so many seconds. The usual delay of its messages does not count.
 GRACE: Final = 0.3
 MIN_GRACE_SECONDS: Final = 0.02
-#: A machine delays the steps if its smallest part takes so many times as long as the parts of the others.
-DELAYS: Final = 1.1
-#: The first steps can take much longer than later ones. So many seconds the lead waits for a late machine in so many steps.
-FIRST_STEPS: Final = 5
+#: In the first steps, the lead waits so many seconds for a late machine.
 FIRST_SECONDS: Final = 30.0
 #: If fewer than half of the gradients have arrived, the step ends after so many seconds, and the others get the parts of the lost machines.
 IDLE_SECONDS: Final = 1.0
@@ -84,13 +79,12 @@ MAX_HOLD_SECONDS: Final = 600.0
 
 class Machine:
     """What the lead knows about one machine. is_awaited: whether a step waits for its gradient. missed: how many steps it is
-    behind. num_late: how many of its last gradients came too late, or delayed a step with one sample or none.
-    num_empty: how many steps it has made without a sample. is_in_step: its next gradient is that of a further optimizer, and
+    behind. num_empty: how many steps it has made without a sample. is_in_step: its next gradient is that of a further optimizer, and
     needs no computation. was_late: its last gradient with samples came too late."""
 
     def __init__(self, *, is_awaited: bool) -> None:
         self.is_awaited = is_awaited
-        self.missed = self.num_late = self.num_empty = 0
+        self.missed = self.num_empty = 0
         self.is_in_step = self.was_late = False
 
 
@@ -108,11 +102,10 @@ class Lead:
 
     origin: the state of the model before the current step. term: the number of this lead; a new one has a greater number.
     min_machines: how many machines must have joined before the first step.
-    can_rest: whether machines rest if the steps are faster without them. short_seconds: if a step alone is shorter, further processes of
-    a machine rest without an attempt.
+    resting: the machines that do not take part. For can_rest and short_seconds, see `RestingMachines`.
     outbox: the messages to send, each with the number of the machine.
     is_away: whether the loop of this machine makes steps alone, which the lead does not see. Other machines must not join then.
-    wire: chooses the format of large vectors. too_far: as in `Plan`.
+    wire: chooses the format of large vectors.
     can_donate: whether the loop of this machine can send its state before the first step. It can't while it waits for this step."""
 
     def __init__(
@@ -132,12 +125,11 @@ class Lead:
         self.plan: Plan | None = None
         self.outbox: list[tuple[int, Message]] = []
         self.machines: dict[int, Machine] = {}
+        self.resting = RestingMachines(slot, self.machines, self._send, can_rest=can_rest, short_seconds=short_seconds)
         self.last: Done | None = None
         self.is_away = False
         self.can_donate = True
         self._min_machines = min_machines
-        self._can_rest = can_rest
-        self._short_seconds = short_seconds if can_rest else 0.0
         self._has_started = origin.step > 0
         self._started_at = self._opened_at = now
         self._before_at = now  # when the step before the present one was opened
@@ -154,16 +146,10 @@ class Lead:
         self._is_in_step = False  # as in `Machine`
         self._num_unseen = 0  # steps that the loop of this machine has made alone since the last one
         self._speeds = Speeds()
-        self._team = Team()
-        self._links = Links()
-        self.too_far: dict[int, float] = {}
         self.wire = Wire()
         self._exchanging = 0.0  # how long the next exchange of a large vector takes; 0: unknown
         self._closed_at = now
-        self._resting: set[int] = set()
-        self._woken: set[int] = set()  # machines that have rested, and join again
         self._leaving: tuple[int, ...] = ()  # machines that will rest when they have used the batches that they have
-        self._copies: set[int] = set()
         self._held: dict[int, float] = {}  # machines for which the steps wait, and until when
         self._was_held: set[int] = set()  # machines for which steps have waited since their last gradient
         self._next_hold: dict[int, float] = {}  # from when on steps may wait for a machine again
@@ -183,7 +169,7 @@ class Lead:
 
     def max_missed(self, slot: int) -> int:
         """Return by how many steps a machine may be behind."""
-        is_writer = slot == self.slot and self.machines.keys() - self._copies == {slot}
+        is_writer = slot == self.slot and self.machines.keys() - self.resting.copies == {slot}
         return MAX_MISSED_BY_WRITER if is_writer else MAX_MISSED
 
     def come_back(self, num_steps: int) -> None:
@@ -202,33 +188,26 @@ class Lead:
         self._stopped_until = None
         self._proceed(now)
 
-    def rest(self, machines: Iterable[int]) -> None:
-        """Handle that these machines are connected, but do not take part. Some of them rest, and must be woken later."""
-        self._resting |= set(machines) - self.machines.keys()
+    def _send(self, slot: int, message: Message) -> None:
+        self.outbox.append((slot, message))
 
     # events
 
     def probe(self, slot: int, probe: Probe, now: float) -> None:
-        self._links.add(slot, 0 if probe.vector is None else probe.vector.nbytes, probe.num_left, now)
+        self.resting.links.add(slot, 0 if probe.vector is None else probe.vector.nbytes, probe.num_left, now)
 
     def join(self, slot: int, join: Join, now: float) -> None:
         """Handle a machine that wants to take part."""
         self._pending.pop(slot, None)
-        if slot in self._resting:
-            self._resting.discard(slot)
-            self._woken.add(slot)
-        if join.is_copy:
-            self._copies.add(slot)
-        if join.whole_seconds and slot not in self._woken & self._team.alone_seconds.keys():
-            self._team.alone_seconds[slot] = join.whole_seconds
+        self.resting.join(slot, join)
         if self._closing is not None and slot in self._closing.weights.keys() - self._have:
             self._repeat(slot, now)  # it has left the cluster for a moment, and will not report its sum
         last = self.last
-        self.too_far.pop(slot, None)
-        if self._is_too_far(slot, join) or (
-            join.waits and now < self._next_hold.get(slot, now) and self._may_rest({slot})
+        cannot_follow = join.waits and now < self._next_hold.get(slot, now) and self.resting.is_allowed({slot})
+        if cannot_follow or (
+            self._has_started and self.resting.is_useless(slot, join, self._durations, self._num_steps)
         ):
-            self._send_away({slot: join})
+            self.resting.send_away(slot, join)
             return
         if self._has_started:
             self._expect(slot, join)
@@ -236,7 +215,7 @@ class Lead:
             self._pending[slot] = join
         elif join.origin == self.origin:
             self._add(slot, is_awaited=True)
-            self.outbox.append((slot, Welcome(self.origin, None, self.plan)))
+            self._send(slot, Welcome(self.origin, None, self.plan))
         elif last is not None and last.before == join.origin and last.vector is not None and not join.waits:
             self._add(slot, is_awaited=True)
             self.outbox += [(slot, Welcome(join.origin, None, self.plan)), (slot, last)]
@@ -249,13 +228,10 @@ class Lead:
         self._pending.pop(slot, None)
         self._held.pop(slot, None)
         self._next_hold.pop(slot, None)
-        self._resting.discard(slot)
+        self.resting.forget(slot)
         self._speeds.forget(slot)
-        self._links.forget(slot)
-        self.too_far.pop(slot, None)
-        self._team.alone_seconds.pop(slot, None)
         if self.machines.pop(slot, None) is not None:
-            self._team.reset()
+            self.resting.drop()
         if self._closing is not None and slot in self._closing.weights:
             self._repeat(slot, now)
         elif self._closing is None:
@@ -281,13 +257,13 @@ class Lead:
             self._speeds.add_delay(slot, now - opened_at - gradient.seconds)
         if is_late:
             machine.missed = min(machine.missed, self.origin.step - gradient.step)
-            machine.num_late += 1
+            self.resting.count_late(slot)
             return
         if any(gradient.about.kind != other.about.kind for other in self._gradients.values()):
             # A loop has made another decision, for instance to freeze a layer. The one that has missed fewer steps is right.
             is_right = all(gradient.about.num_made > other.about.num_made for other in self._gradients.values())
             for wrong in list(self._gradients) if is_right else [slot]:
-                self.outbox.append((wrong, Dropped()))
+                self._send(wrong, Dropped())
                 self.machines.pop(wrong, None)
                 self._gradients.pop(wrong, None)
             if not is_right:
@@ -331,12 +307,9 @@ class Lead:
 
     def _add(self, slot: int, *, is_awaited: bool) -> None:
         if slot not in self.machines:
-            if slot in self._woken:
+            if self.resting.admit(slot):
                 self._speeds.limit(slot, self.machines)
             self.machines[slot] = Machine(is_awaited=is_awaited)
-            if slot not in self._woken:
-                self._team.reset()
-            self._woken.discard(slot)
 
     def _start(self, now: float) -> None:
         """Begin with the first step if enough machines have joined. Those with another model copy that of this machine."""
@@ -344,77 +317,23 @@ class Lead:
         if self.slot not in self._pending or not is_enough:
             return
         self._has_started, self._opened_at = True, now
-        fastest = min(join.whole_seconds for join in self._pending.values())
-        if not self._pending[self.slot].is_copy:
-            self._send_away({slot: join for slot, join in self._pending.items() if self._is_short(join, fastest)})
-        if not self._choose_first_team():
+        self._pending = self.resting.first_team(self._pending)
+        if not self._pending:
             return
         others = tuple(slot for slot, join in self._pending.items() if join.origin != self.origin and slot != self.slot)
         for slot, join in self._pending.items():
             self._expect(slot, join)
         later = {} if self.can_donate else {slot: self._pending.pop(slot) for slot in others}
-        self.plan = Plan(divide(dict.fromkeys(sorted(self._pending), 1.0)), 0, (), dict(self.too_far))
+        self.plan = Plan(divide(dict.fromkeys(sorted(self._pending), 1.0)), 0, (), dict(self.resting.too_far))
         for slot in self._pending:
             self._add(slot, is_awaited=True)
             donor = self.slot if slot in others else None
-            self.outbox.append((slot, Welcome(self.origin, donor, self.plan, others if slot == self.slot else ())))
+            self._send(slot, Welcome(self.origin, donor, self.plan, others if slot == self.slot else ()))
         self._pending = later
-
-    # machines that can't help
-
-    def _is_short(self, join: Join, step_seconds: float) -> bool:
-        """Return whether this is a further process that can't make such steps shorter. One that names no size has batches of its own, which
-        always help."""
-        return join.is_copy and bool(join.num_elements) and 0 < step_seconds < self._short_seconds
-
-    def _may_rest(self, slots: Collection[int]) -> bool:
-        """Return whether a process whose output somebody sees would continue without these machines."""
-        return self._can_rest and bool(self.machines.keys() - slots - self._copies)
-
-    def _link_seconds(self, slot: int, join: Join) -> float:
-        return self._links.seconds(slot, join.num_elements)
 
     def _expect(self, slot: int, join: Join) -> None:
         """Choose the format of the vectors for a machine that takes part."""
-        self.wire.expect(4 * self._link_seconds(slot, join), join.whole_seconds)
-
-    def _is_too_far(self, slot: int, join: Join) -> bool:
-        """Return whether a machine that joins late would make the steps slower. One that is faster alone than the others is welcome."""
-        seconds = self._link_seconds(slot, join)
-        if not (self._can_rest and self._has_started and self.machines) or slot in self.machines:
-            return False
-        step = median(self._durations or [min(self._team.alone_seconds.get(other, seconds) for other in self.machines)])
-        # The first steps are slow, so until they are over, those before them count too.
-        first = self._team.alone_seconds.values() if self._num_steps < FIRST_STEPS else ()
-        if len(self.machines) == 1 and self._is_short(join, min([step, *first])):
-            return True
-        return seconds > step and join.whole_seconds > USEFUL * step
-
-    def _choose_first_team(self) -> bool:
-        """Before the first step, let machines rest whose links need longer than a step alone. If one of them is faster than the others
-        together, it trains alone instead. Return whether this lead continues."""
-        alone = {slot: join.whole_seconds for slot, join in self._pending.items()}
-        far = {
-            slot: join for slot, join in self._pending.items() if self._link_seconds(slot, join) > min(alone.values())
-        }
-        if not (far and self._can_rest and all(alone.values())):
-            return True
-        fastest = min(far, key=lambda slot: (far[slot].is_copy, alone[slot]))
-        if alone[fastest] > USEFUL / sum(1 / alone[slot] for slot in alone.keys() - far.keys()):
-            self._send_away(far)
-            return True
-        others = tuple(slot for slot in alone if slot != fastest)
-        plan = Plan({fastest: WHOLE}, 0, others, dict.fromkeys(others, self._link_seconds(fastest, far[fastest])))
-        self.outbox += [(slot, Rest(plan)) for slot in alone]
-        self._pending.clear()
-        return False
-
-    def _send_away(self, far: Mapping[int, Join]) -> None:
-        for slot, join in far.items():
-            self._pending.pop(slot, None)
-            self._resting.add(slot)
-            self.too_far[slot] = self._link_seconds(slot, join)
-            self.outbox.append((slot, Rest(Plan({self.slot: WHOLE}, 0, (slot,), {slot: self.too_far[slot]}))))
+        self.wire.expect(4 * self.resting.link_seconds(slot, join), join.whole_seconds)
 
     def _go_back(self) -> None:
         """Continue with the newest state that a machine has, because none of them has the present one."""
@@ -423,7 +342,7 @@ class Lead:
             self.origin, self.last = join.origin, None
             del self._pending[slot]
             self._add(slot, is_awaited=True)
-            self.outbox.append((slot, Welcome(self.origin, None, self.plan)))
+            self._send(slot, Welcome(self.origin, None, self.plan))
 
     # a step
 
@@ -482,21 +401,19 @@ class Lead:
 
     def _close(self, now: float) -> None:
         """End the step with the gradients that have arrived."""
-        usual = max((each.seconds for each in self._gradients.values() if each.samples > 1), default=math.inf)
+        if not self._is_in_step:
+            self.resting.count_delays(self._gradients)
         for slot, machine in list(self.machines.items()):
-            if (gradient := self._gradients.get(slot)) is not None:
-                if not self._is_in_step:
-                    machine.num_late = machine.num_late + 1 if gradient.seconds > DELAYS * usual else 0
-            else:
+            if slot not in self._gradients:
                 machine.is_awaited, machine.missed = False, machine.missed + 1
                 if machine.missed > self.max_missed(slot):
                     del self.machines[slot]
-                    self._team.reset()
+                    self.resting.drop()
                     self._speeds.forget(slot)
                     # Otherwise it would get a part that is too large again when it returns.
                     if own := self._samples_of(slot):
                         self._speeds.add(slot, own, sum(self._durations))
-                    self.outbox.append((slot, Dropped()))
+                    self._send(slot, Dropped())
         weights = {slot: gradient.about.weight for slot, gradient in self._gradients.items() if gradient.about.weight}
         vectors = {slot: vector for slot in weights if (vector := self._gradients[slot].vector) is not None}
         if not weights:
@@ -547,14 +464,14 @@ class Lead:
             (slot, done._replace(donates_to=tuple(joining)) if slot == donor else done) for slot in self.machines
         ]
         self.last, self.origin = done, after
-        if plan is not None and plan.resting:
-            self._resting |= set(plan.resting)
-            self.machines = {slot: machine for slot, machine in self.machines.items() if slot not in plan.resting}
+        for slot in () if plan is None else plan.resting:
+            del self.machines[slot]
+            self.resting.add({slot})
         for slot, join in joining.items():
             self._add(slot, is_awaited=False)
-            self.outbox.append((slot, Welcome(after, donor, self.plan)))
+            self._send(slot, Welcome(after, donor, self.plan))
             if join.waits and slot not in self._was_held:
-                seconds = HOLD_SECONDS + HOLD_GRADIENTS * self._link_seconds(slot, join)
+                seconds = HOLD_SECONDS + HOLD_GRADIENTS * self.resting.link_seconds(slot, join)
                 self._held[slot] = now + min(seconds, MAX_HOLD_SECONDS)
                 self._was_held.add(slot)
         self._gradients, self._closing, self._half_at = {}, None, None
@@ -574,7 +491,7 @@ class Lead:
             self._unmatched[slot] += 1
             if self._unmatched[slot] > MAX_UNMATCHED:
                 del self._pending[slot], self._unmatched[slot]
-                self.outbox.append((slot, Refused(OTHER_MODEL)))
+                self._send(slot, Refused(OTHER_MODEL))
         for slot in joining:
             del self._pending[slot]
             self._unmatched.pop(slot, None)
@@ -621,7 +538,7 @@ class Lead:
         if not present:
             return None
         speeds = self._speeds.of(present)
-        leaving = self._leaving or self._choose_team(speeds, now)
+        leaving = self._leaving or self._choose_resting(speeds, now)
         leaving = tuple(slot for slot in leaving if slot in self.machines and speeds.keys() - leaving)
         # Their parts of the batches that loaders have fetched in advance would be lost.
         has_parts = any(
@@ -629,43 +546,15 @@ class Lead:
         )
         self._leaving, resting = (leaving, ()) if has_parts or self._pending else ((), leaving)
         speeds = {slot: speed for slot, speed in speeds.items() if slot not in leaving}
-        if not resting and self.plan is not None and self.plan.too_far == self.too_far and is_balanced(parts, speeds):
+        too_far = dict(self.resting.too_far)
+        if not resting and self.plan is not None and self.plan.too_far == too_far and is_balanced(parts, speeds):
             return None
         first = max(gradient.num_fetched for gradient in gradients.values())
-        self.plan = Plan(divide(speeds), first, resting, dict(self.too_far))
+        self.plan = Plan(divide(speeds), first, resting, too_far)
         return self.plan
 
-    def _choose_team(self, speeds: Mapping[int, float], now: float) -> tuple[int, ...]:
-        """Return the machines that rest from now on, because the steps are faster without them. Wake all if a larger team is needed.
-
-        If machines have batches of their own, none of them rests, because a step would lose its samples."""
-        if any(gradient.about.has_own_batch for gradient in self._gradients.values()):
-            self.outbox += [(slot, Wake()) for slot in self._resting]
-            self._resting.clear()
-            return ()
-        exchanging, self._exchanging = self._exchanging, 0.0
-        self._team.at_most = sum(gradient.samples for gradient in self._gradients.values()) / max(speeds.values())
-        if (
-            not self._can_rest
-            or self._is_in_step
-            or (self._num_steps < FIRST_STEPS and not self._team.is_hopeless(exchanging))
-            or self._pending
-            or len(everyone := self.machines.keys() | self._resting) == 1
-        ):
-            return ()
-        # Machines that are always late only cost time. One that was paused has caught up after fewer gradients.
-        late = tuple(slot for slot, machine in self.machines.items() if machine.num_late > 2 * MAX_MISSED)
-        if late and self._may_rest(late):
-            return late
-        if not all(slot in self._gradients for slot in self.machines):
-            return ()  # this step says nothing about the team
-        computing, count = max(gradient.seconds for gradient in self._gradients.values()), 1 + self._num_unseen
-        duration = (now - self._opened_at) / count
-        size = self._team.add(len(speeds), len(everyone), duration, computing, now, exchanging, count)
-        if size is None:
-            return ()
-        if size > len(speeds):
-            self.outbox += [(slot, Wake()) for slot in self._resting]
-            return ()
-        team = choose(size, speeds, self._copies)
-        return tuple(slot for slot in self.machines if slot not in team)
+    def _choose_resting(self, speeds: Mapping[int, float], now: float) -> tuple[int, ...]:
+        """Return the machines that rest after this step."""
+        exchanging, self._exchanging, count = self._exchanging, 0.0, 1 + self._num_unseen
+        step = EndedStep(self._num_steps, self._gradients, speeds, (now - self._opened_at) / count, count, exchanging)
+        return self.resting.after_step(step, now, may_change=not (self._is_in_step or self._pending))

@@ -66,7 +66,7 @@ class Steps:
     lead: the number of the lead; None if there is none yet. leading: the state of the lead if this machine is the lead.
     origin: the state of the model after the last result that this machine has received. None before the start.
     is_member: whether this machine gets the results of the steps.
-    min_machines: how many machines must have joined before the first step. can_rest, short_seconds: as in `Lead`.
+    min_machines: how many machines must have joined before the first step. can_rest, short_seconds: as in `RestingMachines`.
     is_copy: as in `Join`. has_slow_links: as in `Wire`."""
 
     def __init__(
@@ -284,7 +284,7 @@ class Steps:
     def link_up(self, peer: int, now: float) -> None:
         self.links.add(peer)
         if self.leading is not None:
-            self.leading.rest({peer})  # it may rest since the time of another lead
+            self.leading.resting.add({peer})  # it may rest since the time of another lead
         lead = -1 if self.lead is None else self.lead
         self.outbox.append((peer, Hello(self.term, lead, max(self._step, 0))))
         if self._end is not None:
@@ -476,8 +476,9 @@ class Steps:
         self.leading.can_donate, self.leading.wire = self._mine is None, Wire(has_slow_links=self._has_slow_links)
         if self.plan is not None:
             self.leading.plan = self.plan
-            self.leading.too_far = {far: seconds for far, seconds in self.plan.too_far.items() if far in self.links}
-            self.leading.rest(self.links - self.plan.parts.keys())
+            resting = self.leading.resting
+            resting.too_far = {far: seconds for far, seconds in self.plan.too_far.items() if far in self.links}
+            resting.add(self.links - self.plan.parts.keys())
         self._announce_lead()
         self._join(now)
 

@@ -127,7 +127,7 @@ def test_a_machine_that_is_sent_away_does_not_change_the_format_of_the_others() 
     cluster.run(until=10)
     lead = cluster.machines[0].steps.leading
     assert lead is not None
-    assert (list(lead.too_far), lead.wire.format(SIZE)) == ([2], "fp32")
+    assert (list(lead.resting.too_far), lead.wire.format(SIZE)) == ([2], "fp32")
 
 
 def test_the_others_go_on_if_the_machine_that_should_take_over_is_lost() -> None:

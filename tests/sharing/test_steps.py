@@ -418,7 +418,7 @@ def test_further_processes_rest_from_the_start_if_the_steps_are_short(seconds: f
     """The first step waits for them all the same, because until they join, they may move or read the results of the first process."""
     lead = Lead(0, 1, Origin(), 0.0, 2, short_seconds=0.005)
     lead.join(0, short_join(0.02, is_copy=False, size=size), 0.0)
-    lead.rest({1})
+    lead.resting.add({1})
     lead.tick(0.1)
     assert not lead.machines
     lead.join(1, short_join(seconds, is_copy=True, size=size), 0.2)
