@@ -113,14 +113,18 @@ class ProgressView(Reporter):
 
 def reason_of(statuses: Sequence[StatusReply | None]) -> str:
     """Return a sentence about why the peers are not much faster than one of them. Empty if they are."""
-    shown = max(filter(None, statuses), key=lambda status: gain_of([status]), default=StatusReply())
-    reason = shown.gain_reason  # a slow peer measures another gain
+    reason = _busiest(statuses).gain_reason
     return reason and f"the peers are not much faster than one of them, because {reason}"
 
 
 def gain_of(statuses: Sequence[StatusReply | None]) -> float:
     """Return how many times as fast as the fastest machine alone the peers make their steps. 0: unknown."""
-    return max((status.further["gain"] for status in statuses if status and "gain" in status.further), default=0.0)
+    return _busiest(statuses).further.get("gain", 0.0)
+
+
+def _busiest(statuses: Sequence[StatusReply | None]) -> StatusReply:
+    """Return the status of the peer that has computed the most. It measures the gain best, because a small part has much overhead."""
+    return max(filter(None, statuses), key=lambda status: status.samples, default=StatusReply())
 
 
 class LiveView(ProgressView):
@@ -338,7 +342,7 @@ def speed_up(report: Mapping[str, Any]) -> float | None:
     """Return how many times as fast as the fastest peer alone all peers together are. None if it is not known.
 
     Real peers measure this. The steps of simulated ones consist only of gradients and messages, so it follows from their samples."""
-    if measured := max(row.get("gain", 0.0) for row in report["peers"]):
+    if measured := max(report["peers"], key=lambda row: row["samples"]).get("gain"):
         return float(measured)
     rates = [row["samples"] / row["seconds_computing"] for row in report["peers"] if row["seconds_computing"]]
     if not any(rates) or not report["wall_seconds"]:

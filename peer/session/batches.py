@@ -163,9 +163,16 @@ class Batches:
     @property
     def problem(self) -> str | None:
         """Why the batches can't be divided, and what to do; None if they can."""
-        return problem_with(
-            self._own.source.longest or self._sources.longest, self._steps.count, self._steps.num_repeated
-        )
+        return problem_with(self._longest, self._steps.count, self._steps.num_repeated)
+
+    @property
+    def batch_size(self) -> int:
+        """The size of the largest batch that the machines divide; 0: they divide none."""
+        return 0 if self._are_whole or self.problem is not None else self._longest or 0
+
+    @property
+    def _longest(self) -> int | None:
+        return self._own.source.longest or self._sources.longest
 
     def use_part(self, part: Part, first: int) -> None:
         """Compute this part of each batch, from the training batch number `first` on. If a step uses several batches, the part changes with

@@ -285,7 +285,10 @@ class Cluster:
         if not self.is_connected:
             return None
         contribution = contribution._replace(
-            has_own_batch=self.batches.problem is not None, num_made=self._num_sums, is_ahead=self.batches.is_ahead
+            has_own_batch=self.batches.problem is not None,
+            num_made=self._num_sums,
+            is_ahead=self.batches.is_ahead,
+            batch_size=self.batches.batch_size,
         )
         memory, samples = self._daemon.number_of(vector), contribution.weight
         num_fetched, alone, self._alone, self._alone_until = self.batches.num_fetched, self._alone, Alone(), 0.0

@@ -27,7 +27,8 @@ class Contribution(NamedTuple):
     settings of the one with the most gradients apply.
     last_kind: if the script adds up the gradients of several optimizers before their steps, the number of the last one. Only after this
     one can a state be copied.
-    is_ahead: whether the loop has fetched its parts of further batches already."""
+    is_ahead: whether the loop has fetched its parts of further batches already.
+    batch_size: the number of samples of the batches that the machines divide; 0: unknown, or they divide none."""
 
     kind: str
     weight: Amount
@@ -39,6 +40,7 @@ class Contribution(NamedTuple):
     num_made: Number = 0
     last_kind: str = ""
     is_ahead: bool = False
+    batch_size: Number = 0
 
 
 def optimizer_of(kind: str) -> str:

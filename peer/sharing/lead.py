@@ -250,7 +250,7 @@ class Lead:
             self._speeds.add(slot, gradient.samples, gradient.seconds)
             machine.num_empty, machine.was_late = 0, is_late
         elif not machine.is_in_step:
-            self._measure_again(slot, machine)
+            self._measure_again(slot, machine, gradient.about.batch_size)
         machine.is_in_step = bool(gradient.about.last_kind)
         opened_at = {self.origin.step: self._opened_at, self.origin.step - 1: self._before_at}.get(gradient.step)
         if opened_at is not None:
@@ -517,14 +517,15 @@ class Lead:
     def _samples_of(self, slot: int) -> float:
         """Return how many samples the part of this machine has. It can be less than one."""
         part = None if self.plan is None else self.plan.parts.get(slot)
-        return 0.0 if part is None or self.last is None else (part.stop - part.start) * self.last.sum.weight
+        return 0.0 if part is None or self.last is None else part.size * self.last.sum.weight
 
-    def _measure_again(self, slot: int, machine: Machine) -> None:
+    def _measure_again(self, slot: int, machine: Machine, batch_size: int) -> None:
         """Give a machine whose part is empty a sample or two from time to time. It may be faster than when it was measured."""
         machine.num_empty += 1
-        if machine.num_empty % RETRY_STEPS == 0 and self.last is not None and self._durations:
+        if machine.num_empty % RETRY_STEPS == 0 and batch_size:
+            seconds = batch_size / sum(self._speeds.of(self.machines).values())
             self._speeds.forget(slot)
-            self._speeds.add(slot, 1.5, median(self._durations))
+            self._speeds.add(slot, 1.5, seconds)
 
     def _next_plan(self, now: float) -> Plan | None:
         """Return a new plan if the parts of the machines must change, otherwise None."""
@@ -547,10 +548,11 @@ class Lead:
         self._leaving, resting = (leaving, ()) if has_parts or self._pending else ((), leaving)
         speeds = {slot: speed for slot, speed in speeds.items() if slot not in leaving}
         too_far = dict(self.resting.too_far)
-        if not resting and self.plan is not None and self.plan.too_far == too_far and is_balanced(parts, speeds):
+        best = divide(speeds, max(0, *(gradient.about.batch_size for gradient in gradients.values())))
+        if not resting and self.plan is not None and self.plan.too_far == too_far and is_balanced(parts, best, speeds):
             return None
-        first = max(gradient.num_fetched for gradient in gradients.values())
-        self.plan = Plan(divide(speeds), first, resting, too_far)
+        first, fastest = max(gradient.num_fetched for gradient in gradients.values()), max(speeds.values())
+        self.plan = Plan(best, first, resting, too_far, {slot: speed / fastest for slot, speed in speeds.items()})
         return self.plan
 
     def _choose_resting(self, speeds: Mapping[int, float], now: float) -> tuple[int, ...]:

@@ -43,17 +43,19 @@ class Plan(NamedTuple):
     parts: the part of each machine, by its number. first: the number of the first batch that is divided in this way.
     resting: the machines that do not take part, because the steps would take longer with them.
     too_far: those that were refused when they joined, each with the seconds that its link needs for a gradient. The number is 0 if the link
-    is fast: then the steps are too short for the machine."""
+    is fast: then the steps are too short for the machine.
+    speeds: as in `Share`. Before they are measured, all machines count as equally fast."""
 
     parts: Annotated[dict[int, Part], _parts]
     first: Number
     resting: tuple[Number, ...] = ()
     too_far: dict[Number, Amount] = {}  # noqa: RUF012
+    speeds: dict[Number, Amount] = {}  # noqa: RUF012
 
     def share_of(self, machine: int) -> Share:
         """The part is empty if the machine has joined so late that the plan does not contain it yet."""
-        largest = max(part.stop - part.start for part in self.parts.values())
-        return Share(self.parts.get(machine, EMPTY), self.first, largest, len(self.parts), (*self.too_far.values(),))
+        speed = self.speeds.get(machine, float(machine in self.parts))
+        return Share(self.parts.get(machine, EMPTY), self.first, speed, len(self.parts), (*self.too_far.values(),))
 
 
 class Hello(NamedTuple):

@@ -29,12 +29,12 @@ LARGE_BYTES: Final = 1 << 20
 
 
 class _Step(NamedTuple):
-    """computing, waiting: seconds. part: the fraction of the batch that this machine has computed. largest: that of the fastest machine."""
+    """computing, waiting: seconds. whole: how long this machine would need for all samples at this rate. speed: as in `Share`."""
 
     computing: float
     waiting: float
-    part: float
-    largest: float
+    whole: float
+    speed: float
 
 
 class Pace:
@@ -51,9 +51,9 @@ class Pace:
         self.num_missing = 0.0
         self.is_whole, self.has_copied = is_whole, False
         self._own = self._all = 0.0  # samples
-        self._part = self._largest = 1.0  # fractions of the batch: of this machine, and of the fastest one
+        self._share = Share()
+        self._whole = 0.0  # as in `_Step`, of the last step with samples
         self._num_bytes = 0
-        self._link_seconds: tuple[float, ...] = ()
         self._steps: deque[_Step] = deque(maxlen=MAX_STEPS)
         self.whole_seconds: deque[float] = deque(maxlen=MAX_STEPS)
         self._first_at = self._last_at = self._changed_at = time.monotonic()
@@ -61,11 +61,11 @@ class Pace:
 
     def use(self, share: Share) -> None:
         """Record that the parts have changed."""
-        self._part, self._largest = share.part.stop - share.part.start, share.largest
-        if share.num_machines != self.num_making_steps:  # the gain is that of the present team
-            self._steps.clear()
+        if share.num_machines != self.num_making_steps:
+            # The gain is that of the present team. Until its first step, the last one counts.
+            self._steps = deque([self._steps[-1]] if self._steps and share.speed else [], MAX_STEPS)
             self._changed_at = time.monotonic()
-        self.num_making_steps, self._link_seconds = share.num_machines, share.link_seconds
+        self.num_making_steps, self._share = share.num_machines, share
         if (num_machines := share.num_machines + len(share.link_seconds)) > self.num_machines:
             self.num_machines, self._changed_at, self._has_news = num_machines, time.monotonic(), True
 
@@ -79,11 +79,14 @@ class Pace:
             self._first_at = self._last_at  # the script has loaded its data and its model before
             return
         self._own, self._all, self._num_bytes = self._own + own, self._all + total, max(self._num_bytes, num_bytes)
-        if self._part == 1:
+        part = self._share.part.size
+        if part == 1:
             self.whole_seconds.append(computing)
-        if self._part > 0 and own:
-            largest = 1 / self.num_making_steps if self.is_whole else self._largest
-            self._steps.append(_Step(computing, waiting, self._part, largest))
+        if part and own:
+            self._whole = computing * self.num_making_steps if self.is_whole else computing / part
+        # A late machine catches up with steps that are shorter than those of the cluster.
+        if self._whole and self._share.speed and (own or not part):
+            self._steps.append(_Step(computing, waiting, self._whole, 1.0 if self.is_whole else self._share.speed))
 
     def add_wait(self, waiting: float, num_steps: int, num_bytes: int) -> None:
         """Record that this machine has also waited so many seconds for its last steps, for instance for the mean of the models."""
@@ -98,9 +101,9 @@ class Pace:
         A part can take almost as long as a whole batch, so the measured time for whole batches is the limit."""
         if not self._steps:
             return 1.0
-        computing, waiting, part, largest = (np.array(column) for column in zip(*self._steps, strict=True))
-        whole = median(self.whole_seconds) if self.whole_seconds and not self.is_whole else np.inf
-        return float(median(np.minimum(computing, whole * part) / largest / np.maximum(computing + waiting, 1e-9)))
+        computing, waiting, whole, speed = (np.array(column) for column in zip(*self._steps, strict=True))
+        limit = median(self.whole_seconds) if self.whole_seconds and not self.is_whole else np.inf
+        return float(median(np.minimum(whole, limit) * speed / np.maximum(computing + waiting, 1e-9)))
 
     @property
     def has_shared(self) -> bool:
@@ -142,8 +145,8 @@ class Pace:
         """Return why the machines are not much faster together than one of them. Empty if they are."""
         if self.num_machines == 1 or not self._steps or self.gain >= GOOD * self.num_machines:
             return ""
-        if any(self._link_seconds):
-            return too_slow(min(filter(None, self._link_seconds)))
+        if any(self._share.link_seconds):
+            return too_slow(min(filter(None, self._share.link_seconds)))
         if self.num_gone:
             return f"{self.num_gone} of them left"
         computing, waiting = median([step[:2] for step in self._steps], axis=0)

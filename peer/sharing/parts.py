@@ -1,10 +1,11 @@
 """Divides each batch among the machines of a cluster, in proportion to their speeds. So all of them finish at the same time.
 
-A machine with a very small part gets no samples at all, because each batch also has a fixed cost.
+Samples can't be cut. So a machine gets none if it would need longer for one than the others need for theirs.
 """
 
 from __future__ import annotations
 
+import heapq
 from collections import deque
 from collections.abc import Mapping
 from itertools import accumulate
@@ -18,6 +19,11 @@ class Part(NamedTuple):
 
     start: float = 0.0
     stop: float = 1.0
+
+    @property
+    def size(self) -> float:
+        """The fraction of the batch."""
+        return self.stop - self.start
 
     def of(self, length: int) -> slice:
         """Return which samples of a batch with so many samples belong to this part. The result can be empty."""
@@ -33,22 +39,38 @@ EMPTY = Part(0.0, 0.0)
 class Share(NamedTuple):
     """What one machine must know of a `Plan`. It computes this part of each batch, beginning with the batch number `first`.
 
-    largest: the part of the fastest machine, as a fraction of the batch. num_machines: how many machines make the steps.
+    speed: as a fraction of that of the fastest machine; 0: the plan has no part for it. num_machines: how many machines make the steps.
     link_seconds: the values of `Plan.too_far`."""
 
     part: Part = WHOLE
     first: int = 0
-    largest: float = 1.0
+    speed: float = 1.0
     num_machines: int = 1
     link_seconds: tuple[float, ...] = ()
 
 
-def divide(speeds: Mapping[int, float]) -> dict[int, Part]:
-    """Return the part of each machine. speeds: samples per second, by the number of the machine. At least one speed must be above 0."""
-    total = sum(speeds.values())
-    stops = [stop / total for stop in accumulate(speeds.values())]
+def divide(speeds: Mapping[int, float], batch_size: int = 0) -> dict[int, Part]:
+    """Return the part of each machine, so that the last one finishes as soon as possible.
+
+    speeds: samples per second, above 0, by the number of the machine. batch_size: the parts of such a batch are whole samples; 0:
+    unknown."""
+    sizes = _count_samples(speeds, batch_size) if batch_size else speeds
+    total = sum(sizes.values())
+    stops = [stop / total for stop in accumulate(sizes.values())]
     stops[-1] = 1.0  # the division may round
     return {machine: Part(start, stop) for machine, start, stop in zip(speeds, [0.0, *stops], stops, strict=False)}
+
+
+def _count_samples(speeds: Mapping[int, float], batch_size: int) -> dict[int, int]:
+    """Round all parts down. Then give each remaining sample to the machine that finishes it first."""
+    total = sum(speeds.values())
+    counts = {machine: int(batch_size * (speed / total)) for machine, speed in speeds.items()}
+    ends = sorted(((counts[machine] + 1) / speed, machine) for machine, speed in speeds.items())
+    for _ in range(batch_size - sum(counts.values())):
+        _, machine = ends[0]
+        counts[machine] += 1
+        heapq.heapreplace(ends, ((counts[machine] + 1) / speeds[machine], machine))
+    return counts
 
 
 class PartSchedule:

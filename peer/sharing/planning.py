@@ -21,13 +21,13 @@ from statistics import median
 from typing import Final
 
 from grapevine.sharing.messages import WireName
-from grapevine.sharing.parts import Part, divide
+from grapevine.sharing.parts import Part
 
 #: The speed of a machine is the median of so many steps.
 STEPS_OF_SPEED: Final = 9
 #: A step waits for messages that always take long, but at most for so many seconds.
 MAX_DELAY: Final = 1.0
-#: The parts change if a machine would otherwise need so much longer than the mean, as a fraction.
+#: The parts change if a step would otherwise take so much longer, as a fraction.
 IMBALANCE: Final = 0.05
 #: A team of machines is measured for at least so many steps and seconds. A few steps are enough if they take longer than the last number.
 TEAM_STEPS: Final = 20
@@ -142,16 +142,12 @@ class Links:
         self._rates.pop(machine, None)
 
 
-def is_balanced(parts: Mapping[int, Part], speeds: Mapping[int, float]) -> bool:
-    """Return whether all machines finish their parts at about the same time."""
-    if parts.keys() != speeds.keys():
+def is_balanced(parts: Mapping[int, Part], best: Mapping[int, Part], speeds: Mapping[int, float]) -> bool:
+    """Return whether these parts are almost as good as the best ones, and give samples to the same machines."""
+    if parts.keys() != best.keys() or any(bool(parts[i].size) != bool(best[i].size) for i in parts):
         return False
-    wanted = divide(speeds)
-    return all(
-        abs((part.stop - part.start) - (wanted[i].stop - wanted[i].start))
-        <= IMBALANCE * (wanted[i].stop - wanted[i].start)
-        for i, part in parts.items()
-    )
+    present, shortest = (max(part.size / speeds[i] for i, part in each.items()) for each in (parts, best))
+    return present <= (1 + IMBALANCE) * shortest
 
 
 class Team:

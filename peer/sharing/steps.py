@@ -108,6 +108,7 @@ class Steps:
         self._kind = ""  # of the last gradient of the loop
         self._whole_seconds = 0.0
         self._num_elements = 0
+        self._batch_size = 0  # of a task
         self._probe_elements = PROBE_ELEMENTS
         self._has_to_probe = True  # once for each lead, and after each rest
         self._waits = False  # the last copy took too long, or the loop could not catch up after it
@@ -153,12 +154,14 @@ class Steps:
         return Share() if self.plan is None else self.plan.share_of(self.slot)
 
     def part(self, num_samples: int) -> slice:
-        """Return which samples of its next batch the loop computes. There are none if it is late, so that it catches up."""
+        """Begin the next batch of a task, and return which samples the loop computes. There are none if it is late, so that it catches
+        up."""
+        self._batch_size = num_samples
         return slice(0, 0) if self._kept or self.has_ended else self.share.part.of(num_samples)
 
     def task_gradient(self, weight: float, samples: int, seconds: float, size: int, num_exact: int = 0) -> Gradient:
         """Return the next gradient of a task, without its vector. Each machine sets its own bit of `present`, for `has_used`."""
-        about = Contribution("task", weight, 1 << self.slot, True, "", num_exact)
+        about = Contribution("task", weight, 1 << self.slot, True, "", num_exact, batch_size=self._batch_size)
         return Gradient(self.next_step, about, seconds, samples, self.next_step + 1, size, None)
 
     def has_used(self, done: Done) -> bool:

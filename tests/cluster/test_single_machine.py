@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from grapevine.cluster.live import gain_text, progress_text, reason_of
+from grapevine.cluster.live import gain_of, gain_text, progress_text, reason_of
 from grapevine.cluster.single_machine import SingleMachine
 from grapevine.config import validated
 from grapevine.statistics.observation import Observation, compare
@@ -89,7 +89,9 @@ def test_both_curves_are_drawn_with_the_same_axes(algorithm: str, names: tuple[s
     assert alone == f"  20.0 s  loss of {names[1]} 1.0000 " + 12 * "█" + 14 * "▅"
 
 
-def test_the_reason_for_a_small_gain_belongs_to_the_gain_that_is_shown() -> None:
-    slow = StatusReply(further={"gain": 2.0}, gain_reason="the steps are too short")
+def test_the_gain_and_its_reason_are_those_of_the_peer_that_computes_most() -> None:
+    slow = StatusReply(samples=10, further={"gain": 7.0}, gain_reason="the steps are too short")
     assert reason_of([slow, None]).endswith("because the steps are too short")
-    assert reason_of([slow, StatusReply(further={"gain": 6.5})]) == reason_of([None]) == ""
+    both = [slow, StatusReply(samples=90, further={"gain": 6.5})]
+    assert reason_of(both) == reason_of([None]) == ""
+    assert (gain_of(both), gain_of([None])) == (6.5, 0.0)

@@ -51,7 +51,7 @@ class Daemon:
                 if sum(1 + step.alone.num_steps for step in self.steps) < JOINS_AFTER:
                     self.answers.append(channel.Summed(total, None, 0, False, 19.5 * STEP_SECONDS))
                 else:
-                    share = None if self.states else Share(Part(0.0, 0.5), message.num_fetched, 0.5, 2)
+                    share = None if self.states else Share(Part(0.0, 0.5), message.num_fetched, 1.0, 2)
                     self.answers.append(channel.Summed(total, share, 0, not self.states))
 
 

@@ -112,7 +112,7 @@ class Machine:
         samples = len(range(BATCH)[self.steps.part(BATCH)])
         seconds = max(samples, self._cluster.min_samples) * self.seconds
         step, gradient = self.step, (self.x * 0.1 + self.slot + self.step * 0.01) * (samples > 0)
-        about = Contribution("model", float(samples), 1, True, "{}")
+        about = Contribution("model", float(samples), 1, True, "{}", batch_size=BATCH)
 
         def finish(now: float) -> None:
             if self.step == step:

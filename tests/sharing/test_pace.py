@@ -6,8 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from grapevine.sharing.messages import Plan
 from grapevine.sharing.pace import Pace
-from grapevine.sharing.parts import Part, Share
+from grapevine.sharing.parts import Part, Share, divide
 
 
 @pytest.mark.parametrize(("num_missing", "percent"), [(0, None), (1, "1 samples (0.3%)"), (80, "80 samples (20.0%)")])
@@ -35,7 +36,7 @@ def test_the_wait_for_the_mean_of_the_models_counts_in_all_local_steps(monkeypat
     now = 0.0
     monkeypatch.setattr("grapevine.sharing.pace.time", SimpleNamespace(monotonic=lambda: now))
     pace = Pace()
-    pace.use(Share(Part(0.0, 0.25), 0, 0.25, 4))
+    pace.use(Share(Part(0.0, 0.25), 0, 1.0, 4))
     for step in range(1, 31):
         now += 0.1
         pace.add(0.0, 16, 64)
@@ -44,3 +45,29 @@ def test_the_wait_for_the_mean_of_the_models_counts_in_all_local_steps(monkeypat
             pace.add_wait(1.0, 10, 100_000_000)
     assert pace.gain == pytest.approx(2.0)
     assert "the exchange of 100 MB" in pace.reason()
+
+
+@pytest.mark.parametrize("machine", range(4))
+def test_all_machines_show_the_same_gain_whatever_their_parts_are(machine: int) -> None:
+    """The fastest machine needs 1 s for a sample, and 8 s for a batch. Together, they need 3 s, and the slowest one gets no sample."""
+    speeds, pace = {0: 1.0, 1: 1.0, 2: 0.8, 3: 0.2}, Pace()
+    for plan, seconds in (
+        (Plan(divide(dict.fromkeys(speeds, 1.0)), 0), 10),
+        (Plan(divide(speeds, 8), 0, speeds=speeds), 3),
+    ):
+        pace.use(share := plan.share_of(machine))
+        for _ in range(2 if seconds == 10 else 9):
+            own = share.part.size * 8
+            pace.add(seconds - own / speeds[machine], own, 8, computing=own / speeds[machine])
+    assert pace.gain == pytest.approx(8 / 3)
+
+
+def test_the_gain_stays_while_a_machine_comes_or_goes_and_ends_with_a_rest() -> None:
+    pace = Pace()
+    pace.use(Share(Part(0.0, 0.25), 0, 1.0, 4))
+    for _ in range(5):
+        pace.add(0.0, 16, 64, computing=0.1)
+    pace.use(Share(Part(0.0, 0.2), 0, 1.0, 5))
+    assert pace.gain == pytest.approx(4.0)
+    pace.use(Plan(divide({1: 1.0}), 0, (0,)).share_of(0))
+    assert pace.gain == 1.0

@@ -2,11 +2,29 @@
 
 from __future__ import annotations
 
+import itertools
+import random
 from collections.abc import Callable
 
 import pytest
 
+from grapevine.sharing.parts import divide
 from grapevine.sharing.planning import Team, Wire
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_no_other_division_of_a_batch_is_faster(seed: int) -> None:
+    generator = random.Random(seed)
+    speeds = {machine: generator.choice([1.0, 10 ** generator.uniform(-1.5, 1)]) for machine in (0, 2, 3, 7)}
+    size = generator.randint(1, 12)
+    samples = [range(size)[part.of(size)] for part in divide(speeds, size).values()]
+    assert [*itertools.chain(*samples)] == [*range(size)]
+
+    def seconds(counts: tuple[int, ...]) -> float:
+        return max(count / speed for count, speed in zip(counts, speeds.values(), strict=True))
+
+    others = (counts for counts in itertools.product(range(size + 1), repeat=4) if sum(counts) == size)
+    assert seconds((*map(len, samples),)) == pytest.approx(min(map(seconds, others)))
 
 
 def train(duration: Callable[[int], float], seconds: float, num_all: int = 8) -> tuple[list[int], int]:

@@ -55,6 +55,20 @@ def test_a_machine_ten_times_slower_gets_a_smaller_part() -> None:
     assert 0.02 < shares[3] < 0.06
 
 
+@pytest.mark.parametrize("slow", [0, 3, 7])
+@pytest.mark.parametrize("factor", [2, 4, 6, 8, 12, 16, 24])
+def test_a_slow_machine_does_not_make_the_steps_longer_than_they_are_without_it(slow: int, factor: int) -> None:
+    """With 17 machines, a part has only a few samples, so one more makes a difference."""
+    speeds = [0.01] * 17
+    speeds[slow] *= factor
+    cluster = Cluster(speeds, num_steps=60)
+    cluster.min_samples = 0
+    cluster.run(until=100)
+    cluster.check()
+    first_step = 4 * 0.01 * factor  # with equal parts
+    assert cluster.now < first_step + 60 * 4 * 0.01 * 1.05
+
+
 def test_a_step_has_the_learning_rate_of_the_script_that_has_missed_the_fewest_steps() -> None:
     origin = Origin(50, 1, 0)
     lead = Lead(0, 1, origin, 0.0)
@@ -79,7 +93,7 @@ def test_a_machine_that_was_too_slow_for_a_single_sample_is_measured_again() -> 
         sizes.append(part.stop - part.start)
         seconds = 10.0 if step < 20 else 0.001  # for a sample of machine 1
         for slot, samples in ((0, BATCH - sizes[-1]), (1, sizes[-1])):
-            about = Contribution("model", samples, 1, True, "")
+            about = Contribution("model", samples, 1, True, "", batch_size=BATCH)
             took = samples * (seconds if slot else 0.001)
             lead.add(slot, Gradient(step, about, took, samples, step + 1, 3, torch.ones(3)), 0.1 * step)
     assert set(sizes[2:150]) == {0}
@@ -477,7 +491,7 @@ def test_a_machine_rests_only_after_the_parts_that_its_loader_has_fetched() -> N
 
     for _ in range(40):
         plan = step(1.0)
-    assert plan == Plan({0: WHOLE}, plan.first if plan else 0)
+    assert plan == Plan({0: WHOLE}, plan.first if plan else 0, speeds={0: 1.0})
     assert list(lead.machines) == [0, 1]
     assert (plan := step(0.0)) is not None
     assert (plan.resting, list(lead.machines)) == ((1,), [0])
