@@ -87,11 +87,15 @@ def pack_tree(tree: Tree) -> Tensor:
 
 
 def digest_tree(tree: Tree) -> bytes:
-    """Return a hash of what `pack_tree` would return. Only one tensor at a time is copied. Raises BadSnapshot."""
+    """Return a hash of what `pack_tree` would return. It copies at most one tensor at a time. Raises BadSnapshot."""
     tensors: dict[str, Tensor] = {}
     digest = hashlib.sha256(json.dumps(_without_tensors(tree, "", tensors)).encode())
     for name, tensor in tensors.items():
-        digest.update(pack({name: tensor}, {}).numpy().data)
+        digest.update(f"{name} {tensor.dtype} {[*tensor.shape]}".encode())
+        plain = tensor.detach()
+        if not (type(plain) is Tensor and plain.is_cpu and plain.is_contiguous()) or plain.is_conj() or plain.is_neg():
+            plain = torch.empty(plain.shape, dtype=plain.dtype, device="cpu").copy_(plain)
+        digest.update(plain.as_strided((plain.numel(),), (1,)).view(torch.uint8).numpy().data)
     return digest.digest()
 
 

@@ -16,7 +16,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from safetensors.torch import load
 
-from grapevine.state.snapshot import BadSnapshot, Snapshot, read, unpack
+from grapevine.state.snapshot import BadSnapshot, Snapshot, digest_tree, read, unpack
 
 ADAM = {
     "state": {0: {"step": torch.tensor(3.0), "exp_avg": torch.randn(5)}},
@@ -102,3 +102,24 @@ def test_another_file_is_refused(metadata: dict[str, str] | None) -> None:
     header = json.dumps({} if metadata is None else {"__metadata__": metadata}).encode()
     with pytest.raises(BadSnapshot):
         unpack(len(header).to_bytes(8, "little") + header)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.complex64, torch.int64, torch.bool])
+def test_the_digest_of_a_tree_depends_on_its_values_and_not_on_their_place_in_memory(dtype: torch.dtype) -> None:
+    x = torch.arange(12).remainder(5).to(dtype).view(3, 4)
+    views = [
+        x,
+        x.T,
+        x.view(2, 6),
+        x[1:],
+        x[:2],
+        x[::2],
+        x[:1, 1],
+        x[0, 0],
+        x[0, 1],
+        x[:0],
+        x.to(torch.int8 if dtype == torch.bool else torch.bool),
+    ]
+    digests = [digest_tree({"x": view}) for view in views]
+    assert len(set(digests)) == len(views)
+    assert digests == [digest_tree({"x": view.clone(memory_format=torch.contiguous_format)}) for view in views]
