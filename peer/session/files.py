@@ -49,6 +49,8 @@ class OwnFiles:
         self._numbers = count()
         self._written: dict[Path, Path] = {}
         self._early: list[tuple[weakref.ref[IO[Any]], Path]] = []  # those that were created before the first step
+        self._made: set[Path] = set()  # files and folders that this process has created before the first step
+        self._exclusive: set[Path] = set()  # files that only this process could create, such as locks
 
     def begin(self) -> None:
         """Redirect the files that the script has opened before its first step and still writes, because this step comes now."""
@@ -96,7 +98,32 @@ class OwnFiles:
             opened = old(own or file, mode, *args, **options)
             if writes_result and own is None:
                 self._early.append((weakref.ref(opened), _absolute(file)))
+                self._made.add(_absolute(file))
             return opened
+
+        return new
+
+    def open_descriptor(self, old: Method) -> Method:
+        """Return a new version of `os.open`. It redirects nothing."""
+
+        @wraps(old)
+        def new(path: Any, flags: int, *args: Any, **options: Any) -> Any:
+            descriptor = old(path, flags, *args, **options)
+            if flags & os.O_EXCL and self._is_result(path):
+                self._exclusive.add(_absolute(path))
+            return descriptor
+
+        return new
+
+    def make_folder(self, old: Method) -> Method:
+        """Return a new version of `os.mkdir`."""
+
+        @wraps(old)
+        def new(path: Any, *args: Any, **options: Any) -> None:
+            is_new = not self._has_begun() and self._is_result(path) and not os.path.exists(path)
+            old(path, *args, **options)
+            if is_new:
+                self._made.add(_absolute(path))
 
         return new
 
@@ -116,9 +143,7 @@ class OwnFiles:
                     unused, self._written[moved] = self._written.get(moved), file
                 if unused is not None:
                     _delete(unused)
-            # Scripts often begin by deleting old results. The first copy may have done so already, and created new ones.
-            is_kept = self._has_begun() or (is_deleting and self._is_new(source))
-            if own or ("dir_fd" not in options and is_kept and self._is_result(source)):
+            if own or ("dir_fd" not in options and self._is_result(source) and not self._release(source, is_deleting)):
                 return
             if target and self._has_begun() and self._is_result(target[0]) and os.path.isfile(source):
                 self._copy(source, target[0])  # a temporary file becomes a result
@@ -140,10 +165,18 @@ class OwnFiles:
 
         return _by_position(new, "src", "dst")
 
-    def _is_new(self, path: Any) -> bool:
+    def _release(self, path: Any, is_deleting: bool) -> bool:
+        """Return whether this process may move or delete a common file or folder. If so, it is no longer its own."""
+        path = _absolute(path)
+        is_exclusive, is_made = path in self._exclusive, path in self._made
+        self._exclusive.discard(path)
+        self._made.discard(path)
+        if is_exclusive or self._has_begun():
+            return is_exclusive
+        # Scripts often begin by deleting old results. The first copy may have done so already, and created new ones.
         with suppress(OSError):
-            return _is_path(path) and os.lstat(path).st_mtime >= self._since
-        return False
+            return is_made or not is_deleting or os.lstat(path).st_mtime < self._since
+        return True
 
     def _copy(self, source: Any, target: Any) -> Path:
         """Copy a file to the path of this process for another one, and return this path."""
@@ -267,6 +300,8 @@ def own_files(folder: Path, has_begun: Callable[[], bool], since: float) -> Iter
             (safetensors, "load_file", files.read),
             (sys.modules["safetensors"], "safe_open", files.read),
             *((os, name, files.read) for name in ("stat", "chmod", "utime", "listxattr") if hasattr(os, name)),
+            (os, "open", files.open_descriptor),
+            (os, "mkdir", files.make_folder),
             (os, "symlink", files.link),
             (os, "replace", files.change),
             (os, "rename", files.change),
