@@ -123,8 +123,14 @@ def gain_of(statuses: Sequence[StatusReply | None]) -> float:
 
 
 def _busiest(statuses: Sequence[StatusReply | None]) -> StatusReply:
-    """Return the status of the peer that has computed the most. It measures the gain best, because a small part has much overhead."""
-    return max(filter(None, statuses), key=lambda status: status.samples, default=StatusReply())
+    return max(
+        filter(None, statuses), key=lambda of: _rank(of.further.get("gain", 0.0), of.samples), default=StatusReply()
+    )
+
+
+def _rank(gain: float, samples: int) -> tuple[bool, int]:
+    """Return how well a peer measures the gain. One that rests reports 1, and a small part has much overhead."""
+    return gain > 1, samples
 
 
 class LiveView(ProgressView):
@@ -342,7 +348,7 @@ def speed_up(report: Mapping[str, Any]) -> float | None:
     """Return how many times as fast as the fastest peer alone all peers together are. None if it is not known.
 
     Real peers measure this. The steps of simulated ones consist only of gradients and messages, so it follows from their samples."""
-    if measured := max(report["peers"], key=lambda row: row["samples"]).get("gain"):
+    if measured := max(report["peers"], key=lambda row: _rank(row.get("gain", 0.0), row["samples"])).get("gain"):
         return float(measured)
     rates = [row["samples"] / row["seconds_computing"] for row in report["peers"] if row["seconds_computing"]]
     if not any(rates) or not report["wall_seconds"]:

@@ -361,9 +361,14 @@ class Peer:
         """End the training. A peer with an old model only ends its own part, because all peers get the model of the one that ends it."""
         steps, reason = self.runner.task_steps, f"{self.config.max_seconds:g} s are over"
         if steps is not None and steps.is_behind and steps.newer_peer() is not None:
-            self._time_limit = self._loop.call_later(OLD_MODEL_SECONDS, self._end, reason)
+            self._time_limit = self._loop.call_later(OLD_MODEL_SECONDS, self._end_with_old_model, reason)
         else:
             self._reach_limit(reason)
+
+    def _end_with_old_model(self, reason: str) -> None:
+        """End the training of this peer, unless it copies the final model already. That has its own deadline."""
+        if (steps := self.runner.task_steps) is not None and not steps.is_ending:
+            self._end(reason)
 
     def _reach_limit(self, reason: str) -> None:
         self.has_reached_limit = True

@@ -57,7 +57,7 @@ class TaskSteps:
         self._stepping = control.stepping = Stepping(self._steps, transport, self, {}, control.state_changed.set)
         if is_local:
             self._stepping.small_bytes = LOCAL_BYTES
-        self._min_samples = min_samples
+        self._steps.min_samples = min_samples
         self._done: Done | None = None  # the result of the step for which the round waits
         self._memory: Tensor | None = None  # for the state of another peer
         self._state: Tensor | None = None  # this state, if this peer must continue with it
@@ -82,8 +82,7 @@ class TaskSteps:
 
     def part(self, num_samples: int) -> slice:
         """Return which samples of the next batch this peer computes."""
-        part = self._steps.part(num_samples)
-        return part if part.stop - part.start >= self._min_samples else slice(0, 0)
+        return self._steps.part(num_samples)
 
     async def add_up(self, effect: AddUp, part: Accumulated, seconds: float) -> BatchGradient:
         """Add up the gradients of all peers for this step. part, seconds: what this peer has computed, and how long that took.
@@ -114,6 +113,11 @@ class TaskSteps:
         """End the training of all peers, and wait until none of them needs the model of this one any more."""
         self._stepping.end()
         await self._stepping.wait_until_needless()
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether another peer has ended the training. This one may still copy the final model."""
+        return self._steps.has_ended
 
     @property
     def is_behind(self) -> bool:

@@ -174,11 +174,13 @@ class Batches:
     def _longest(self) -> int | None:
         return self._own.source.longest or self._sources.longest
 
-    def use_part(self, part: Part, first: int) -> None:
+    def use_part(self, part: Part, first: int, machine: int = 0) -> None:
         """Compute this part of each batch, from the training batch number `first` on. If a step uses several batches, the part changes with
-        the first of them. If that batch has been requested already, the part changes with the next one."""
+        the first of them. If that batch has been requested already, the part changes with the next one.
+
+        machine: the number of this one. Machines that join one after another can get the same part, but need different random numbers."""
         if part.start > 0 and not self._own_seed:
-            self._own_seed = round(part.start * 2**32)
+            self._own_seed = round(part.start * 2**32) - machine
             if not self._own.num_requested:  # otherwise the loop draws the common order of its batches itself
                 advance_generators(self._own_seed, makes_own_batches=self._sources.longest is None)
         if self._are_whole:

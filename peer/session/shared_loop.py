@@ -407,7 +407,7 @@ class Cluster:
     def _use(self, share: Share | None) -> None:
         if share is not None:
             self.pace.use(share)
-            self.batches.use_part(share.part, share.first)
+            self.batches.use_part(share.part, share.first, self.peer)
             if self.num_cores:
                 before, after = self._num_threads, self.num_cores
                 if share.num_machines > 1:

@@ -58,8 +58,6 @@ BEAT_SECONDS: Final = 0.15
 MAX_MISSED: Final = 8
 #: The same for the only process that writes results. If it skipped steps, their logs and checkpoints would be missing.
 MAX_MISSED_BY_WRITER: Final = 1000
-#: After so many steps with an empty part, a machine gets a small one, to measure its speed again.
-RETRY_STEPS: Final = 200
 #: Each lead has so many numbers for its attempts to add up the gradients of a step.
 ATTEMPTS_OF_LEAD: Final = 16
 #: How long the first step waits until enough machines have joined.
@@ -79,12 +77,12 @@ MAX_HOLD_SECONDS: Final = 600.0
 
 class Machine:
     """What the lead knows about one machine. is_awaited: whether a step waits for its gradient. missed: how many steps it is
-    behind. num_empty: how many steps it has made without a sample. is_in_step: its next gradient is that of a further optimizer, and
-    needs no computation. was_late: its last gradient with samples came too late."""
+    behind. is_in_step: its next gradient is that of a further optimizer, and needs no computation. was_late: its last gradient with
+    samples came too late."""
 
     def __init__(self, *, is_awaited: bool) -> None:
         self.is_awaited = is_awaited
-        self.missed = self.num_empty = 0
+        self.missed = 0
         self.is_in_step = self.was_late = False
 
 
@@ -105,7 +103,7 @@ class Lead:
     resting: the machines that do not take part. For can_rest and short_seconds, see `RestingMachines`.
     outbox: the messages to send, each with the number of the machine.
     is_away: whether the loop of this machine makes steps alone, which the lead does not see. Other machines must not join then.
-    wire: chooses the format of large vectors.
+    wire: chooses the format of large vectors. min_samples: as in `divide`.
     can_donate: whether the loop of this machine can send its state before the first step. It can't while it waits for this step."""
 
     def __init__(
@@ -129,6 +127,7 @@ class Lead:
         self.last: Done | None = None
         self.is_away = False
         self.can_donate = True
+        self.min_samples = 1
         self._min_machines = min_machines
         self._has_started = origin.step > 0
         self._started_at = self._opened_at = now
@@ -229,9 +228,9 @@ class Lead:
         self._held.pop(slot, None)
         self._next_hold.pop(slot, None)
         self.resting.forget(slot)
-        self._speeds.forget(slot)
+        self._speeds.leave(slot)
         if self.machines.pop(slot, None) is not None:
-            self.resting.drop()
+            self.resting.measure_anew()
         if self._closing is not None and slot in self._closing.weights:
             self._repeat(slot, now)
         elif self._closing is None:
@@ -248,9 +247,9 @@ class Lead:
             if is_late and machine.was_late:  # one late part can be an accident
                 self._speeds.forget(slot)
             self._speeds.add(slot, gradient.samples, gradient.seconds)
-            machine.num_empty, machine.was_late = 0, is_late
+            machine.was_late = is_late
         elif not machine.is_in_step:
-            self._measure_again(slot, machine, gradient.about.batch_size)
+            self._speeds.add_empty(slot)
         machine.is_in_step = bool(gradient.about.last_kind)
         opened_at = {self.origin.step: self._opened_at, self.origin.step - 1: self._before_at}.get(gradient.step)
         if opened_at is not None:
@@ -408,7 +407,7 @@ class Lead:
                 machine.is_awaited, machine.missed = False, machine.missed + 1
                 if machine.missed > self.max_missed(slot):
                     del self.machines[slot]
-                    self.resting.drop()
+                    self.resting.measure_anew()
                     self._speeds.forget(slot)
                     # Otherwise it would get a part that is too large again when it returns.
                     if own := self._samples_of(slot):
@@ -519,14 +518,6 @@ class Lead:
         part = None if self.plan is None else self.plan.parts.get(slot)
         return 0.0 if part is None or self.last is None else part.size * self.last.sum.weight
 
-    def _measure_again(self, slot: int, machine: Machine, batch_size: int) -> None:
-        """Give a machine whose part is empty a sample or two from time to time. It may be faster than when it was measured."""
-        machine.num_empty += 1
-        if machine.num_empty % RETRY_STEPS == 0 and batch_size:
-            seconds = batch_size / sum(self._speeds.of(self.machines).values())
-            self._speeds.forget(slot)
-            self._speeds.add(slot, 1.5, seconds)
-
     def _next_plan(self, now: float) -> Plan | None:
         """Return a new plan if the parts of the machines must change, otherwise None."""
         gradients = self._gradients
@@ -548,7 +539,8 @@ class Lead:
         self._leaving, resting = (leaving, ()) if has_parts or self._pending else ((), leaving)
         speeds = {slot: speed for slot, speed in speeds.items() if slot not in leaving}
         too_far = dict(self.resting.too_far)
-        best = divide(speeds, max(0, *(gradient.about.batch_size for gradient in gradients.values())))
+        batch_size = max(0, *(gradient.about.batch_size for gradient in gradients.values()))
+        best = divide(speeds, batch_size, self.min_samples, self._speeds.to_measure(speeds))
         if not resting and self.plan is not None and self.plan.too_far == too_far and is_balanced(parts, best, speeds):
             return None
         first, fastest = max(gradient.num_fetched for gradient in gradients.values()), max(speeds.values())

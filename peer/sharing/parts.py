@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import heapq
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from itertools import accumulate
 from typing import NamedTuple
 
@@ -49,16 +49,36 @@ class Share(NamedTuple):
     link_seconds: tuple[float, ...] = ()
 
 
-def divide(speeds: Mapping[int, float], batch_size: int = 0) -> dict[int, Part]:
+def divide(
+    speeds: Mapping[int, float], batch_size: int = 0, min_samples: int = 1, to_measure: Iterable[int] = ()
+) -> dict[int, Part]:
     """Return the part of each machine, so that the last one finishes as soon as possible.
 
     speeds: samples per second, above 0, by the number of the machine. batch_size: the parts of such a batch are whole samples; 0:
-    unknown."""
-    sizes = _count_samples(speeds, batch_size) if batch_size else speeds
+    unknown. min_samples: a part has so many or none. to_measure: machines that get the smallest part even if they delay the step. Together,
+    they get at most half of the batch."""
+    sizes = speeds
+    if batch_size:
+        counts = _useful_counts(speeds, batch_size, min_samples)
+        idle = [machine for machine in to_measure if not counts.get(machine)][: batch_size // (2 * min_samples)]
+        if idle:
+            others = {machine: speeds[machine] for machine, count in counts.items() if count}
+            counts = _useful_counts(others, batch_size - len(idle) * min_samples, min_samples)
+        sizes = {machine: min_samples if machine in idle else counts.get(machine, 0) for machine in speeds}
     total = sum(sizes.values())
     stops = [stop / total for stop in accumulate(sizes.values())]
     stops[-1] = 1.0  # the division may round
     return {machine: Part(start, stop) for machine, start, stop in zip(speeds, [0.0, *stops], stops, strict=False)}
+
+
+def _useful_counts(speeds: Mapping[int, float], batch_size: int, min_samples: int) -> dict[int, int]:
+    """Like `_count_samples`, but leave out the slowest machines until no part is too small."""
+    speeds = dict(speeds)
+    while True:
+        counts = _count_samples(speeds, batch_size)
+        if len(speeds) == 1 or not any(0 < count < min_samples for count in counts.values()):
+            return counts
+        del speeds[min(speeds, key=speeds.__getitem__)]
 
 
 def _count_samples(speeds: Mapping[int, float], batch_size: int) -> dict[int, int]:

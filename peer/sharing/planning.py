@@ -25,6 +25,12 @@ from grapevine.sharing.parts import Part
 
 #: The speed of a machine is the median of so many steps.
 STEPS_OF_SPEED: Final = 9
+#: A machine gets samples until it was measured so many times, because its first step can be slow. If it has none after that, it is measured
+#: again after so many steps.
+MIN_MEASURED: Final = 2
+RETRY_STEPS: Final = 200
+#: The lowest and the highest speed that a machine can report, in samples per second.
+RATES: Final = (1e-9, 1e12)
 #: A step waits for messages that always take long, but at most for so many seconds.
 MAX_DELAY: Final = 1.0
 #: The parts change if a step would otherwise take so much longer, as a fraction.
@@ -84,14 +90,33 @@ class Speeds:
     def __init__(self) -> None:
         self._rates: dict[int, deque[float]] = {}
         self._delays: dict[int, deque[float]] = {}
+        self._num_measured: Counter[int] = Counter()
+        self._num_empty: Counter[int] = Counter()  # steps without a sample since the last measurement
 
     def add(self, machine: int, samples: float, seconds: float) -> None:
         """Record that a machine has computed so many samples in this time."""
+        if self._num_empty.pop(machine, 0) >= RETRY_STEPS:
+            self.forget(machine)
+        self._num_measured[machine] += 1
         rates = self._rates.setdefault(machine, deque(maxlen=STEPS_OF_SPEED))
-        rates.append(max(samples, 0.5) / max(seconds, 1e-6))
+        rates.append(min(max(max(samples, 0.5) / max(seconds, 1e-6), RATES[0]), RATES[1]))
+
+    def add_empty(self, machine: int) -> None:
+        """Record that a machine has made a step without a sample."""
+        self._num_empty[machine] += 1
+
+    def to_measure(self, machines: Iterable[int]) -> list[int]:
+        """Return those of these machines that may be faster than they seem."""
+        return [i for i in machines if self._num_measured[i] < MIN_MEASURED or self._num_empty[i] >= RETRY_STEPS]
 
     def forget(self, machine: int) -> None:
+        """Handle that the speed of a machine has changed."""
         self._rates.pop(machine, None)
+
+    def leave(self, machine: int) -> None:
+        """Handle that a machine has left. Another one can get its number."""
+        self.forget(machine)
+        del self._num_measured[machine], self._num_empty[machine]
 
     def limit(self, machine: int, team: Iterable[int]) -> None:
         """Handle a machine that has rested. It was not faster than the team, but all steps may have become longer since then."""

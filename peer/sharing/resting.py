@@ -16,7 +16,7 @@ from grapevine.sharing.planning import USEFUL, Links, Team, choose
 
 #: The first steps can take much longer than later ones. So many of them say little about the machines.
 FIRST_STEPS: Final = 5
-#: A machine delays a step if its smallest part takes so many times as long as the parts of the others.
+#: A machine delays a step if its empty part takes so many times as long as the parts of the others.
 DELAYS: Final = 1.1
 #: A machine rests if more of its gradients in a row were late, or have delayed a step. One that was paused has caught up after fewer.
 MAX_LATE: Final = 16
@@ -60,20 +60,20 @@ class RestingMachines:
         self._can_rest = can_rest
         self._short_seconds = short_seconds if can_rest else 0.0
         self._team = Team()
-        self._machines: set[int] = set()
+        self._resting: set[int] = set()
         self._woken: set[int] = set()  # machines that have rested, and join again
         self._num_late: dict[int, int] = {}
 
     def add(self, machines: Iterable[int]) -> None:
         """Handle that these machines are connected. Those that do not take part may rest, and must be woken later."""
-        self._machines.update(slot for slot in machines if slot not in self._working)
+        self._resting.update(slot for slot in machines if slot not in self._working)
 
     # machines come and go
 
     def join(self, slot: int, join: Join) -> None:
         """Handle a machine that wants to take part."""
-        if slot in self._machines:
-            self._machines.discard(slot)
+        if slot in self._resting:
+            self._resting.discard(slot)
             self._woken.add(slot)
         if join.is_copy:
             self.copies.add(slot)
@@ -89,13 +89,13 @@ class RestingMachines:
             self._team.reset()
         return has_rested
 
-    def drop(self) -> None:
-        """Handle that a machine takes part no longer, although it does not rest."""
+    def measure_anew(self) -> None:
+        """Forget how fast the teams were, because a machine takes part no longer, although it does not rest."""
         self._team.reset()
 
     def forget(self, slot: int) -> None:
         """Handle a machine that was lost or has left."""
-        self._machines.discard(slot)
+        self._resting.discard(slot)
         self.links.forget(slot)
         self.too_far.pop(slot, None)
         self._team.alone_seconds.pop(slot, None)
@@ -125,7 +125,7 @@ class RestingMachines:
 
     def send_away(self, slot: int, join: Join) -> None:
         """Let a machine rest that wants to join."""
-        self._machines.add(slot)
+        self._resting.add(slot)
         self.too_far[slot] = self.link_seconds(slot, join)
         self._send(slot, Rest(Plan({self._slot: WHOLE}, 0, (slot,), {slot: self.too_far[slot]})))
 
@@ -166,8 +166,8 @@ class RestingMachines:
         self._num_late[slot] += 1
 
     def count_delays(self, gradients: Mapping[int, Gradient]) -> None:
-        """Handle the gradients that came in time. A part with one sample or none can't get smaller, so it must not delay the others."""
-        usual = max((each.seconds for each in gradients.values() if each.samples > 1), default=None)
+        """Handle the gradients that came in time. A script computes a sample even if its part is empty, and that can delay the others."""
+        usual = max((each.seconds for each in gradients.values() if each.samples), default=None)
         for slot, gradient in gradients.items():
             delays = usual is not None and gradient.seconds > DELAYS * usual
             self._num_late[slot] = self._num_late[slot] + 1 if delays else 0
@@ -179,10 +179,10 @@ class RestingMachines:
         gradients, speeds = step.gradients, step.speeds
         if any(gradient.about.has_own_batch for gradient in gradients.values()):
             self._wake()
-            self._machines.clear()
+            self._resting.clear()
             return ()
         self._team.at_most = sum(gradient.samples for gradient in gradients.values()) / max(speeds.values())
-        num_all = len(self._machines.union(self._working))
+        num_all = len(self._resting.union(self._working))
         is_early = step.number < FIRST_STEPS and not self._team.is_hopeless(step.exchanging)
         if not (self._can_rest and may_change) or is_early or num_all == 1:
             return ()
@@ -202,5 +202,5 @@ class RestingMachines:
         return tuple(slot for slot in self._working if slot not in team)
 
     def _wake(self) -> None:
-        for slot in self._machines:
+        for slot in self._resting:
             self._send(slot, Wake())

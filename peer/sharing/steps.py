@@ -67,7 +67,7 @@ class Steps:
     origin: the state of the model after the last result that this machine has received. None before the start.
     is_member: whether this machine gets the results of the steps.
     min_machines: how many machines must have joined before the first step. can_rest, short_seconds: as in `RestingMachines`.
-    is_copy: as in `Join`. has_slow_links: as in `Wire`."""
+    is_copy: as in `Join`. has_slow_links: as in `Wire`. min_samples: as in `divide`."""
 
     def __init__(
         self,
@@ -94,6 +94,7 @@ class Steps:
         self._has_tried = False  # to copy the final model
         self._complete: set[int] = set()  # machines that need this one no more
         self.min_machines = min_machines
+        self.min_samples = 1
         self._can_rest = can_rest
         self._is_copy = is_copy
         self._has_slow_links = has_slow_links
@@ -157,7 +158,8 @@ class Steps:
         """Begin the next batch of a task, and return which samples the loop computes. There are none if it is late, so that it catches
         up."""
         self._batch_size = num_samples
-        return slice(0, 0) if self._kept or self.has_ended else self.share.part.of(num_samples)
+        part = self.share.part.of(num_samples)
+        return slice(0, 0) if self._kept or self.has_ended or part.stop - part.start < self.min_samples else part
 
     def task_gradient(self, weight: float, samples: int, seconds: float, size: int, num_exact: int = 0) -> Gradient:
         """Return the next gradient of a task, without its vector. Each machine sets its own bit of `present`, for `has_used`."""
@@ -477,6 +479,7 @@ class Steps:
             short_seconds=self._short_seconds,
         )
         self.leading.can_donate, self.leading.wire = self._mine is None, Wire(has_slow_links=self._has_slow_links)
+        self.leading.min_samples = self.min_samples
         if self.plan is not None:
             self.leading.plan = self.plan
             resting = self.leading.resting

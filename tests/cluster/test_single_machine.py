@@ -94,4 +94,5 @@ def test_the_gain_and_its_reason_are_those_of_the_peer_that_computes_most() -> N
     assert reason_of([slow, None]).endswith("because the steps are too short")
     both = [slow, StatusReply(samples=90, further={"gain": 6.5})]
     assert reason_of(both) == reason_of([None]) == ""
-    assert (gain_of(both), gain_of([None])) == (6.5, 0.0)
+    resting = StatusReply(samples=900, further={"gain": 1.0})
+    assert (gain_of(both), gain_of([resting, *both]), gain_of([None])) == (6.5, 6.5, 0.0)

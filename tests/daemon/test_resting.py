@@ -16,7 +16,9 @@ from torch import Tensor
 from grapevine.cli.export import Mean, export_checkpoints
 from grapevine.cluster.observer import Observer
 from grapevine.cluster.up import LocalRun
-from grapevine.daemon.peer import Peer
+from grapevine.daemon.peer import OLD_MODEL_SECONDS, Peer
+from grapevine.daemon.stepping import Stepping
+from grapevine.sharing.events import Copy
 from grapevine.state.snapshot import unpack
 from grapevine.transport.message_stream import MessageStream, SlowNetwork, SlowStream
 from tests.daemon.rig import TASK
@@ -73,6 +75,22 @@ def test_at_a_limit_a_resting_peer_gets_the_newest_model(limit: dict[str, object
         assert torch.equal(resting.final_model()[0], active.final_model()[0])
         assert (resting.newer_peer, active.newer_peer) == (None, None)
 
+    run_in_virtual_time(scene())
+
+
+def test_the_time_limit_does_not_cancel_a_slow_copy_of_the_final_model(monkeypatch: pytest.MonkeyPatch) -> None:
+    copy = Stepping._copy
+
+    async def slow_copy(stepping: Stepping, event: Copy) -> None:
+        await asyncio.sleep(2 * OLD_MODEL_SECONDS * (event.origin is None))
+        await copy(stepping, event)
+
+    async def scene() -> None:
+        machines, resting, active = await start_resting(0.0, max_seconds=20.0)
+        await asyncio.gather(*machines.running)
+        assert resting.runner.master.rounds == active.runner.master.rounds
+
+    monkeypatch.setattr(Stepping, "_copy", slow_copy)
     run_in_virtual_time(scene())
 
 

@@ -730,6 +730,27 @@ def test_an_empty_part_has_weight_0_and_one_sample() -> None:
     assert found == [(1, 0.0)] * 5
 
 
+def test_machines_with_the_same_part_have_different_random_numbers() -> None:
+    def draw(machine: int) -> float:
+        torch.manual_seed(0)
+        batches = Batches(7, lambda: batches.use_part(Part(0.75, 1.0), 0, machine))
+        with batches.active():
+            drawn = [(float(torch.rand(())), batches.samples_of_step()) for _ in DataLoader(SAMPLES, 10)]
+        return drawn[-1][0]
+
+    assert draw(2) == draw(2) != draw(3)
+
+
+@pytest.mark.parametrize(("size", "are_whole", "expected"), [(12, False, 12), (12, True, 0), (1, False, 0)])
+def test_the_lead_learns_the_size_of_the_batches_that_are_divided(size: int, are_whole: bool, expected: int) -> None:
+    """The last batch is shorter."""
+    loop = Loop()
+    loop.batches = Batches(7, loop.begin, are_whole=are_whole)
+    with loop.batches.active():
+        loop.train(DataLoader(SAMPLES, size))
+    assert loop.batches.batch_size == expected
+
+
 def test_parts_change_between_two_steps() -> None:
     loop = Loop()
     weights = []

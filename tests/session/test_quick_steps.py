@@ -129,5 +129,5 @@ def test_quick_steps_change_nothing(kind: str, monkeypatch: pytest.MonkeyPatch) 
     expected, num_quick = train(monkeypatch, kind, is_quick=False)
     assert num_quick == 0
     found, num_quick = train(monkeypatch, kind, is_quick=True)
-    assert num_quick >= {"break": 10, "by hand": 0}.get(kind, JOINS_AFTER / 2)
+    assert num_quick == 0 if kind == "by hand" else num_quick >= (10 if kind == "break" else JOINS_AFTER / 2)
     assert found == expected

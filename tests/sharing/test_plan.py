@@ -27,6 +27,17 @@ def test_no_other_division_of_a_batch_is_faster(seed: int) -> None:
     assert seconds((*map(len, samples),)) == pytest.approx(min(map(seconds, others)))
 
 
+@pytest.mark.parametrize("seed", range(30))
+def test_the_parts_cover_the_batch_and_none_is_too_small(seed: int) -> None:
+    generator = random.Random(seed)
+    speeds = {machine: 10 ** generator.uniform(-1.5, 1) for machine in range(6)}
+    size, least = generator.randint(2, 24), generator.randint(1, 2)
+    parts = divide(speeds, size, least, generator.sample(range(6), 3))
+    samples = [range(size)[part.of(size)] for part in parts.values()]
+    assert [*itertools.chain(*samples)] == [*range(size)]
+    assert min(filter(None, map(len, samples))) >= least
+
+
 def train(duration: Callable[[int], float], seconds: float, num_all: int = 8) -> tuple[list[int], int]:
     """Make steps for so many seconds. duration: returns that of a step, by the number of machines. Return (the sizes of the teams, the
     number of steps)."""

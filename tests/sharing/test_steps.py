@@ -65,8 +65,39 @@ def test_a_slow_machine_does_not_make_the_steps_longer_than_they_are_without_it(
     cluster.min_samples = 0
     cluster.run(until=100)
     cluster.check()
-    first_step = 4 * 0.01 * factor  # with equal parts
-    assert cluster.now < first_step + 60 * 4 * 0.01 * 1.05
+    measuring = (4 + 1) * 0.01 * factor  # an equal part, and then at least one sample
+    assert cluster.now < measuring + 59 * 4 * 0.01 * 1.05
+
+
+def test_machines_whose_best_part_is_one_sample_do_not_rest() -> None:
+    cluster = Cluster([0.01] + [0.025] * 62, num_steps=30)
+    cluster.run(until=100)
+    assert min(machine.samples for machine in cluster.machines.values()) == 30
+
+
+@pytest.mark.parametrize("min_samples", [1, 2])
+def test_a_machine_with_a_slow_first_step_soon_gets_its_part(min_samples: int) -> None:
+    cluster = Cluster([0.02] * 4, num_steps=30)
+    for machine in cluster.machines.values():
+        machine.steps.min_samples = min_samples
+    cluster.machines[3].seconds *= 30
+    cluster.run(until=0.02)
+    cluster.machines[3].seconds /= 30
+    cluster.run(until=100)
+    assert cluster.machines[3].samples > 25 * BATCH / 4
+    assert sum(cluster.weights.values()) == 30 * BATCH
+
+
+@pytest.mark.parametrize(("samples", "seconds"), [(1e303, 0.0), (1.0, 1e308)])
+def test_the_lead_divides_batches_whatever_speed_a_machine_reports(samples: float, seconds: float) -> None:
+    lead = Lead(0, 1, Origin(), 0.0, 2)
+    for slot in (0, 1):
+        lead.join(slot, Join(Origin()), 0.0)
+    gradient = gradient_of(0)._replace(about=Contribution("model", 1.0, 1, True, "", batch_size=BATCH))
+    lead.add(0, gradient, 0.1)
+    lead.add(1, gradient._replace(samples=samples, seconds=seconds), 0.1)
+    assert lead.plan is not None
+    assert sorted(part.size * BATCH for part in lead.plan.parts.values()) == [1, BATCH - 1]
 
 
 def test_a_step_has_the_learning_rate_of_the_script_that_has_missed_the_fewest_steps() -> None:
@@ -96,7 +127,7 @@ def test_a_machine_that_was_too_slow_for_a_single_sample_is_measured_again() -> 
             about = Contribution("model", samples, 1, True, "", batch_size=BATCH)
             took = samples * (seconds if slot else 0.001)
             lead.add(slot, Gradient(step, about, took, samples, step + 1, 3, torch.ones(3)), 0.1 * step)
-    assert set(sizes[2:150]) == {0}
+    assert sizes[1:150] == [1] + 148 * [0]
     assert sizes[-1] == BATCH // 2
 
 
