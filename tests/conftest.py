@@ -13,6 +13,8 @@ from dataclasses import dataclass
 import hypothesis
 import pytest
 
+from tests import ports
+
 # Tests and their processes run side by side. More threads would only wait for each other, and use the processor while they wait.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
@@ -39,6 +41,13 @@ def restored_logging() -> Iterator[None]:
     logging.getLogger("grapevine.run").setLevel(logging.NOTSET)
     threading.excepthook = hook
     logging.captureWarnings(False)
+
+
+@pytest.fixture(autouse=True)
+def released_ports() -> Iterator[None]:
+    """Release the ports that a test has reserved, after its end."""
+    with ports.reserved:
+        yield
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from grapevine.cluster.addresses import free_address
 from grapevine.config import validated
 from grapevine.sim.simulate import simulate
+from tests.ports import free_address
 
 ROOT = Path(__file__).parents[1]
 FASHION = Path(os.environ.get("FASHION_MNIST", "/usr/share/datasets/fashion-mnist"))

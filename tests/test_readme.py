@@ -4,7 +4,6 @@ is short."""
 from __future__ import annotations
 
 import re
-import socket
 import subprocess
 import sys
 import tomllib
@@ -13,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.conftest import Grapevine
+from tests.ports import free_address
 
 ROOT = Path(__file__).parents[1]
 README = (ROOT / "README.md").read_text()
@@ -36,14 +36,6 @@ def block(language: str, containing: str) -> str:
     blocks: list[str] = re.findall(rf"```{language}\n(.+?)```", README, re.DOTALL)
     (found,) = [text for text in blocks if containing in text]
     return found
-
-
-def free_addresses(number: int) -> list[str]:
-    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(number)]
-    addresses = [f"127.0.0.1:{each.getsockname()[1]}" for each in sockets]
-    for each in sockets:
-        each.close()
-    return addresses
 
 
 @pytest.fixture
@@ -90,7 +82,7 @@ def test_the_example_of_an_own_model_trains(folder: Path) -> None:
 def test_the_two_machines_of_the_readme_train_together(folder: Path) -> None:
     """Both peers run on this machine. The commands and the config file are those of the README, except for the addresses."""
     config = block("toml", "addresses")
-    for old, new in zip(re.findall(r"10\.0\.0\.\d:\d+", config), free_addresses(2), strict=True):
+    for old, new in zip(re.findall(r"10\.0\.0\.\d:\d+", config), (free_address(), free_address()), strict=True):
         config = config.replace(old, new)
     (folder / "cluster.toml").write_text(config)
     create, *commands = [line for line in block("sh", "grapevine peer").splitlines() if line]

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.test_up import DONE_WITHIN, free_ports, start_command
+from tests.cluster.test_up import DONE_WITHIN, start_command
+from tests.ports import free_ports
 
 
 @pytest.mark.processes

@@ -24,8 +24,9 @@ from grapevine.training.evaluate import Evaluator
 from grapevine.training.flat import FlatModel
 from grapevine.training.task import build_model
 from tests.cluster.tasks import Signs, Stateful
-from tests.cluster.test_up import DONE_WITHIN, free_ports, start_command
+from tests.cluster.test_up import DONE_WITHIN, start_command
 from tests.conftest import Grapevine
+from tests.ports import free_ports
 
 TASK = ("--task", "tests.cluster.tasks:Signs", "--lr", "0.05")
 

@@ -20,7 +20,8 @@ from grapevine.exit_codes import ExitCode, Fatal, SlotTaken
 from grapevine.keyring import Keyring, new_keyring
 from grapevine.wire.gossip_pb2 import Invitation, StatusReply
 from tests.cluster.forked_command import ForkedCommand
-from tests.cluster.test_up import DONE_WITHIN, free_ports, wait_for
+from tests.cluster.test_up import DONE_WITHIN, wait_for
+from tests.ports import free_ports
 
 
 @pytest.mark.processes

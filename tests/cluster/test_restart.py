@@ -17,7 +17,8 @@ from grapevine.keyring import private_keyring
 from grapevine.training.task import load_task
 from grapevine.transport.client import PeerClient
 from tests.cluster.forked_command import ForkedCommand
-from tests.cluster.test_up import DONE_WITHIN, free_ports, wait_for
+from tests.cluster.test_up import DONE_WITHIN, wait_for
+from tests.ports import free_ports
 
 
 async def models(ports: list[int]) -> tuple[list[int], torch.Tensor]:

@@ -16,7 +16,7 @@ import sys
 import time
 import urllib.request
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +25,7 @@ import pytest
 from grapevine.loop.gradient_process import DAEMON_NICENESS
 from tests.cluster.forked_command import ForkedCommand
 from tests.conftest import Grapevine
+from tests.ports import free_block, free_ports
 
 pytestmark = pytest.mark.processes
 DONE_WITHIN = 50
@@ -435,33 +436,6 @@ def test_a_suspended_peer_exchanges_again_after_it_continues(tmp_path: Path) -> 
     assert re.search(r"peer [02] lost its link to peer 3", err), (
         "the neighbours must notice that the peer does not respond"
     )
-
-
-def free_block(number: int) -> int:
-    """Find a block of consecutive free ports, and return the first one. number: the number of ports. The system chooses higher ports for
-    other sockets, so it does not use these meanwhile.
-
-    Tests run in several processes at the same time. So that they find different ports, the search starts at another port in each
-    process."""
-    for first in range(20_000 + os.getpid() % 1000 * 8, 30_000, number):
-        with ExitStack() as sockets:
-            try:
-                for port in range(first, first + number):
-                    sockets.enter_context(socket.socket()).bind(("127.0.0.1", port))
-            except OSError:
-                continue
-            return first
-    raise AssertionError("no free ports")
-
-
-def free_ports(number: int) -> list[int]:
-    sockets = [socket.socket() for _ in range(number)]
-    for s in sockets:
-        s.bind(("127.0.0.1", 0))
-    ports = [s.getsockname()[1] for s in sockets]
-    for s in sockets:
-        s.close()
-    return ports
 
 
 @pytest.mark.slow

@@ -18,8 +18,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.test_up import free_block
 from tests.monitoring.prometheus import SHIPPED, running, speed_up, wait_until
+from tests.ports import free_block
 
 NAME_SERVER = "127.53.0.1"
 A, IN, NO_SUCH_NAME = 1, 1, 3

@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.test_up import assert_no_orphans, free_block, pids_of_peers, start_command, wait_for
+from tests.cluster.test_up import assert_no_orphans, pids_of_peers, start_command, wait_for
 from tests.monitoring.panel_queries import PanelQuery, boards, queries, with_variables
 from tests.monitoring.prometheus import (
     SCRAPE_SECONDS,
@@ -30,6 +30,7 @@ from tests.monitoring.prometheus import (
     static,
     wait_until,
 )
+from tests.ports import free_block
 
 pytestmark = [
     pytest.mark.processes,

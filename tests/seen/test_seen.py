@@ -18,8 +18,9 @@ from typing import Any, Final
 
 import pytest
 
-from tests.cluster.test_up import free_ports, metrics_of, start_command, wait_for
+from tests.cluster.test_up import metrics_of, start_command, wait_for
 from tests.conftest import Grapevine
+from tests.ports import free_ports
 
 HOME: Final = Path(__file__).parent
 NUMBERS: Final = re.compile(r"^\d+$")

@@ -11,7 +11,7 @@ from urllib.request import urlopen
 
 import pytest
 
-from grapevine.cluster.addresses import free_address
+from tests.ports import free_address
 
 #: A loop that makes some steps, and then runs the statement in its standard input. With arguments, it joins the cluster itself.
 SCRIPT = """

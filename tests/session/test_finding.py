@@ -8,7 +8,6 @@ from collections.abc import Sequence
 import pytest
 
 from grapevine.cluster import start
-from grapevine.cluster.addresses import free_address
 from grapevine.cluster.start import InvitationAnswer, Slot
 from grapevine.exit_codes import ExitCode, Fatal
 from grapevine.keyring import Keyring
@@ -16,6 +15,7 @@ from grapevine.secret import new_secret
 from grapevine.session.door import ClusterRequest
 from grapevine.session.loop_daemon import Session, options_of
 from grapevine.transport.client import NotAdmitted, PeerUnreachable
+from tests.ports import free_address
 
 Asked = list[str]
 

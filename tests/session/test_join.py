@@ -13,12 +13,12 @@ import pytest
 import torch
 
 import grapevine
-from grapevine.cluster.addresses import free_address
 from grapevine.cluster.start import InvitationAnswer, take_slot
 from grapevine.exit_codes import ExitCode, Fatal
 from grapevine.keyring import new_keyring
 from grapevine.session.own_loop import _without_wrapper
 from grapevine.wire.gossip_pb2 import Invitation, StatusReply
+from tests.ports import free_address
 
 #: A training loop without a DataLoader. The data of each machine determine only one of two weights, so the machines must train together.
 LOOP = """

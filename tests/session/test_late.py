@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from grapevine.cluster.addresses import free_address
+from tests.ports import free_address
 
 #: Stops early, and keeps the best model. Each evaluation takes a second.
 SCRIPT = """

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from grapevine.cluster.addresses import free_address
 from grapevine.loop.channel import CORES, FILES
 from grapevine.session import copies as launcher
 from grapevine.session.door import ClusterRequest
+from tests.ports import free_address
 
 #: The first copy fails when the other one has written a file. The other one never ends.
 PROGRAM = """

@@ -16,9 +16,9 @@ from pathlib import Path
 
 import pytest
 
-from grapevine.cluster.addresses import free_address
 from grapevine.session.copies import LEAVE_SECONDS
 from grapevine.session.door import ClusterRequest
+from tests.ports import free_address
 from tests.session.test_finding import find
 from tests.transport.proxy import Proxy
 
