@@ -17,6 +17,8 @@ from tests.transport.memory import MemoryNetwork
 from tests.transport.rig import KEYRING
 
 TASK = "tests.daemon.tasks:Linear"
+#: The preset for tests in real time in which no exchange may be late. With the default, a peer waits only 2 s from its ninth round on.
+PATIENT = "wan"
 
 
 def config(**values: object) -> Config:

@@ -148,7 +148,7 @@ class Broken(Linear):
     calls = 0
 
     def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
-        type(self).calls += 1
-        if type(self).calls > 40:
+        self.calls += 1
+        if self.calls > 40:
             raise ArithmeticError("the flux capacitor is empty")
         return super().loss(outputs, targets)

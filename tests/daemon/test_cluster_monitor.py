@@ -1,4 +1,4 @@
-"""Tests that the web page of each peer shows the whole cluster and the age of the data. Real peers run in one event loop."""
+"""Tests that the web page of each peer shows the whole cluster and the age of the data. Real peers run in virtual time."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from grapevine.web.cluster_monitor import full_state
 from tests.daemon.rig import Rig, config
 from tests.daemon.test_metrics import scrape
 from tests.transport.faulty import FaultyWiring
+from tests.virtual.trainer import in_virtual_time
 
 
 @pytest.fixture(autouse=True)
@@ -61,13 +62,13 @@ def log_of(peer: Peer) -> str:
     return "\n".join(event.text for event in peer.monitor.events)
 
 
+@in_virtual_time
 async def test_the_page_of_every_peer_of_a_ring_shows_all_peers_and_the_straggler() -> None:
     chosen = config(peers=5, topology="ring", max_rounds=None, chunks=1, chunk_seconds=0.016, straggler=("2=8x",))
     async with running(Rig(chosen)) as rig:
         for peer in rig.peers:
             await until(lambda peer=peer: len(peer.monitor.held) == 5)  # type: ignore[misc]
             await until(lambda peer=peer: "peer 2 is a straggler" in log_of(peer))  # type: ignore[misc]
-            # The statistics cover only a tenth of a second. If the machine is busy, all peers may be as slow as peer 2 in this time.
             await until(lambda peer=peer: page_of(peer)["peers"][2]["finished_fraction"] < 0.5)  # type: ignore[misc]
             seen = page_of(peer)
             rows = seen["peers"]
@@ -87,6 +88,7 @@ async def test_the_page_of_every_peer_of_a_ring_shows_all_peers_and_the_straggle
     ],
     ids=["dpsgd", "ring-all-reduce", "sync-sgd"],
 )
+@in_virtual_time
 async def test_every_page_shows_the_peers_that_the_open_round_waits_for(
     options: dict[str, object], waits: dict[int, list[int]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -97,13 +99,13 @@ async def test_every_page_shows_the_peers_that_the_open_round_waits_for(
     )
     async with running(Rig(chosen)) as rig:
         for peer in rig.peers:
-            # on a busy machine, a round may first wait for other peers too
             await until(lambda peer=peer: {j: awaited for j, (awaited, _) in waits_on_page_of(peer).items()} == waits)  # type: ignore[misc]
         before = waits_on_page_of(rig.peers[1])
         await until(lambda: all(waits_on_page_of(rig.peers[1])[j][1] > before[j][1] + 0.5 for j in waits))
         assert rig.peers[3].runner.awaited_peers() == {}
 
 
+@in_virtual_time
 async def test_a_page_shows_the_peers_that_wait_for_an_exchange(monkeypatch: pytest.MonkeyPatch) -> None:
     """With ring all-reduce, each peer waits for the parts of the sum that its neighbours send. After some rounds, no part arrives any
     more."""
@@ -122,6 +124,7 @@ async def test_a_page_shows_the_peers_that_wait_for_an_exchange(monkeypatch: pyt
     assert all(peer.runner.awaited_peers() == {} for peer in rig.peers), "a cancelled round waits for no peer"
 
 
+@in_virtual_time
 async def test_a_page_shows_that_a_peer_is_cut_off_and_that_it_is_back() -> None:
     """In the ring 0 - 1 - 2 - 3, peer 2 loses both its connections. Later it gets them back, and then it leaves. The page of peer 0 must
     show all this."""
@@ -146,6 +149,7 @@ async def test_a_page_shows_that_a_peer_is_cut_off_and_that_it_is_back() -> None
 
 
 @pytest.mark.parametrize("closing", ["barrier", "first"])
+@in_virtual_time
 async def test_a_cut_link_is_reported_once_and_not_in_every_round(
     closing: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -162,9 +166,6 @@ async def test_a_cut_link_is_reported_once_and_not_in_every_round(
         if closing == "barrier":
             await until(lambda: one.monitor.membership(2) == "alive")
         messages = [r.getMessage() for r in caplog.records if r.levelno >= logging.WARNING]
-        messages = [
-            text for text in messages if "peer 1" in text and "peer 2" in text
-        ]  # on a busy machine, other peers may be late
         assert sorted(messages) == ["peer 1 lost its link to peer 2: cut", "peer 2 lost its link to peer 1: cut"]
         await until(lambda: "peers 1 and 2 have lost their connection" in log_of(one))
         assert [event.text for event in one.monitor.events if event.peer == 2] == [
@@ -173,6 +174,7 @@ async def test_a_cut_link_is_reported_once_and_not_in_every_round(
     assert set(one.runner.totals.edges_lost) <= {"link_down", "suspect"}
 
 
+@in_virtual_time
 async def test_a_link_that_never_existed_is_reported_once(caplog: pytest.LogCaptureFixture) -> None:
     """The graph of neighbours changes every two rounds. Two peers that become neighbours later can't connect, as if a firewall separated
     them."""
@@ -191,6 +193,7 @@ async def test_a_link_that_never_existed_is_reported_once(caplog: pytest.LogCapt
         assert messages.count(f"peer {i} has no link to peer {j}") == 1
 
 
+@in_virtual_time
 async def test_peers_without_a_link_to_a_lost_peer_also_see_that_it_is_lost() -> None:
     """If someone pulls the network cable of peer 2, its neighbours 1 and 3 first miss a vector. Only long after that, they detect the
     broken connections. Then the pages of all other peers must also show that peer 2 is lost."""
@@ -211,6 +214,7 @@ async def test_peers_without_a_link_to_a_lost_peer_also_see_that_it_is_lost() ->
         await until(lambda: all(rig.peers[i].monitor.membership(2) == "suspect" for i in (0, 4, 5)))
 
 
+@in_virtual_time
 async def test_a_page_shows_the_current_random_graph() -> None:
     options = {"peers": 6, "topology": "random-regular", "degree": 3, "random_graph_every": 2}
     async with running(Rig(config(**options, max_rounds=None, chunks=1, chunk_seconds=0.016))) as rig:
@@ -224,6 +228,7 @@ async def test_a_page_shows_the_current_random_graph() -> None:
         await until(is_drawn)
 
 
+@in_virtual_time
 async def test_under_a_barrier_a_page_shows_the_straggler_that_the_others_waited_for() -> None:
     chosen = config(
         topology="ring", closing="barrier", max_rounds=None, chunks=1, chunk_seconds=0.016, straggler=("2=6x",)

@@ -17,6 +17,7 @@ from grapevine.gossip.round import RoundReport
 from grapevine.training.task import TaskError
 from tests.daemon.rig import Rig, config, grpc_transport
 from tests.transport.faulty import FaultyWiring
+from tests.virtual.trainer import in_virtual_time
 
 
 async def fails(rig: Rig) -> Fatal:
@@ -119,6 +120,7 @@ async def test_a_task_that_fails_ends_the_peer_with_its_message() -> None:
 
 
 @pytest.mark.parametrize("algorithm", ["dpsgd", "matcha"])
+@in_virtual_time
 async def test_the_run_continues_without_a_killed_peer(algorithm: str) -> None:
     """Peer 2 is killed. The others must finish their rounds, and may wait for peer 2 in only one round."""
     rig = Rig(config(algorithm=algorithm, topology="complete", max_rounds=20, chunks=1, chunk_seconds=0.008))
@@ -139,6 +141,7 @@ async def test_the_run_continues_without_a_killed_peer(algorithm: str) -> None:
         assert rig.peers[i].runner.totals.lost_by_neighbor.keys() == {2}
 
 
+@in_virtual_time
 async def test_a_barrier_does_not_wait_for_a_killed_peer_without_a_link() -> None:
     """Peer 2 of a ring of 6 is killed. Peers 0, 4 and 5 have no connection to it, so they can't detect this themselves. They must not wait
     for it anyway, although a round may last 300 s."""
@@ -159,6 +162,7 @@ async def test_a_barrier_does_not_wait_for_a_killed_peer_without_a_link() -> Non
         assert (summaries[i].edges_lost != {}) == (i in (1, 3))
 
 
+@in_virtual_time
 async def test_a_barrier_does_not_wait_for_peers_behind_two_cut_links() -> None:
     """Two connections of a ring of 6 break. After the first one, all peers can still reach each other the other way round. After the second
     one, the ring has two halves. They must not wait for each other, although a round may last 300 s."""
@@ -261,6 +265,7 @@ async def test_a_ring_continues_without_a_killed_peer() -> None:
         assert s.samples_started == s.samples + s.samples_redone + s.samples_nonfinite + s.samples_abandoned
 
 
+@in_virtual_time
 async def test_a_ring_waits_for_a_slow_peer_as_long_as_a_round_may_last(monkeypatch: pytest.MonkeyPatch) -> None:
     """With `--in-flight drain`, the slow peer 0 first finishes its chunk, while the others already exchange vectors. This takes longer than
     the usual deadline for a neighbour. The others must wait anyway, because ring all-reduce needs all peers."""
@@ -270,8 +275,7 @@ async def test_a_ring_waits_for_a_slow_peer_as_long_as_a_round_may_last(monkeypa
     )
     summaries = await Rig(settings.model_copy(update={"max_rounds": 3})).run()
     assert [s.rounds for s in summaries] == [3, 3, 3, 3]
-    # On a busy machine, peer 0 may start only one slow chunk in the three rounds.
-    assert summaries[0].seconds > 0.3 * 0.9
+    assert summaries[0].seconds >= 3 * 150 * 0.008
 
 
 @pytest.mark.parametrize(
@@ -307,6 +311,7 @@ async def test_a_stop_in_the_middle_of_a_round_is_clean(algorithm: str, closing:
         assert s.samples_abandoned <= 8 + 2
 
 
+@in_virtual_time
 async def test_every_round_has_a_time_out_even_with_barrier() -> None:
     """The trainer of peer 0 pauses for 30 s. With a barrier, the others wait for it, but in each round for at most `round_timeout`.
 

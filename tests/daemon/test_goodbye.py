@@ -15,6 +15,7 @@ from grapevine.transport.base import FLUSH_SECONDS
 from grapevine.transport.message_stream import MessageStream
 from tests.daemon.rig import Rig, config
 from tests.transport.memory import MemoryNetwork, MemoryStream
+from tests.virtual.trainer import in_virtual_time
 
 ROUNDS = 3
 LAST = (ROUNDS - 1, 0)  # round and phase of the last exchange in a ring of two peers
@@ -52,7 +53,7 @@ class SlowStream:
 
 
 def ring(until_allowed: Callable[[], Awaitable[object]]) -> Rig:
-    settings = config(algorithm="ring-all-reduce", closing="barrier", max_rounds=ROUNDS, peers=2)
+    settings = config(algorithm="ring-all-reduce", closing="barrier", max_rounds=ROUNDS, peers=2, chunk_seconds=0.001)
     return Rig(settings, network=MemoryNetwork(SlowReader(until_allowed))).build()
 
 
@@ -61,6 +62,7 @@ async def until_peer_0_leaves(rig: Rig, is_over: asyncio.Event) -> None:
         await asyncio.sleep(0.005)
 
 
+@in_virtual_time
 async def test_a_slow_reader_finishes_all_rounds_with_the_same_model() -> None:
     """The sender has finished its rounds while its last vector is still on the way. It must not exit before the slow peer has read this
     vector."""
@@ -78,6 +80,7 @@ async def test_a_slow_reader_finishes_all_rounds_with_the_same_model() -> None:
     assert torch.equal(rig.peers[0].runner.master.params, rig.peers[1].runner.master.params)
 
 
+@in_virtual_time
 async def test_after_a_request_to_stop_a_peer_does_not_wait_for_a_slow_reader(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(base, "READ_SECONDS", 0.1)
     has_stopped = asyncio.Event()

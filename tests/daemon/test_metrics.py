@@ -24,6 +24,7 @@ from grapevine.gossip.round import RoundReport
 from grapevine.training.evaluate import Cancelled, Evaluator
 from grapevine.training.task import Task, load_task
 from tests.daemon.rig import TASK, Rig, config
+from tests.virtual.trainer import in_virtual_time
 
 Samples = dict[str, dict[tuple[str, ...], float]]
 
@@ -112,6 +113,7 @@ async def test_every_declared_metric_is_exported() -> None:
     ],
     ids=lambda options: "-".join(map(str, options.values())),
 )
+@in_virtual_time
 async def test_the_parts_of_a_round_do_not_overlap_and_add_up_to_wall_time(options: dict[str, object]) -> None:
     rig = Rig(config(max_rounds=8, chunks=2, chunk_seconds=0.004, straggler=("3=3x",), **options))
     rig.build()
@@ -130,22 +132,21 @@ async def test_the_parts_of_a_round_do_not_overlap_and_add_up_to_wall_time(optio
         assert set(activities) == {("computing",), ("waiting",), ("exchanging",), ("mixing",), ("other",)}
         wall = page["grapevine_training_seconds_total"][()]
         assert sum(activities.values()) == pytest.approx(until)
-        # No report contains the time of the last round, which was cancelled. On a busy machine, it may be some tenths of a second.
-        assert until - 0.01 <= wall <= until + 0.5
+        # No report contains the time of the last round, which was cancelled.
+        assert until - 0.01 <= wall <= until + 0.1
         trained = page["grapevine_trainer_seconds_total"]
         if peer.peer == 0 and not peer.parts.algorithm.has_rounds and peer.parts.algorithm.has_parameter_server:
             assert sum(trained.values()) == 0
             assert not page["grapevine_idle_ratio"], "this peer has no trainer"
             continue
         # Both times begin with the training. The trainer stops shortly after the end of the training.
-        assert sum(trained.values()) == pytest.approx(wall, abs=0.3)
+        assert sum(trained.values()) == pytest.approx(wall, abs=0.1)
         assert page["grapevine_idle_ratio"][()] == pytest.approx(trained["idle",] / sum(trained.values()))
 
 
 @pytest.mark.parametrize("algorithm", ["dpsgd", "ring-all-reduce"])
+@in_virtual_time
 async def test_under_a_barrier_all_peers_wait_for_the_straggler(algorithm: str) -> None:
-    """The limits in this test are wide, because on a busy machine another peer may be late. Other tests check exact numbers in virtual
-    time."""
     slow = {"chunks": 1, "chunk_seconds": 0.016, "straggler": ("3=9x",)}
     rig = Rig(config(algorithm=algorithm, closing="barrier", max_rounds=6, **slow))
     await rig.run()
@@ -162,6 +163,7 @@ async def test_under_a_barrier_all_peers_wait_for_the_straggler(algorithm: str) 
     assert straggler["waiting",] < 0.25 * straggler["computing",]
 
 
+@in_virtual_time
 async def test_the_fastest_peer_closes_rounds_first_and_each_chunk_is_counted_once() -> None:
     rig = Rig(config(closing="first", max_rounds=16, chunk_seconds=0.003, straggler=("all=10x", "1=0.1x")))
     summaries = await rig.run()

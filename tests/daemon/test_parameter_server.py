@@ -18,6 +18,7 @@ from grapevine.sim.simulator import Simulation
 from grapevine.statistics.figures import PeerSummary
 from grapevine.training.task import load_task
 from tests.daemon.rig import Rig, config
+from tests.virtual.trainer import in_virtual_time
 
 
 async def run_and_kill(rig: Rig, victim: int) -> dict[int, PeerSummary | BaseException]:
@@ -53,6 +54,7 @@ async def test_every_worker_reports_a_dead_parameter_server(closing: str) -> Non
 
 
 @pytest.mark.parametrize("settings", [{"closing": "first"}, {"backup_workers": 1}], ids=str)
+@in_virtual_time
 async def test_the_run_continues_without_a_dead_worker(settings: dict[str, object]) -> None:
     more = {"head": 1, "chunks": 1, "chunk_seconds": 0.008, "round_timeout": 30.0, **settings}
     rig = Rig(config(algorithm="sync-sgd", max_rounds=15, **more))
@@ -68,6 +70,7 @@ async def test_the_run_continues_without_a_dead_worker(settings: dict[str, objec
     assert set(server.edges_lost) <= {"link_down", "suspect", "left", "declined"}
 
 
+@in_virtual_time
 async def test_backup_workers_in_the_daemon() -> None:
     """In each round, the slow worker finishes one of its two chunks, and its batch is too late."""
     rig = Rig(
@@ -104,6 +107,7 @@ async def test_one_worker_trains_the_same_model_as_in_the_simulator() -> None:
     assert worker.samples_started == worker.samples + worker.samples_abandoned
 
 
+@in_virtual_time
 async def test_async_sgd_applies_every_gradient_once_also_if_a_worker_dies() -> None:
     slow = {"chunks": 1, "chunk_seconds": 0.004, "straggler": ("all=exp:1",)}
     rig = Rig(config(algorithm="async-sgd", peers=5, max_rounds=100, **slow))
@@ -129,6 +133,7 @@ async def test_every_worker_of_async_sgd_reports_a_dead_parameter_server() -> No
         assert "async-sgd needs its parameter server" in fatal.sentence
 
 
+@in_virtual_time
 async def test_ad_psgd_keeps_the_mean_and_does_not_wait_for_a_slow_peer() -> None:
     """The models differ at the start, and the learning rate is almost 0. So the peers only average their models, and the mean must not
     change."""
@@ -139,7 +144,7 @@ async def test_ad_psgd_keeps_the_mean_and_does_not_wait_for_a_slow_peer() -> Non
             peers=5,
             lr=1e-30,
             max_rounds=None,
-            max_seconds=2.5,
+            max_seconds=1.5,
             chunk_seconds=0.004,
             straggler=("1=30x",),
         )
@@ -159,6 +164,7 @@ async def test_ad_psgd_keeps_the_mean_and_does_not_wait_for_a_slow_peer() -> Non
         assert s.samples_started == s.samples + s.samples_abandoned
 
 
+@in_virtual_time
 async def test_ad_psgd_continues_without_a_dead_peer() -> None:
     rig = Rig(
         config(algorithm="ad-psgd", topology="complete", peers=5, max_rounds=100, chunks=1, chunk_seconds=0.008)
@@ -192,6 +198,7 @@ def test_an_sgd_optimizer_of_the_task_supports_the_staleness_aware_learning_rate
     assert make_optimizer(options, task, model, model.vector).scales_with_gradient
 
 
+@in_virtual_time
 async def test_ad_psgd_averages_again_with_a_peer_that_was_suspended(monkeypatch: pytest.MonkeyPatch) -> None:
     """Peer 1 is suspended for a while, so peer 0 stops sending requests to it. With AD-PSGD, peer 1 only replies to requests. So peer 0
     receives no message when peer 1 runs again, and must try another request itself."""

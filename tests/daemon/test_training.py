@@ -14,7 +14,7 @@ from grapevine.gossip.algorithms import ALGORITHMS
 from grapevine.training.data import SampleStream
 from grapevine.training.flat import FlatModel
 from grapevine.training.task import build_model
-from tests.daemon.rig import Rig, config
+from tests.daemon.rig import PATIENT, Rig, config
 from tests.daemon.tasks import NUM_INPUTS, Linear
 
 Array = NDArray[np.float64]
@@ -70,7 +70,7 @@ def mixing(settings: Config, round: int) -> Array:
 async def test_gossip_under_a_barrier_follows_the_matrix_recursion(options: dict[str, object]) -> None:
     """The test computes X <- W(k) X - lr G(X) in float64 and compares the models (Lian et al. 2017). W(k) is the mixing matrix, and G(X)
     contains the gradients."""
-    settings = config(**options, closing="barrier", chunks=1, max_rounds=10)
+    settings = config(**options, closing="barrier", chunks=1, max_rounds=10, preset=PATIENT)
     rig = Rig(settings)
     summaries = await rig.run()
     x = np.tile(start(settings), (settings.peers, 1))

@@ -1,4 +1,4 @@
-"""Tests how machines add up large vectors, over links in memory."""
+"""Tests how machines add up large vectors, over links in memory and in virtual time."""
 
 from __future__ import annotations
 
@@ -12,17 +12,10 @@ from torch import Tensor
 from grapevine.daemon.vector_sum import EXCHANGE_SECONDS, VectorSum, _Kind
 from grapevine.sharing.messages import Close, WireName
 from tests.transport.rig import Rig
-
-pytestmark = pytest.mark.usefixtures("patient")
+from tests.virtual.trainer import in_virtual_time
 
 #: The gradients and the exact elements of the vector.
 GRADIENTS, EXACT = 100_000, 7
-
-
-@pytest.fixture
-def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """On a busy computer, a sum in real time can be late without a paused machine."""
-    monkeypatch.setattr("grapevine.daemon.vector_sum.MIN_LATE_SECONDS", 1.0)
 
 
 async def sums(
@@ -58,17 +51,20 @@ async def sums(
 
 
 @pytest.mark.parametrize("num_machines", [1, 2, 3, 5])
+@in_virtual_time
 async def test_all_machines_get_the_weighted_mean(num_machines: int) -> None:
     (true,), (computed,) = await sums(num_machines, "fp32")
     torch.testing.assert_close(computed, true)
 
 
+@in_virtual_time
 async def test_a_late_machine_gets_the_mean_of_the_others() -> None:
     (true,), (computed,) = await sums(4, "fp32", receivers=(3,))
     torch.testing.assert_close(computed, true)
 
 
 @pytest.mark.parametrize(("num_segments", "receivers"), [(1, ()), (4, (0,))])
+@in_virtual_time
 async def test_eight_bits_are_nearly_exact_over_many_steps(
     num_segments: int, receivers: tuple[int, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -83,6 +79,7 @@ async def test_eight_bits_are_nearly_exact_over_many_steps(
 
 
 @pytest.mark.parametrize("wire", ["fp32", "int8"])
+@in_virtual_time
 async def test_a_machine_that_is_paused_in_a_sum_is_soon_reported_as_lost_and_the_others_repeat_it(
     wire: WireName, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -104,6 +101,7 @@ async def test_a_machine_that_is_paused_in_a_sum_is_soon_reported_as_lost_and_th
         await rig.stop()
 
 
+@in_virtual_time
 async def test_buffers_stay_exact_if_they_are_more_than_the_part_of_a_machine() -> None:
     rig = Rig("memory")
     try:
@@ -118,11 +116,13 @@ async def test_buffers_stay_exact_if_they_are_more_than_the_part_of_a_machine() 
 
 
 @pytest.mark.parametrize(("weight", "size"), [(0.0, (8, 0)), (1.0, (1 << 50, 0)), (1.0, (8, 9))])
+@in_virtual_time
 async def test_a_sum_that_does_not_fit_the_own_vector_fails(weight: float, size: tuple[int, int]) -> None:
     machine = VectorSum(0, Mock())
     assert await machine.add_up(Close(0, 0, {0: weight}, (), size, "int8"), torch.ones(8)) == (None, 0)
 
 
+@in_virtual_time
 async def test_later_sums_do_not_wait_until_a_paused_machine_has_read_the_last_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -144,6 +144,7 @@ async def test_later_sums_do_not_wait_until_a_paused_machine_has_read_the_last_o
         await rig.stop()
 
 
+@in_virtual_time
 async def test_optimizers_of_equal_size_do_not_get_the_rounding_errors_of_each_other() -> None:
     rig, vector = Rig("memory"), torch.randn(GRADIENTS, generator=torch.Generator().manual_seed(0))
     try:

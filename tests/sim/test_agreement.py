@@ -19,7 +19,7 @@ from grapevine.gossip.algorithms.dpsgd import DPSGD
 from grapevine.sim.simulator import Simulation
 from grapevine.statistics.figures import PeerSummary
 from grapevine.topology import RoundPlan
-from tests.daemon.rig import Rig, config
+from tests.daemon.rig import PATIENT, Rig, config
 
 
 async def run_both(settings: Config) -> tuple[Tensor, list[PeerSummary]]:
@@ -94,7 +94,7 @@ async def test_both_refuse_the_vectors_of_a_peer_whose_model_diverged(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setitem(cast("dict[str, type[Algorithm]]", ALGORITHMS), "dpsgd", _Diverged)
-    models, real = await run_both(config(closing="barrier", max_rounds=12))
+    models, real = await run_both(config(closing="barrier", max_rounds=12, preset=PATIENT))
     assert models[[0, 1, 3]].abs().max() < 10
     assert [summary.edges_lost for summary in real] == [{}, {"outlier": 8}, {"outlier": 16}, {"outlier": 8}]
     refused = [record.getMessage() for record in caplog.records if "did not mix" in record.getMessage()]

@@ -13,6 +13,7 @@ import torch
 from grapevine.transport.base import ExchangeKey, LossReason, Outcome
 from grapevine.transport.codec import FRAME_BYTES
 from tests.transport.faulty import FaultyWiring
+from tests.virtual.trainer import in_virtual_time
 
 from .rig import PATIENCE_SECONDS, Member, Rig, without
 
@@ -92,6 +93,7 @@ def disagreements(record: Record) -> list[tuple[Outcome, Outcome]]:
     return [pair for pair in pairs if (pair[0].lost is None) != (pair[1].lost is None)]
 
 
+@in_virtual_time
 async def test_both_peers_get_the_same_result_if_vectors_are_lost_or_damaged() -> None:
     rig = Rig("memory", FaultyWiring(1, drop=0.15, corrupt=0.03, delay_seconds=0.001), grace_seconds=0.1)
     try:
@@ -109,6 +111,7 @@ async def test_both_peers_get_the_same_result_if_vectors_are_lost_or_damaged() -
     assert rig.wiring.counts.frames_corrupted > 3
 
 
+@in_virtual_time
 async def test_a_cut_link_causes_at_most_one_different_result() -> None:
     """If a connection breaks at the wrong moment, an exchange can succeed at one peer and fail at the other one. This may happen only once
     for each broken connection. The reason at the failing peer must be LINK_DOWN."""

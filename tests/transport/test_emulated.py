@@ -8,6 +8,7 @@ import pytest
 
 from grapevine.transport.message_stream import SlowNetwork, SlowStream
 from tests.transport.memory import memory_stream
+from tests.virtual.trainer import in_virtual_time
 
 
 def test_frames_share_one_uplink_and_control_messages_do_not_wait_for_it() -> None:
@@ -25,6 +26,7 @@ def test_the_mean_delay_is_the_latency_plus_the_jitter() -> None:
     assert min(delays) >= 1.0
 
 
+@in_virtual_time
 async def test_many_messages_can_be_in_transit_at_once_and_arrive_in_order() -> None:
     ends = memory_stream(capacity=64)
     network = SlowNetwork(latency=0.05, jitter=0.02, seed=1)

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import random
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractContextManager
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar, ParamSpec, TypeVar
 from unittest import mock
 
 import torch
@@ -19,6 +20,7 @@ from tests.daemon.tasks import Linear
 from tests.virtual import loop as virtual
 from tests.virtual.loop import VirtualLoop
 
+P = ParamSpec("P")
 T = TypeVar("T")
 
 
@@ -105,3 +107,15 @@ def run_peers(main: Callable[[VirtualLoop], Coroutine[Any, Any, T]], seed: int =
         mock.patch("grapevine.gossip.algorithms.relay.token_bytes", random.Random(seed).randbytes),
     ):
         return virtual.run(main, seed)
+
+
+def in_virtual_time(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
+    """Let an async test run in virtual time. Use this if its result depends on durations, which a busy machine would change.
+
+    The test can't use sockets or threads, and its peers must have the option chunk_seconds."""
+
+    @functools.wraps(test)
+    def run(*args: P.args, **kwargs: P.kwargs) -> None:
+        run_peers(lambda loop: test(*args, **kwargs))
+
+    return run
