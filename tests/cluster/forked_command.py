@@ -39,7 +39,9 @@ class ForkedCommand:
     def __enter__(self) -> ForkedCommand:
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, error: object, *_: object) -> None:
+        if error is not None:  # the test has not stopped the command
+            self._process.kill()
         self._process.join()
         self.stdout.close()
         self.stderr.close()

@@ -9,7 +9,13 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from .rig import Rig
+from .rig import PATIENCE_SECONDS, Rig
+
+
+@pytest.fixture(autouse=True)
+def patient_local_connections(monkeypatch: pytest.MonkeyPatch) -> None:
+    """If the time limit ends for only one of two peers, the other one has a link that ends at once. Tests expect a link to stay."""
+    monkeypatch.setattr("grapevine.transport.local.CONNECT_SECONDS", PATIENCE_SECONDS)
 
 
 @pytest.fixture(params=["memory", "grpc", "local"])

@@ -81,6 +81,14 @@ def open_files() -> int:
     return len(os.listdir("/proc/self/fd"))
 
 
+async def until_accepting_has_ended() -> None:
+    """Wait until the local sockets have accepted or closed all connections that they are checking."""
+    async with asyncio.timeout(PATIENCE_SECONDS):
+        for task in asyncio.all_tasks():
+            if getattr(task.get_coro(), "cr_code", None) is LocalSocket._accept.__code__:
+                await task
+
+
 # the streams of a connection
 
 
@@ -142,7 +150,10 @@ async def test_unread_control_messages_stay_in_the_socket(pair: Pair) -> None:
             await here.write(struct.pack("<I", number) * 100)
 
     writing = asyncio.create_task(write())
-    await asyncio.sleep(0.1)
+    async with asyncio.timeout(PATIENCE_SECONDS):
+        while there._arrived.qsize() < MAX_UNREAD:
+            await asyncio.sleep(0.001)
+    await asyncio.wait({writing}, timeout=0.1)
     assert not writing.done()
     assert there._arrived.qsize() == MAX_UNREAD
     async with asyncio.timeout(PATIENCE_SECONDS):
@@ -232,14 +243,14 @@ async def test_vectors_use_grpc_if_a_local_connection_is_impossible(
         monkeypatch.setattr(local, "CONNECT_SECONDS", 0.05)
 
         async def wait(local_socket: LocalSocket, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            await asyncio.sleep(0.2)
+            await reader.read()  # until the other peer gives up
             writer.close()
 
         monkeypatch.setattr(LocalSocket, "_accept", wait)
     a, b = await rig.pair()
     assert data_planes(a, b) == {"grpc"}
     await check_exchange(a, b, 0)
-    await asyncio.sleep(0.3)  # until the refused connection is closed
+    await until_accepting_has_ended()
 
 
 async def test_vectors_use_grpc_in_an_emulated_network(rig: Rig) -> None:
@@ -274,7 +285,7 @@ async def test_memory_of_another_process_is_refused(monkeypatch: pytest.MonkeyPa
 
     monkeypatch.setattr(os, "open", open_other)
     assert await connect_local(local_socket.name, 7) is None
-    await asyncio.sleep(0.05)  # until the refused connection is closed
+    await until_accepting_has_ended()
     assert not link.done()
     local_socket.close()
 
@@ -289,7 +300,7 @@ async def test_the_local_socket_accepts_each_token_once_and_no_unknown_one() -> 
         if connection is not None:
             connection.close()
     (await link).close()
-    await asyncio.sleep(0.05)  # until the refused connections are closed
+    await until_accepting_has_ended()
     local_socket.close()
 
 

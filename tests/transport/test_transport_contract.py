@@ -20,7 +20,7 @@ from grapevine.transport.grpc import GrpcStream
 from grapevine.wire import gossip_pb2 as wire
 from tests.transport.memory import MemoryStream
 
-from .rig import Rig, identity, loss_reasons, outcome_of
+from .rig import PATIENCE_SECONDS, Rig, identity, loss_reasons, outcome_of
 
 K = ExchangeKey
 BIG = 3_000_000  # elements, so 12 MB, more than the buffers of any connection have room for
@@ -269,6 +269,7 @@ async def test_an_exchange_can_be_cancelled_in_the_middle_of_a_vector(rig: Rig) 
 
 
 async def test_cancelling_after_the_vote_waits_for_the_vote_of_the_other_peer(rig: Rig) -> None:
+    rig.grace_seconds = PATIENCE_SECONDS
     a, b = await rig.pair()
     at_a = torch.empty(3)
     # Peer 1 confirms the exchange only when it has received 12 MB.

@@ -333,9 +333,9 @@ async def test_a_connection_without_a_complete_request_is_closed(monkeypatch: py
 async def test_a_request_that_arrives_byte_by_byte_has_the_same_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(web_server, "REQUEST_SECONDS", 0.2)
     async with running_server() as server, asyncio.timeout(10):
+        began = time.monotonic()
         reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
         writer.write(REQUEST + b"X: ")
-        began = time.monotonic()
         ended = asyncio.create_task(reader.read())
         while not ended.done():
             writer.write(b"x")
@@ -361,10 +361,10 @@ async def test_a_browser_that_reads_nothing_is_disconnected(monkeypatch: pytest.
     receive_records(monitor, *(member(peer) for peer in range(1, 200)))
     async with running_server(monitor) as server, asyncio.timeout(30):
         state_size = len((await server.get("/state"))[2])
+        began = time.monotonic()
         with server.open_unread_stream():
             reading = await server.open_stream()
             most, updates = 0, 0
-            began = time.monotonic()
             while len(server.server._connections()) == 2 or not most:
                 await reading.event("update")
                 updates += 1
