@@ -35,12 +35,12 @@ class _Reached:
     addresses: list[str]
     client: PeerClient
 
-    async def try_next(self, mine: Credentials) -> None:
+    async def try_next(self, mine: Credentials, timeout: float) -> None:
         """Use the next address for the following requests, because the peer did not answer at the first one."""
         if len(self.addresses) > 1:
             await self.client.close()
             self.addresses.append(self.addresses.pop(0))
-            self.client = PeerClient(self.addresses[0], mine)
+            self.client = PeerClient(self.addresses[0], mine, timeout)
 
 
 class Crawl:
@@ -99,7 +99,7 @@ class Crawl:
                 reply = await reached.client.status(timeout=self._timeout)
             except PeerUnreachable:
                 row.update(None)
-                await reached.try_next(self._mine)
+                await reached.try_next(self._mine, self._timeout)
                 return
         if not self._is_from(peer, reply):
             row.update(None)
@@ -120,7 +120,7 @@ class Crawl:
         if reached is None:
             if not address or peer >= self.first.num_peers or len(self._reached) >= MAX_PEERS:
                 return False
-            self._reached[peer] = _Reached([address], PeerClient(address, self._mine))
+            self._reached[peer] = _Reached([address], PeerClient(address, self._mine, self._timeout))
             self.rows[peer] = Row(peer)
         elif address and address not in reached.addresses and len(reached.addresses) < MAX_ADDRESSES:
             reached.addresses.append(address)

@@ -27,7 +27,7 @@ from grapevine.config import SCRIPT, Config, ConfigError, options_of_run, valida
 from grapevine.exit_codes import ExitCode, Fatal, SlotTaken
 from grapevine.gossip.members import SLOT_KEPT_SECONDS
 from grapevine.keyring import Keyring, find_keyring, keyring_for, keyrings_for
-from grapevine.transport.client import NotAdmitted, PeerUnreachable, connect
+from grapevine.transport.client import CONNECT_SECONDS, NotAdmitted, PeerUnreachable, connect
 from grapevine.wire.gossip_pb2 import Invitation, StatusReply
 
 T = TypeVar("T")
@@ -206,7 +206,8 @@ async def request_invitation(address: str, keyrings: Sequence[Keyring]) -> Invit
     refusal = PeerUnreachable(f"there is no secret for the peer at {address}")
     for keyring in keyrings:
         try:
-            client, status = await connect(address, [keyring], ANSWER_SECONDS)
+            # Machines that are switched off must not delay the search for long.
+            client, status = await connect(address, [keyring], ANSWER_SECONDS, connect_seconds=CONNECT_SECONDS)
             try:
                 return InvitationAnswer(keyring, status, await client.invitation(ANSWER_SECONDS))
             finally:

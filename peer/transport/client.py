@@ -31,6 +31,8 @@ PACKAGE_SERVICE = "grapevine.v1.Gossip"
 
 #: The time limit for requests that a peer can answer at once.
 REQUEST_SECONDS = 2.0
+#: The usual time limit for one attempt to connect.
+CONNECT_SECONDS = 2.0
 
 
 class PeerUnreachable(Fatal):
@@ -44,11 +46,15 @@ class NotAdmitted(PeerUnreachable):
     """Raised when a peer and this process do not accept each other's certificates, usually because they have different secrets."""
 
 
-async def connect(address: str, keyrings: Iterable[Keyring], timeout: float) -> tuple[PeerClient, wire.StatusReply]:
-    """Return (a client for the peer at an address, its status). The secrets are tried in order, each for `timeout` seconds."""
+async def connect(
+    address: str, keyrings: Iterable[Keyring], timeout: float, *, connect_seconds: float | None = None
+) -> tuple[PeerClient, wire.StatusReply]:
+    """Return (a client for the peer at an address, its status). The secrets are tried in order, each for `timeout` seconds.
+
+    connect_seconds: how much of this time the connection may need; by default all of it."""
     refusal = PeerUnreachable(f"there is no secret for the peer at {address}")
     for keyring in keyrings:
-        client = PeerClient(address, keyring.credentials())
+        client = PeerClient(address, keyring.credentials(), connect_seconds or timeout)
         try:
             return client, await client.status(timeout)
         except BaseException as error:
@@ -60,11 +66,14 @@ async def connect(address: str, keyrings: Iterable[Keyring], timeout: float) -> 
 
 
 class PeerClient:
-    """Sends requests to one peer, all on the same event loop. It connects with the first one. All requests raise PeerUnreachable."""
+    """Sends requests to one peer, all on the same event loop. It connects with the first one. All requests raise PeerUnreachable.
 
-    def __init__(self, address: str, credentials: Credentials) -> None:
+    connect_seconds: how long an attempt to connect may take, at least CONNECT_SECONDS. Then a request fails, even if it has time left."""
+
+    def __init__(self, address: str, credentials: Credentials, connect_seconds: float = 0.0) -> None:
         self.credentials = credentials
         self._address = address
+        self._connect_seconds = max(connect_seconds, CONNECT_SECONDS)
         self._channel: grpc.aio.Channel | None = None
 
     async def status(self, timeout: float = REQUEST_SECONDS) -> wire.StatusReply:
@@ -164,7 +173,7 @@ class PeerClient:
 
     def _open_channel(self) -> grpc.aio.Channel:
         if self._channel is None:
-            self._channel = open_channel(self._address, self.credentials)
+            self._channel = open_channel(self._address, self.credentials, timeout=self._connect_seconds)
         return self._channel
 
     def _explain(self, error: grpc.aio.AioRpcError, timeout: float) -> PeerUnreachable:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 import socket
 from collections.abc import AsyncIterator
@@ -10,12 +11,12 @@ import pytest
 import torch
 
 from grapevine.transport.base import ExchangeKey
-from grapevine.transport.client import PeerClient, PeerUnreachable
+from grapevine.transport.client import CONNECT_SECONDS, PeerClient, PeerUnreachable, connect
 from grapevine.transport.grpc import GrpcTransport
 from grapevine.wire import gossip_pb2 as wire
 
 from .proxy import Proxy
-from .rig import KEYRING, Recorder, Rig, StubService, identity, loss_reasons, outcome_of
+from .rig import KEYRING, PATIENCE_SECONDS, Recorder, Rig, StubService, identity, loss_reasons, outcome_of
 
 REPLY = wire.StatusReply(peer=1, run="run", state=wire.STATE_TRAINING, round=7, rounds_by_reason={"first": 7})
 
@@ -30,14 +31,31 @@ async def observed() -> AsyncIterator[tuple[GrpcTransport, str]]:
 
 
 async def test_a_client_gets_the_status_and_a_snapshot(observed: tuple[GrpcTransport, str]) -> None:
-    client = PeerClient(observed[1], KEYRING.credentials())
-    assert await client.status() == REPLY
+    client = PeerClient(observed[1], KEYRING.credentials(), PATIENCE_SECONDS)
+    assert await client.status(PATIENCE_SECONDS) == REPLY
     out = torch.empty(700_000)
     assert await client.snapshot(out) == 7
     assert torch.equal(out, torch.arange(700_000.0))
     with pytest.raises(PeerUnreachable, match="invalid snapshot: size"):
         await client.snapshot(torch.empty(3))
     await client.close()
+
+
+async def test_a_client_waits_for_a_slow_connection_as_long_as_for_an_answer(
+    observed: tuple[GrpcTransport, str],
+) -> None:
+    """This is the option `--timeout` of `grapevine status` and `grapevine top`."""
+    proxy = Proxy(observed[1])
+    proxy.stall()
+    connecting = asyncio.create_task(connect(await proxy.start(), [KEYRING], 3 * PATIENCE_SECONDS))
+    await asyncio.wait({connecting}, timeout=CONNECT_SECONDS + 0.3)
+    proxy.heal()
+    try:
+        client, status = await connecting
+        await client.close()
+    finally:
+        await proxy.stop()
+    assert status == REPLY
 
 
 async def test_the_error_names_the_address_if_no_peer_answers() -> None:
@@ -63,8 +81,8 @@ async def test_peers_connect_directly_if_the_system_has_a_proxy_for_web_pages(
             monkeypatch.delenv(name, raising=False)
         for name in ("grpc_proxy", "https_proxy", "http_proxy", "all_proxy"):
             monkeypatch.setenv(name, f"http://127.0.0.1:{proxy.getsockname()[1]}")
-        client = PeerClient(observed[1], KEYRING.credentials())
-        assert await client.status() == REPLY
+        client = PeerClient(observed[1], KEYRING.credentials(), PATIENCE_SECONDS)
+        assert await client.status(PATIENCE_SECONDS) == REPLY
         await client.close()
         with pytest.raises(BlockingIOError):
             proxy.accept()
