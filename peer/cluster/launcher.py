@@ -143,9 +143,9 @@ class Launcher:
         fatal = [f for child in self.children if (f := child.fatal) is not None and f.code is not ExitCode.LOST]
         if fatal:
             raise min(fatal, key=lambda f: f.code is ExitCode.ABSENT)
-        training = all(child.ready_at is not None for child in self.children)
         server = parameter_server_of(self.config)
         for child in self.children:
+            training = child.ready_at is not None  # then the others begin too, even if they have not reported it yet
             if child.died and (
                 child.peer == server or not training or sum(not other.died for other in self.children) < 2
             ):

@@ -8,6 +8,7 @@ import os
 import signal
 import socket
 from collections.abc import Callable
+from unittest.mock import Mock
 
 import pytest
 import uvloop
@@ -18,7 +19,7 @@ from grapevine.cluster.launcher import STOP_SECONDS, Child, Launcher
 from grapevine.cluster.start import Slot
 from grapevine.config import validated
 from grapevine.daemon.peer import GOODBYE_SECONDS, TRAINER_SECONDS
-from grapevine.exit_codes import ExitCode
+from grapevine.exit_codes import ExitCode, Fatal
 from grapevine.keyring import new_keyring
 from grapevine.transport.base import READ_SECONDS
 from tests.cluster.child_processes import (
@@ -142,6 +143,21 @@ async def test_peers_use_the_schedule_that_the_launcher_has_computed(monkeypatch
     finally:
         await launcher.stop("enough")
     assert [child.summary is not None for child in launcher.children] == [True] * 3
+
+
+async def test_a_death_in_the_training_is_not_fatal_if_another_peer_reports_its_start_later() -> None:
+    launcher = Launcher(validated({"peers": 3}))
+    launcher.children += [Child(peer, Mock(exitcode=-9), Mock()) for peer in range(3)]
+    early, late, dead = launcher.children
+    dead.ended = True
+    with pytest.raises(Fatal, match=r"peer 2 died \(killed by signal 9\)"):
+        await launcher.wait_until_ready()
+    early.ready_at = dead.ready_at = 1.0
+    waiting = asyncio.create_task(launcher.wait_until_ready())
+    await asyncio.sleep(0)
+    late.ready_at = 2.0
+    launcher.changed.set()
+    assert await waiting == 2.0
 
 
 async def test_a_channel_transfers_complete_messages_until_it_is_closed() -> None:
