@@ -67,7 +67,7 @@ def test_the_log_is_json_and_top_shows_the_cluster() -> None:
         assert lines[0] == "run 'grapevine': 3 peers share each batch, task digits"
         assert "3 of 3 peers answer" in lines[1]
         assert [line.split()[0] for line in lines[3:7]] == ["peer", "0", "1", "2"]
-        assert all("%" in line for line in lines[4:7]), "each peer has a bar with a percentage"
+        assert all("%" in line for line in lines[4:7]), f"each peer has a bar with a percentage: {lines}"
         os.kill(asyncio.run(pid_of(2, address)), signal.SIGKILL)
         died = log.until("peer-died")
         assert (died["level"], died["logger"], died["peer"]) == ("warning", "grapevine.cluster", None)

@@ -26,10 +26,19 @@ async def models(ports: list[int]) -> tuple[list[int], torch.Tensor]:
     size = make_model(validated({}), load_task("digits")).vector.numel()
     vectors, rounds = torch.zeros(len(ports), size), list[int]()
     for port, vector in zip(ports, vectors, strict=True):
-        client = PeerClient(f"127.0.0.1:{port}", private_keyring().credentials())
+        client = PeerClient(f"127.0.0.1:{port}", private_keyring().credentials(), DONE_WITHIN)
         rounds.append(await client.snapshot(vector))
         await client.close()
     return rounds, vectors
+
+
+def wait_for_round(ports: list[int], round: int) -> list[int]:
+    """Wait until the peers at these ports have reached a round. Return the current round of each peer."""
+    until = time.monotonic() + DONE_WITHIN
+    while min(rounds := asyncio.run(models(ports))[0]) < round:
+        assert time.monotonic() < until, rounds
+        time.sleep(0.1)
+    return rounds
 
 
 @pytest.mark.slow
@@ -38,7 +47,9 @@ def test_after_a_rolling_restart_all_peers_still_train_one_model(tmp_path: Path)
     ports = free_ports(3)
     config = tmp_path / "peer.toml"
     addresses = ", ".join(f'"127.0.0.1:{port}"' for port in ports)
-    config.write_text(f"peers = 3\naddresses = [{addresses}]\nchunk_seconds = 0.002\nmetrics_port = -1\nlr = 0.3\n")
+    # With their own data, no peer rests on a busy machine. A resting peer would keep its old model.
+    options = "chunk_seconds = 0.002\nmetrics_port = -1\nlr = 0.3\npartition = 'sorted'"
+    config.write_text(f"peers = 3\naddresses = [{addresses}]\n{options}\n")
     start = torch.as_tensor(make_model(validated({}), load_task("digits")).vector)
     with ExitStack() as processes:
 
@@ -48,15 +59,14 @@ def test_after_a_rolling_restart_all_peers_still_train_one_model(tmp_path: Path)
         running = [started(peer) for peer in range(3)]
         for process in running:
             wait_for(process, "training")
-        time.sleep(1.0)
+        wait_for_round(ports, 100)
         for peer, sign in ((1, signal.SIGTERM), (2, signal.SIGKILL), (0, signal.SIGTERM)):
             before, _ = asyncio.run(models(ports))
             running[peer].send_signal(sign)
             running[peer].wait(DONE_WITHIN)
             running[peer] = started(peer)
             wait_for(running[peer], "training")
-            time.sleep(0.5)
-            after, _ = asyncio.run(models(ports))
+            after = wait_for_round(ports, 1)
             assert min(after) >= min(before), "no peer starts again at round 0"
         until = time.monotonic() + 20
         while True:  # messages that are still on their way can make the models differ more for a moment
