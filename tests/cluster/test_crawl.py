@@ -222,6 +222,18 @@ async def test_top_once_prints_one_table(terminal: bool) -> None:
     assert lines[-1].endswith("since the start")
 
 
+async def test_top_shows_steps_and_bars_if_the_peers_share_each_batch() -> None:
+    screen = Screen(terminal=False)
+    async with cluster(3) as peers:
+        for service in peers.services.values():
+            service.reply.algorithm = "shared-batch"
+        await top(peers.addresses[0], screen.console, once=True)
+    lines = screen.text().splitlines()
+    assert lines[0] == "run 'run': 3 peers share each batch, task digits"
+    assert lines[3].split()[:2] == ["peer", "step"]
+    assert [line.split()[0] for line in lines[4:7] if "%" in line] == ["0", "1", "2"]
+
+
 @pytest.mark.parametrize("terminal", [True, False])
 async def test_top_runs_until_it_is_interrupted(terminal: bool) -> None:
     screen = Screen(terminal=terminal)

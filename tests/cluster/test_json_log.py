@@ -58,13 +58,13 @@ async def pid_of(peer: int, address: str) -> int:
 
 def test_the_log_is_json_and_top_shows_the_cluster() -> None:
     words = ["--peers", "3", "--chunk-seconds", "0.005", "--log-format", "json", "--log-level", "info"]
-    words += ["--partition", "sorted"]  # with their own data, no peer rests on a busy machine
+    words += ["--algorithm", "dpsgd"]  # with shared batches, a peer that was late has no bar until it takes part again
     with start_command("up", *words) as process:
         log = Log(process.stderr)
         address = log.until("ready")["address"]
         log.until("progress")
         lines = top(address)
-        assert lines[0] == "run 'grapevine': 3 peers share each batch, task digits"
+        assert lines[0] == "run 'grapevine': 3 peers, dpsgd on a ring, task digits"
         assert "3 of 3 peers answer" in lines[1]
         assert [line.split()[0] for line in lines[3:7]] == ["peer", "0", "1", "2"]
         assert all("%" in line for line in lines[4:7]), f"each peer has a bar with a percentage: {lines}"
