@@ -130,12 +130,12 @@ def run(scenario: Scenario, rank: int | None) -> Result:
 def serve(rank: int, store: Path, connection: Connection) -> None:
     torch.set_num_threads(1)
     dist.init_process_group("gloo", init_method=f"file://{store}", rank=rank, world_size=2)
-    while (scenario := connection.recv()) is not None:
+    while True:
+        scenario = connection.recv()
         try:
             connection.send(run(scenario, rank))
         except BaseException:
             connection.send(traceback.format_exc())
-    dist.destroy_process_group()
 
 
 Share = Callable[[Scenario], list[Result]]
@@ -162,10 +162,9 @@ def share(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Share]:
         return results
 
     yield run_shared
-    for process, (ours, _) in zip(processes, pipes, strict=True):
-        ours.send(None)
-        process.join(5)
+    for process in processes:  # a regular exit of torch takes seconds
         process.kill()
+        process.join()
 
 
 def check(share: Share, scenario: Scenario, tolerance: float = 1e-5) -> Result:
