@@ -356,22 +356,29 @@ async def test_a_browser_that_reads_nothing_is_disconnected(monkeypatch: pytest.
     more data for it, and must disconnect it after a while. Other browsers must receive all updates meanwhile. The state of 200 peers has
     about 70 kB."""
     monkeypatch.setattr(web_server, "UPDATE_SECONDS", 0.002)
-    monkeypatch.setattr(web_server, "WRITE_SECONDS", 1.0)
+    monkeypatch.setattr(web_server, "WRITE_SECONDS", 60.0)
     monitor = make_monitor(200)
     receive_records(monitor, *(member(peer) for peer in range(1, 200)))
     async with running_server(monitor) as server, asyncio.timeout(30):
         state_size = len((await server.get("/state"))[2])
+        reading = await server.open_stream()
+        with server.open_unread_stream():
+            while not waiting_bytes(server):
+                await reading.event("update")
+            for _ in range(25):
+                await reading.event("update")
+                assert 0 < waiting_bytes(server) <= 2 * state_size
+        while len(server.server._connections()) == 2:
+            await reading.event("update")
+        monkeypatch.setattr(web_server, "WRITE_SECONDS", 1.0)
         began = time.monotonic()
         with server.open_unread_stream():
-            reading = await server.open_stream()
-            most, updates = 0, 0
+            most = 0
             while len(server.server._connections()) == 2 or not most:
                 await reading.event("update")
-                updates += 1
                 most = max(most, waiting_bytes(server))
             assert time.monotonic() - began >= 1.0, "the server waits WRITE_SECONDS"
             assert most <= 2 * state_size
-            assert updates > 20
             await reading.event("update")
             assert waiting_bytes(server) <= 2 * state_size
             reading.close()
