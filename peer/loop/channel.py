@@ -101,7 +101,7 @@ class Finish(NamedTuple):
 
 
 class Interrupt(NamedTuple):
-    """The user has interrupted the loop. If it ends without this message or `Finish`, it has failed."""
+    """The loop ends, but the others go on, for instance after ctrl-C. If it ends without this message or `Finish`, it has failed."""
 
 
 # from the daemon

@@ -171,6 +171,11 @@ class Batches:
         return 0 if self._are_whole or self.problem is not None else self._longest or 0
 
     @property
+    def has_unused(self) -> bool:
+        """Whether the loop has received a training batch after its last step."""
+        return self._steps.has_unused
+
+    @property
     def _longest(self) -> int | None:
         return self._own.source.longest or self._sources.longest
 

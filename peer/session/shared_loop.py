@@ -62,8 +62,8 @@ SKIPPED: Final = Sum(0.0, 0, True, "")
 JOINS_AT_STEP: Final = 3
 MAX_FIRST_SUMS: Final = 100
 SKIPPING: Final = (
-    "this machine skips the steps that the others have made without it, so the script counts too few epochs and steps; if it changes its "
-    "loss by these numbers, the result differs from that of one machine"
+    "this machine skips the steps that the others have made without it, so the script counts too few epochs and batches; if its loss or "
+    "its steps depend on these numbers, the result differs from that of one machine"
 )
 
 
@@ -183,7 +183,11 @@ class Cluster:
                 f"the last {self._local.count} steps came after the last exchange, so each machine has a slightly different model"
             )
         if is_complete and not self._has_ended:
-            self._daemon.finish(self._save)
+            # A script that has skipped steps counts too few batches. So it can miss the last step, which the others still make.
+            if self._num_skipped and self.batches.has_unused and self.pace.num_making_steps > 1:
+                self._daemon.send(channel.Interrupt())
+            else:
+                self._daemon.finish(self._save)
         self._daemon.close()
 
     def has_run_out(self, error: BaseException | None) -> bool:

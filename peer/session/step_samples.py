@@ -37,6 +37,11 @@ class StepSamples:
     def is_first_part(self) -> bool:
         return not self._has_used_part and any(batch.num_own < batch.num_samples for batch in self._received)
 
+    @property
+    def has_unused(self) -> bool:
+        """Whether the loop has received a training batch after its last step."""
+        return any(batch.is_divided and batch.origin.source.is_training for batch in self._received)
+
     def receive(self, batch: LoaderBatch) -> None:
         """Add a batch that the loop has received."""
         progress = batch.origin

@@ -47,6 +47,8 @@ GRACE: Final = 0.3
 MIN_GRACE_SECONDS: Final = 0.02
 #: In the first steps, the lead waits so many seconds for a late machine.
 FIRST_SECONDS: Final = 30.0
+#: A machine that saves its state for another one may be late by so many more seconds. Otherwise each new machine would change the result.
+SAVE_SECONDS: Final = 5.0
 #: If fewer than half of the gradients have arrived, the step ends after so many seconds, and the others get the parts of the lost machines.
 IDLE_SECONDS: Final = 1.0
 #: When one machine has the sum of a large model, the others may also be late by as long as the sum has taken, and by so many seconds. This
@@ -149,6 +151,7 @@ class Lead:
         self._exchanging = 0.0  # how long the next exchange of a large vector takes; 0: unknown
         self._closed_at = now
         self._leaving: tuple[int, ...] = ()  # machines that will rest when they have used the batches that they have
+        self._donor: int | None = None  # the machine that saves its state for others in this step
         self._held: dict[int, float] = {}  # machines for which the steps wait, and until when
         self._was_held: set[int] = set()  # machines for which steps have waited since their last gradient
         self._next_hold: dict[int, float] = {}  # from when on steps may wait for a machine again
@@ -243,13 +246,8 @@ class Lead:
         if machine is None:
             return
         is_late = gradient.step != self.origin.step or self._closing is not None
-        if gradient.samples and not machine.is_in_step:
-            if is_late and machine.was_late:  # one late part can be an accident
-                self._speeds.forget(slot)
-            self._speeds.add(slot, gradient.samples, gradient.seconds)
-            machine.was_late = is_late
-        elif not machine.is_in_step:
-            self._speeds.add_empty(slot)
+        if not machine.is_in_step:
+            self._measure(slot, gradient, is_late=is_late)
         machine.is_in_step = bool(gradient.about.last_kind)
         opened_at = {self.origin.step: self._opened_at, self.origin.step - 1: self._before_at}.get(gradient.step)
         if opened_at is not None:
@@ -384,15 +382,19 @@ class Lead:
             return None
         if self._held:
             return max(self._held.values())
-        if self._half_at is None:  # the machines with the largest parts may be lost
-            return self._first_at + max(FIRST_SECONDS if self._num_steps < FIRST_STEPS else 0.0, IDLE_SECONDS)
-        if self._num_steps < FIRST_STEPS:
-            return self._half_at + FIRST_SECONDS
-        missing = (
+        missing = [
             slot for slot, machine in self.machines.items() if machine.is_awaited and slot not in self._gradients
-        )
-        delay = max(map(self._speeds.delay, missing), default=0.0)
-        return self._half_at + self._grace() + delay
+        ]
+        saving = SAVE_SECONDS if self._donor in missing else 0.0
+        if self._num_steps < FIRST_STEPS:
+            return (self._first_at if self._half_at is None else self._half_at) + FIRST_SECONDS
+        if self._half_at is None:  # the machines with the largest parts may be lost
+            return self._first_at + IDLE_SECONDS + saving
+        # A machine that needs as long as planned is not late, even if others have become faster.
+        speeds = self._speeds.of(missing)
+        planned = max((self._samples_of(slot) / speeds[slot] for slot in missing), default=0.0)
+        due_at = max(self._half_at, self._opened_at + min(planned, median(self._durations)))
+        return due_at + self._grace() + max(map(self._speeds.delay, missing), default=0.0) + saving
 
     def _grace(self) -> float:
         """Return by how many seconds a machine may be late."""
@@ -408,9 +410,9 @@ class Lead:
                 if machine.missed > self.max_missed(slot):
                     del self.machines[slot]
                     self.resting.measure_anew()
-                    self._speeds.forget(slot)
                     # Otherwise it would get a part that is too large again when it returns.
                     if own := self._samples_of(slot):
+                        self._speeds.forget(slot)
                         self._speeds.add(slot, own, sum(self._durations))
                     self._send(slot, Dropped())
         weights = {slot: gradient.about.weight for slot, gradient in self._gradients.items() if gradient.about.weight}
@@ -462,7 +464,7 @@ class Lead:
         self.outbox += [
             (slot, done._replace(donates_to=tuple(joining)) if slot == donor else done) for slot in self.machines
         ]
-        self.last, self.origin = done, after
+        self.last, self.origin, self._donor = done, after, donor if joining else None
         for slot in () if plan is None else plan.resting:
             del self.machines[slot]
             self.resting.add({slot})
@@ -518,6 +520,20 @@ class Lead:
         part = None if self.plan is None else self.plan.parts.get(slot)
         return 0.0 if part is None or self.last is None else part.size * self.last.sum.weight
 
+    def _measure(self, slot: int, gradient: Gradient, *, is_late: bool) -> None:
+        """Record the speed of a machine."""
+        machine, part = self.machines[slot], None if self.plan is None else self.plan.parts.get(slot)
+        if gradient.samples:
+            if is_late and machine.was_late:  # one late part can be an accident
+                self._speeds.forget(slot)
+            self._speeds.add(slot, gradient.samples, gradient.seconds)
+            machine.was_late = is_late
+        elif gradient.seconds and gradient.about.batch_size > 0 and self.last and part is not None and not part.size:
+            num_batches = max(self.last.sum.weight / gradient.about.batch_size, 1.0)  # of a step, each with one sample
+            self._speeds.add(slot, num_batches, gradient.seconds)
+        else:
+            self._speeds.add_empty(slot)
+
     def _next_plan(self, now: float) -> Plan | None:
         """Return a new plan if the parts of the machines must change, otherwise None."""
         gradients = self._gradients
@@ -544,7 +560,10 @@ class Lead:
         if not resting and self.plan is not None and self.plan.too_far == too_far and is_balanced(parts, best, speeds):
             return None
         first, fastest = max(gradient.num_fetched for gradient in gradients.values()), max(speeds.values())
-        self.plan = Plan(best, first, resting, too_far, {slot: speed / fastest for slot, speed in speeds.items()})
+        before = {} if self.plan is None else self.plan.speeds
+        relative = {slot: speed for slot, speed in before.items() if slot in self.machines or slot in self.resting}
+        relative |= {slot: speed / fastest for slot, speed in speeds.items()}
+        self.plan = Plan(best, first, resting, too_far, relative)
         return self.plan
 
     def _choose_resting(self, speeds: Mapping[int, float], now: float) -> tuple[int, ...]:

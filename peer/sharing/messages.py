@@ -44,7 +44,7 @@ class Plan(NamedTuple):
     resting: the machines that do not take part, because the steps would take longer with them.
     too_far: those that were refused when they joined, each with the seconds that its link needs for a gradient. The number is 0 if the link
     is fast: then the steps are too short for the machine.
-    speeds: as in `Share`. Before they are measured, all machines count as equally fast."""
+    speeds: as in `Share`. Those that rest keep their last one. Before they are measured, all machines count as equally fast."""
 
     parts: Annotated[dict[int, Part], _parts]
     first: Number
@@ -54,8 +54,11 @@ class Plan(NamedTuple):
 
     def share_of(self, machine: int) -> Share:
         """The part is empty if the machine has joined so late that the plan does not contain it yet."""
-        speed = self.speeds.get(machine, float(machine in self.parts))
-        return Share(self.parts.get(machine, EMPTY), self.first, speed, len(self.parts), (*self.too_far.values(),))
+        speed = self.speeds.get(machine, 1.0) if machine in self.parts else 0.0
+        lacking = sum(1 - other for other in self.speeds.values())
+        return Share(
+            self.parts.get(machine, EMPTY), self.first, speed, len(self.parts), (*self.too_far.values(),), lacking
+        )
 
 
 class Hello(NamedTuple):
@@ -107,7 +110,8 @@ class Welcome(NamedTuple):
 class Gradient(NamedTuple):
     """The gradient of a machine's part of a batch, or only the information about it if the model is large.
 
-    step: the number of the step. seconds: how long the machine has computed. samples: how many samples it has computed.
+    step: the number of the step. seconds: how long the machine has computed. samples: how many samples it has computed. If it has
+    none, a script computes one that does not count, and a task takes 0 seconds.
     num_fetched: the number of the next batch that its data loader will fetch. num_elements: the size of the vector."""
 
     step: Number
@@ -216,6 +220,10 @@ class End(NamedTuple):
     step: Number
 
 
+class NeedModel(NamedTuple):
+    """The reply to `End`: the sender lacks the final model. It asks only once."""
+
+
 class Complete(NamedTuple):
     """The reply to `End`: the sender has the final model, and needs no other machine any more."""
 
@@ -238,6 +246,7 @@ Message: TypeAlias = (
     | Lost
     | End
     | Complete
+    | NeedModel
 )
 _HEADERS: Final = Encoding[Message](Message)
 

@@ -18,6 +18,8 @@ MAX_STEPS: Final = 1000
 MIN_STEPS: Final = 3
 #: The summary names a reason if the gain is below this fraction of the number of machines.
 GOOD: Final = 0.75
+#: The reason is that machines are slower if they lack so much of the speed of the fastest one together, and the gain is good for the rest.
+SLOWER: Final = 0.5
 #: The reason is the exchange of gradients if it takes more than this fraction of a step.
 WAITING: Final = 0.2
 #: A sentence about the gain appears after so many seconds with the same number of machines.
@@ -149,6 +151,9 @@ class Pace:
             return too_slow(min(filter(None, self._share.link_seconds)))
         if self.num_gone:
             return f"{self.num_gone} of them left"
+        possible = self.num_machines - self._share.lacking
+        if self._share.lacking >= SLOWER and self.gain >= GOOD * possible:
+            return f"some machines are slower: all together have only {possible:.1f} times the speed of the fastest one"
         computing, waiting = median([step[:2] for step in self._steps], axis=0)
         if waiting > WAITING * (computing + waiting) and self._num_bytes > LARGE_BYTES:
             size = f"{self._num_bytes / 1e6:.0f} MB"

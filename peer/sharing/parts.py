@@ -40,13 +40,14 @@ class Share(NamedTuple):
     """What one machine must know of a `Plan`. It computes this part of each batch, beginning with the batch number `first`.
 
     speed: as a fraction of that of the fastest machine; 0: the plan has no part for it. num_machines: how many machines make the steps.
-    link_seconds: the values of `Plan.too_far`."""
+    link_seconds: the values of `Plan.too_far`. lacking: the sum of the speeds is by so much below the number of machines."""
 
     part: Part = WHOLE
     first: int = 0
     speed: float = 1.0
     num_machines: int = 1
     link_seconds: tuple[float, ...] = ()
+    lacking: float = 0.0
 
 
 def divide(

@@ -47,8 +47,8 @@ TEAM_WARM_UP: Final = 3
 #: One machine continues alone if a single exchange takes so many times as long as its whole step alone, and so many seconds at least.
 HOPELESS: Final = 2.0
 HOPELESS_SECONDS: Final = 2.0
-#: Fewer machines are tried if a step takes more than this fraction of the time that one machine needs alone. If that time is unknown, they
-#: are tried if more than a fraction of a step is not computation.
+#: Fewer machines are tried if a step takes more than this fraction of the time that one machine needs alone. The fraction is greater if the
+#: others are slower together than this one. If that time is unknown, they are tried if more than a fraction of a step is not computation.
 USEFUL: Final = 0.7
 OVERHEAD: Final = 0.25
 #: A smaller team stays if a step takes at most this fraction of the time before. One machine alone stays unless it is slower.
@@ -179,12 +179,14 @@ class Team:
     """Finds out how many machines make steps fastest.
 
     seconds: the median duration of a step, by the number of machines. alone_seconds: how long machines have needed for a step alone.
-    at_most: an upper limit of this time, from the speed of the fastest machine."""
+    at_most: an upper limit of this time, from the speed of the fastest machine. at_best: the fraction of this time that the present team
+    needs according to the speeds of its machines."""
 
     def __init__(self) -> None:
         self.alone_seconds: dict[int, float] = {}
         self.seconds: dict[int, float] = {}
         self.at_most = math.inf
+        self.at_best = 0.0
         self._steps: list[tuple[float, float]] = []
         self._before: int | None = None  # the size of the larger team that is compared with the present one
         self._pause = RETRY_SECONDS
@@ -232,7 +234,8 @@ class Team:
             self._set_alone(duration)
         overhead = 1 - median(each for _, each in counted) / duration
         # a part of a batch can take almost as long as a whole one
-        is_slow = duration > USEFUL * alone if self.alone_seconds else overhead > OVERHEAD
+        useful = min(max(2 * USEFUL * self.at_best, USEFUL), GAIN)
+        is_slow = duration > useful * alone if self.alone_seconds else overhead > OVERHEAD
         self._steps.clear()
         before, self._before = self._before, None
         gain = GAIN if size > 1 else 1.0

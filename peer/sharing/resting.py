@@ -16,10 +16,13 @@ from grapevine.sharing.planning import USEFUL, Links, Team, choose
 
 #: The first steps can take much longer than later ones. So many of them say little about the machines.
 FIRST_STEPS: Final = 5
-#: A machine delays a step if its empty part takes so many times as long as the parts of the others.
+#: A machine delays a step if its empty part takes so many times as long as the parts of the others. It rests after so many in a row.
 DELAYS: Final = 1.1
-#: A machine rests if more of its gradients in a row were late, or have delayed a step. One that was paused has caught up after fewer.
+MAX_DELAYS: Final = 3
+#: It also rests if more of its gradients in a row were late. One that was paused has caught up after fewer.
 MAX_LATE: Final = 16
+#: A machine is much slower than another one if it has less than this fraction of its speed.
+SLOW: Final = 0.5
 
 
 class EndedStep(NamedTuple):
@@ -63,6 +66,10 @@ class RestingMachines:
         self._resting: set[int] = set()
         self._woken: set[int] = set()  # machines that have rested, and join again
         self._num_late: dict[int, int] = {}
+        self._num_delays: dict[int, int] = {}
+
+    def __contains__(self, slot: int) -> bool:
+        return slot in self._resting
 
     def add(self, machines: Iterable[int]) -> None:
         """Handle that these machines are connected. Those that do not take part may rest, and must be woken later."""
@@ -83,7 +90,7 @@ class RestingMachines:
 
     def admit(self, slot: int) -> bool:
         """Handle a machine that takes part from now on. Return whether it has rested before."""
-        has_rested, self._num_late[slot] = slot in self._woken, 0
+        has_rested, self._num_late[slot], self._num_delays[slot] = slot in self._woken, 0, 0
         self._woken.discard(slot)
         if not has_rested:
             self._team.reset()
@@ -170,7 +177,7 @@ class RestingMachines:
         usual = max((each.seconds for each in gradients.values() if each.samples), default=None)
         for slot, gradient in gradients.items():
             delays = usual is not None and gradient.seconds > DELAYS * usual
-            self._num_late[slot] = self._num_late[slot] + 1 if delays else 0
+            self._num_late[slot], self._num_delays[slot] = 0, self._num_delays[slot] + 1 if delays else 0
 
     def after_step(self, step: EndedStep, now: float, *, may_change: bool) -> tuple[int, ...]:
         """Return the machines that rest from now on. Wake all if a larger team is needed. may_change: whether the team may change now.
@@ -186,11 +193,16 @@ class RestingMachines:
         is_early = step.number < FIRST_STEPS and not self._team.is_hopeless(step.exchanging)
         if not (self._can_rest and may_change) or is_early or num_all == 1:
             return ()
-        late = tuple(slot for slot in self._working if self._num_late[slot] > MAX_LATE)
+        late = tuple(
+            slot for slot in self._working if self._num_late[slot] > MAX_LATE or self._num_delays[slot] >= MAX_DELAYS
+        )
         if late and self.is_allowed(late):
             return late
         if not all(slot in gradients for slot in self._working):
             return ()  # this step says nothing about the team
+        if self._depends_on_copies(speeds):
+            return ()
+        self._team.at_best = max(speeds.values()) / sum(speeds.values())
         computing = max(gradient.seconds for gradient in gradients.values())
         size = self._team.add(len(speeds), num_all, step.seconds, computing, now, step.exchanging, step.repeats)
         if size is None:
@@ -200,6 +212,14 @@ class RestingMachines:
             return ()
         team = choose(size, speeds, self.copies)
         return tuple(slot for slot in self._working if slot not in team)
+
+    def _depends_on_copies(self, speeds: Mapping[int, float]) -> bool:
+        """Return whether a further process is much faster than all others, also with whole batches. It would have to rest first."""
+        alone, others = self._team.alone_seconds, speeds.keys() - self.copies
+        return bool(others) and all(
+            speeds[slot] < SLOW * max(speeds.values()) and SLOW * alone.get(slot, 0) > min(alone.values(), default=0)
+            for slot in others
+        )
 
     def _wake(self) -> None:
         for slot in self._resting:

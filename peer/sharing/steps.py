@@ -35,6 +35,7 @@ from grapevine.sharing.messages import (
     Join,
     Lost,
     Message,
+    NeedModel,
     Origin,
     Plan,
     Probe,
@@ -163,6 +164,7 @@ class Steps:
 
     def task_gradient(self, weight: float, samples: int, seconds: float, size: int, num_exact: int = 0) -> Gradient:
         """Return the next gradient of a task, without its vector. Each machine sets its own bit of `present`, for `has_used`."""
+        seconds = seconds if samples else 0.0
         about = Contribution("task", weight, 1 << self.slot, True, "", num_exact, batch_size=self._batch_size)
         return Gradient(self.next_step, about, seconds, samples, self.next_step + 1, size, None)
 
@@ -319,8 +321,10 @@ class Steps:
         match message:
             case Hello():
                 self._meet(peer, message, now)
-            case Join() if self.has_ended:
+            case NeedModel() if self._donor == self.slot:
                 self.events.append(Donate(peer))
+            case Join() if self.has_ended:
+                pass  # the sender gets `End`
             case Join() | Probe() | Gradient() | Have():
                 self._pass_to_lead(peer, message, now)
             case Lost(term, step) if term == self.term:
@@ -689,5 +693,5 @@ class Steps:
             return
         self._has_tried = self._is_copying = True
         self._copied, self._copies_from = self.origin, self._donor
-        self.outbox.append((self._donor, Join(None)))
+        self.outbox.append((self._donor, NeedModel()))
         self.events.append(Copy(self._donor, None))

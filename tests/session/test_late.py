@@ -151,6 +151,46 @@ def test_the_model_is_saved_if_the_only_process_that_writes_has_missed_steps(tmp
     assert f"bias {torch.load(tmp_path / 'grapevine-model-1.pt')['bias'].item()}\n" in second
 
 
+#: Accumulates two batches, and makes a further step for the last one. Process 1 begins late.
+ACCUMULATING = """
+import os
+import sys
+import time
+
+import torch
+from torch.utils.data import DataLoader
+
+model = torch.nn.Linear(5, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+loader = DataLoader(torch.randn(61 * 8, 5), batch_size=8)
+while sys.argv[1] == "1" and not os.path.exists("far"):
+    time.sleep(0.05)
+for i, batch in enumerate(loader):
+    time.sleep(0.01 * len(batch))
+    model(batch).square().mean().backward()
+    if i % 2 or i + 1 == len(loader):
+        if i == 60:
+            time.sleep(1)  # the other process ends meanwhile
+            before = model.bias.item()
+        optimizer.step()
+        optimizer.zero_grad()
+    if i == 16:
+        os.makedirs("far", exist_ok=True)
+if sys.argv[1] == "0":
+    print("has made the last step:", before != model.bias.item())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_a_script_that_counts_too_few_batches_does_not_end_the_training_too_early(tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(ACCUMULATING)
+    words = ["--local", "2", "--min-peers", "1", "--metrics-port", "-1", "train.py", "{peer}"]
+    command = [sys.executable, "-m", "grapevine", "run", *words]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True, timeout=150)
+    assert "has made the last step: True" in done.stdout, done.stderr
+
+
 #: Two optimizers with one clipping, and a layer that is frozen at first. Process 1 begins late.
 TWO_OPTIMIZERS = """
 import os

@@ -105,6 +105,9 @@ while True:
     time.sleep(0.02)
 """
 
+#: The command `grapevine`, whose lead leaves no copy out on a busy computer.
+PATIENT = "import runpy, grapevine.sharing.lead as lead; lead.MIN_GRACE_SECONDS = 30.0; runpy.run_module('grapevine', run_name='__main__')"
+
 
 @contextmanager
 def started(folder: Path, script: str, *words: str) -> Iterator[subprocess.Popen[str]]:
@@ -132,9 +135,8 @@ def started(folder: Path, script: str, *words: str) -> Iterator[subprocess.Popen
 def run(folder: Path, *words: str, copies: int = 1, **variables: str) -> tuple[str, str]:
     """Run the script, and return what it has printed, and the lines of Grapevine."""
     (folder / "train.py").write_text(SCRIPT)
-    # The steps must be so long that a busy computer makes no copy late.
-    script = ["train.py", "model.pt", "0.008" if copies > 1 else "0"]
-    command = [sys.executable, "-m", "grapevine", "run", "--local", str(copies), *words, *script]
+    script = ["train.py", "model.pt", "0.004" if copies > 1 else "0"]
+    command = [sys.executable, "-c", PATIENT, "run", "--local", str(copies), *words, *script]
     environment = {**os.environ, "PYTHONPATH": str(HOME), **variables}
     done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=150)
     assert done.returncode == 0, done.stderr

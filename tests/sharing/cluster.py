@@ -40,6 +40,7 @@ class Machine:
         self.has_begun = self.has_ended = self.has_failed = self.is_dead = False
         self.paused_until = 0.0
         self.samples = 0
+        self._saving = 0.0  # seconds by which the next gradient is late
         self._cluster = cluster
         self._num_steps = num_steps
         self._tick_at: float | None = None
@@ -121,7 +122,8 @@ class Machine:
                 sent = None if self._cluster.exchange_seconds else gradient
                 self.steps.add(Gradient(step, about, seconds, float(samples), step + 1, 3, sent), now)
 
-        self._cluster.at(self._cluster.now + seconds, lambda: self.call(finish))
+        self._cluster.at(self._cluster.now + self._saving + seconds, lambda: self.call(finish))
+        self._saving = 0.0
 
     def _make_step(self, done: Done) -> None:
         assert self.step == done.before.step
@@ -132,6 +134,7 @@ class Machine:
         self._cluster.weights[done.before.step] = done.sum.weight
 
     def _donate(self, machines: tuple[int, ...]) -> None:
+        self._saving = self._cluster.save_seconds if machines else 0.0
         for slot in machines:
             self._cluster.send_state(self.slot, slot, (self.step, self.x.clone()))
 
@@ -170,6 +173,7 @@ class Cluster:
         self.weights: dict[int, float] = {}  # the samples in each step
         self.min_samples = 1  # a smaller part takes as long
         self.num_copies, self.copy_seconds = 0, 10 * latency
+        self.save_seconds = 0.0  # how long a loop needs to save its state
         self.busy_until = 0.0  # until then, messages wait behind the bytes of large vectors
         self._vectors: dict[tuple[int, int], dict[int, Tensor]] = {}  # of each sum
         self.now = 0.0

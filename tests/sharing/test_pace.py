@@ -71,3 +71,12 @@ def test_the_gain_stays_while_a_machine_comes_or_goes_and_ends_with_a_rest() -> 
     assert pace.gain == pytest.approx(4.0)
     pace.use(Plan(divide({1: 1.0}), 0, (0,)).share_of(0))
     assert pace.gain == 1.0
+
+
+@pytest.mark.parametrize(("waiting", "reason"), [(0.0, "some machines are slower"), (0.05, "the steps are too short")])
+def test_a_slow_machine_is_the_reason_only_if_it_explains_the_gain(waiting: float, reason: str) -> None:
+    speeds, pace = {0: 1.0, 1: 1 / 3}, Pace()
+    pace.use(Plan(divide(speeds, 8), 0, speeds=speeds).share_of(0))
+    for _ in range(5):
+        pace.add(waiting, 6, 8, computing=0.06)
+    assert pace.reason().startswith(reason)

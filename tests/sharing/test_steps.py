@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from grapevine.sharing.contribution import Contribution, Sum
-from grapevine.sharing.events import Copy, Ended, Load, Result, Transfer
+from grapevine.sharing.events import Copy, Donate, Ended, Load, Result, Transfer
 from grapevine.sharing.lead import HAVE_SECONDS, Lead
 from grapevine.sharing.messages import (
     Close,
@@ -17,6 +17,7 @@ from grapevine.sharing.messages import (
     Have,
     Hello,
     Join,
+    NeedModel,
     Origin,
     Plan,
     Rest,
@@ -542,3 +543,55 @@ def test_the_only_process_that_writes_results_skips_no_step_after_a_stall(is_cop
     cluster.check()
     assert torch.equal(first.x, second.x)
     assert (len(first.models) == 100) == is_copy
+
+
+def test_a_script_that_is_too_slow_for_one_sample_loses_no_samples_and_returns_when_it_is_faster() -> None:
+    cluster = Cluster([SECONDS, 100 * SECONDS], num_steps=1200)
+    cluster.run(until=70)
+    slow = cluster.machines[1]
+    before, slow.seconds = slow.samples, SECONDS
+    cluster.run(until=300)
+    cluster.check()
+    assert before <= BATCH // 2 + 1  # its first two parts
+    assert slow.samples > 200 * BATCH // 2
+    assert sum(cluster.weights.values()) == 1200 * BATCH
+
+
+@pytest.mark.parametrize(("slowness", "is_copy"), [((1, 3), False), ((10, 1), True)])
+def test_no_machine_rests_for_an_attempt_that_can_not_be_faster(slowness: tuple[int, int], is_copy: bool) -> None:
+    cluster = Cluster([SECONDS * factor for factor in slowness], num_steps=100, num_elements=3)
+    cluster.machines[1].steps = Steps(1, 2, is_copy=is_copy)
+    cluster.machines[1].steps.link_up(0, 0.0)
+    cluster.run(until=100)
+    assert [len(machine.models) for machine in cluster.machines.values()] == [100, 100]
+
+
+def test_the_gradient_of_a_machine_that_saves_its_state_is_not_dropped() -> None:
+    cluster = Cluster([SECONDS] * 2, num_steps=100)
+    cluster.save_seconds = 1.0
+    cluster.run(until=2)
+    cluster.add(2, SECONDS)
+    cluster.run(until=100)
+    cluster.check()
+    assert cluster.machines[2].samples > 10 * BATCH
+    assert sum(cluster.weights.values()) == 100 * BATCH
+
+
+def test_the_final_model_is_sent_once_to_a_machine_that_wanted_to_join_at_the_end() -> None:
+    """A second transfer with the same key would fail."""
+    machine = Steps(0)
+    machine.link_up(1, 0.0)
+    machine.begin(0.0)
+    machine.end(1.0)
+    for message in (Join(None), NeedModel()):
+        machine.receive(1, message, 2.0)
+    assert [event for event in machine.events if isinstance(event, Donate)] == [Donate(1)]
+
+
+@pytest.mark.parametrize("factor", [2, 10])
+def test_no_gradient_is_dropped_because_another_machine_has_become_faster(factor: int) -> None:
+    cluster = Cluster([SECONDS, factor * SECONDS], num_steps=100)
+    cluster.run(until=3)
+    cluster.machines[1].seconds = SECONDS
+    cluster.run(until=100)
+    assert sum(cluster.weights.values()) == 100 * BATCH
