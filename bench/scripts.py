@@ -358,7 +358,7 @@ PARTS = {
         ],
         times,
     ),
-    "short": Part("small recurrent network, steps of 10 ms", both_ways(SHORT, 2, "1.0"), times, repeats=5),
+    "short": Part("small recurrent network, steps of 10 ms", both_ways(SHORT, 2, "1.0"), times, repeats=9),
     "fashion": Part(
         "the model of examples/fashion.py, steps of 1.5 ms", both_ways(FASHION, 2, "1.0"), times, repeats=5
     ),

@@ -30,7 +30,7 @@ class LoopLink:
     """The training loop of a peer, in another process. All methods run on the event loop.
 
     stepping: set it before `run`. on_finished: called when the loop has ended, with whether it has ended normally. is_complete: this or
-    another machine has completed the training. was_interrupted: ctrl-C has ended the loop."""
+    another machine has completed the training. was_interrupted: the loop has sent `Interrupt`."""
 
     stepping: Stepping
 

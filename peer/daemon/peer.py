@@ -366,7 +366,7 @@ class Peer:
             self._reach_limit(reason)
 
     def _end_with_old_model(self, reason: str) -> None:
-        """End the training of this peer, unless it copies the final model already. That has its own deadline."""
+        """End the training of this peer, unless another one has ended it for all. Then this one gets the final model first."""
         if (steps := self.runner.task_steps) is not None and not steps.is_ending:
             self._end(reason)
 

@@ -14,20 +14,20 @@ import io
 import os
 import shutil
 import sys
+import tempfile
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache, wraps
 from itertools import count
 from pathlib import Path
-from tempfile import gettempdir
 from typing import IO, Any, Final
 
 import torch
 
 from grapevine.session.patching import Method, patched
 
-TEMPORARY: Final = Path(gettempdir())
+TEMPORARY: Final = Path(tempfile.gettempdir())
 #: Files in these folders are no results of a training, unless the script runs in such a folder, or names a folder for temporary files.
 SYSTEM_FOLDERS: Final = (TEMPORARY, *map(Path, ("/dev", "/proc", "/sys")))
 #: `OwnFiles` replaces these functions.
@@ -49,8 +49,7 @@ class OwnFiles:
         self._numbers = count()
         self._written: dict[Path, Path] = {}
         self._early: list[tuple[weakref.ref[IO[Any]], Path]] = []  # those that were created before the first step
-        self._made: set[Path] = set()  # files and folders that this process has created before the first step
-        self._exclusive: set[Path] = set()  # files that only this process could create, such as locks
+        self._exclusive: set[Path] = set()  # locks and temporary files, which no other process uses
 
     def begin(self) -> None:
         """Redirect the files that the script has opened before its first step and still writes, because this step comes now."""
@@ -98,7 +97,6 @@ class OwnFiles:
             opened = old(own or file, mode, *args, **options)
             if writes_result and own is None:
                 self._early.append((weakref.ref(opened), _absolute(file)))
-                self._made.add(_absolute(file))
             return opened
 
         return new
@@ -116,14 +114,14 @@ class OwnFiles:
         return new
 
     def make_folder(self, old: Method) -> Method:
-        """Return a new version of `os.mkdir`."""
+        """Return a new version of `tempfile.mkdtemp`."""
 
         @wraps(old)
-        def new(path: Any, *args: Any, **options: Any) -> None:
-            is_new = not self._has_begun() and self._is_result(path) and not os.path.exists(path)
-            old(path, *args, **options)
-            if is_new:
-                self._made.add(_absolute(path))
+        def new(*args: Any, **options: Any) -> Any:
+            path = old(*args, **options)
+            if not self._has_begun() and self._is_result(path):
+                self._exclusive.add(_absolute(path))
+            return path
 
         return new
 
@@ -168,14 +166,13 @@ class OwnFiles:
     def _release(self, path: Any, is_deleting: bool) -> bool:
         """Return whether this process may move or delete a common file or folder. If so, it is no longer its own."""
         path = _absolute(path)
-        is_exclusive, is_made = path in self._exclusive, path in self._made
+        is_exclusive = path in self._exclusive
         self._exclusive.discard(path)
-        self._made.discard(path)
         if is_exclusive or self._has_begun():
             return is_exclusive
         # Scripts often begin by deleting old results. The first copy may have done so already, and created new ones.
         with suppress(OSError):
-            return is_made or not is_deleting or os.lstat(path).st_mtime < self._since
+            return not is_deleting or os.lstat(path).st_mtime < self._since
         return True
 
     def _copy(self, source: Any, target: Any) -> Path:
@@ -301,7 +298,7 @@ def own_files(folder: Path, has_begun: Callable[[], bool], since: float) -> Iter
             (sys.modules["safetensors"], "safe_open", files.read),
             *((os, name, files.read) for name in ("stat", "chmod", "utime", "listxattr") if hasattr(os, name)),
             (os, "open", files.open_descriptor),
-            (os, "mkdir", files.make_folder),
+            (tempfile, "mkdtemp", files.make_folder),
             (os, "symlink", files.link),
             (os, "replace", files.change),
             (os, "rename", files.change),

@@ -103,6 +103,7 @@ class Cluster:
         self._last_sum_at, self._position = 0.0, ""
         self._alone_until = 0.0  # the loop makes steps without the daemon until this time
         self._alone = Alone()
+        self._counts_fewer = False  # whether the script of another machine in the last step has skipped fewer steps
         self._skips = False  # whether a copied state contains the step of the next sum
         self._num_late = self._num_skipped = 0
         self._is_silent = whole_batches  # or if it has printed why batches can't be shared
@@ -171,7 +172,7 @@ class Cluster:
 
     def close(self, *, is_complete: bool = True) -> None:
         """Leave the cluster. Further calls have no effect. is_complete: whether the loop has ended normally. Then the training is complete
-        for all machines."""
+        for all machines, unless this loop has skipped steps and may miss the last one."""
         if os.getpid() != self._pid:
             return
         self.batches.quick.end()
@@ -184,7 +185,7 @@ class Cluster:
             )
         if is_complete and not self._has_ended:
             # A script that has skipped steps counts too few batches. So it can miss the last step, which the others still make.
-            if self._num_skipped and self.batches.has_unused and self.pace.num_making_steps > 1:
+            if self._counts_fewer and self.batches.has_unused:
                 self._daemon.send(channel.Interrupt())
             else:
                 self._daemon.finish(self._save)
@@ -406,12 +407,13 @@ class Cluster:
         self._must_save = result.saves
         self._alone_until = time.monotonic() + result.alone_seconds if result.alone_seconds else 0.0
         total = result.sum
+        self._counts_fewer = self._num_skipped > 0 and total.num_made > self._num_sums
         return total if total.weight else total._replace(present=0)
 
     def _use(self, share: Share | None) -> None:
         if share is not None:
             self.pace.use(share)
-            self.batches.use_part(share.part, share.first, self.peer)
+            self.batches.use_part(share.part, share.first, self.peer if share.part.start else 0)
             if self.num_cores:
                 before, after = self._num_threads, self.num_cores
                 if share.num_machines > 1:

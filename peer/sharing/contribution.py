@@ -54,12 +54,13 @@ class Sum(NamedTuple):
     weight: the sum of the weights.
     present: one bit for each parameter, which is 1 if any machine had a gradient for it.
     is_finite: whether all gradients were finite. Otherwise all machines must skip this step.
-    settings: the settings that all machines use for this step."""
+    settings: the settings that all machines use for this step. num_made: the greatest one of the contributions."""
 
     weight: Amount
     present: Bits
     is_finite: bool
     settings: str
+    num_made: Number = 0
 
 
 class Adder(Protocol):

@@ -80,11 +80,12 @@ MAX_HOLD_SECONDS: Final = 600.0
 class Machine:
     """What the lead knows about one machine. is_awaited: whether a step waits for its gradient. missed: how many steps it is
     behind. is_in_step: its next gradient is that of a further optimizer, and needs no computation. was_late: its last gradient with
-    samples came too late."""
+    samples came too late. samples: of its part in the first step that it has missed."""
 
     def __init__(self, *, is_awaited: bool) -> None:
         self.is_awaited = is_awaited
         self.missed = 0
+        self.samples = 0.0
         self.is_in_step = self.was_late = False
 
 
@@ -407,13 +408,13 @@ class Lead:
         for slot, machine in list(self.machines.items()):
             if slot not in self._gradients:
                 machine.is_awaited, machine.missed = False, machine.missed + 1
+                if machine.missed == 1:
+                    machine.samples = self._samples_of(slot)
                 if machine.missed > self.max_missed(slot):
                     del self.machines[slot]
                     self.resting.measure_anew()
-                    # Otherwise it would get a part that is too large again when it returns.
-                    if own := self._samples_of(slot):
-                        self._speeds.forget(slot)
-                        self._speeds.add(slot, own, sum(self._durations))
+                    if machine.samples:
+                        self._speeds.add_unfinished(slot, machine.samples, sum(self._durations))
                     self._send(slot, Dropped())
         weights = {slot: gradient.about.weight for slot, gradient in self._gradients.items() if gradient.about.weight}
         vectors = {slot: vector for slot in weights if (vector := self._gradients[slot].vector) is not None}
@@ -511,6 +512,7 @@ class Lead:
             present=present,
             is_finite=all(about.is_finite for about in abouts),
             settings=gradients[model].about.settings,
+            num_made=gradients[model].about.num_made,
         )
 
     # the plan

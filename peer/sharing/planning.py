@@ -90,6 +90,7 @@ class Speeds:
     def __init__(self) -> None:
         self._rates: dict[int, deque[float]] = {}
         self._delays: dict[int, deque[float]] = {}
+        self._unfinished: set[int] = set()  # machines that have not finished their last part
         self._num_measured: Counter[int] = Counter()
         self._num_empty: Counter[int] = Counter()  # steps without a sample since the last measurement
 
@@ -98,8 +99,16 @@ class Speeds:
         if self._num_empty.pop(machine, 0) >= RETRY_STEPS:
             self.forget(machine)
         self._num_measured[machine] += 1
+        self._unfinished.discard(machine)
         rates = self._rates.setdefault(machine, deque(maxlen=STEPS_OF_SPEED))
         rates.append(min(max(max(samples, 0.5) / max(seconds, 1e-6), RATES[0]), RATES[1]))
+
+    def add_unfinished(self, machine: int, samples: float, seconds: float) -> None:
+        """Record that a machine has not finished so many samples in this time. The first time, it may only have been paused."""
+        if machine in self._unfinished:
+            self.forget(machine)
+            self.add(machine, samples, seconds)
+        self._unfinished.add(machine)
 
     def add_empty(self, machine: int) -> None:
         """Record that a machine has made a step without a sample."""
@@ -116,6 +125,7 @@ class Speeds:
     def leave(self, machine: int) -> None:
         """Handle that a machine has left. Another one can get its number."""
         self.forget(machine)
+        self._unfinished.discard(machine)
         del self._num_measured[machine], self._num_empty[machine]
 
     def limit(self, machine: int, team: Iterable[int]) -> None:
@@ -180,13 +190,14 @@ class Team:
 
     seconds: the median duration of a step, by the number of machines. alone_seconds: how long machines have needed for a step alone.
     at_most: an upper limit of this time, from the speed of the fastest machine. at_best: the fraction of this time that the present team
-    needs according to the speeds of its machines."""
+    needs according to the speeds of its machines. can_shrink: whether a smaller team may be tried."""
 
     def __init__(self) -> None:
         self.alone_seconds: dict[int, float] = {}
         self.seconds: dict[int, float] = {}
         self.at_most = math.inf
         self.at_best = 0.0
+        self.can_shrink = True
         self._steps: list[tuple[float, float]] = []
         self._before: int | None = None  # the size of the larger team that is compared with the present one
         self._pause = RETRY_SECONDS
@@ -218,7 +229,7 @@ class Team:
         self._tried[size] += count
         self._exchanging = exchanging if size > 1 else self._exchanging
         self._steps += [(seconds, computing)] * min(count, MAX_COUNT)
-        if size > 1 and self.is_hopeless(exchanging):
+        if size > 1 and self.can_shrink and self.is_hopeless(exchanging):
             self.seconds[size], self._before = seconds, size
             self._steps.clear()
             return 1
@@ -242,7 +253,7 @@ class Team:
         if before is not None and duration > gain * self.seconds[before] and (size == 1 or duration <= alone):
             return self._return_to(before)
         # If a smaller team was faster, an even smaller one may be, for instance if all processes share a few cores.
-        if size > 1 and (is_slow or before is not None) and size // 2 not in self.seconds:
+        if size > 1 and self.can_shrink and (is_slow or before is not None) and size // 2 not in self.seconds:
             self._before = size
             return size // 2
         if size < num_all:

@@ -200,8 +200,7 @@ class RestingMachines:
             return late
         if not all(slot in gradients for slot in self._working):
             return ()  # this step says nothing about the team
-        if self._depends_on_copies(speeds):
-            return ()
+        self._team.can_shrink = not self._depends_on_copies(speeds)
         self._team.at_best = max(speeds.values()) / sum(speeds.values())
         computing = max(gradient.seconds for gradient in gradients.values())
         size = self._team.add(len(speeds), num_all, step.seconds, computing, now, step.exchanging, step.repeats)

@@ -87,7 +87,7 @@ def pack_tree(tree: Tree) -> Tensor:
 
 
 def digest_tree(tree: Tree) -> bytes:
-    """Return a hash of what `pack_tree` would return. It copies at most one tensor at a time. Raises BadSnapshot."""
+    """Return a hash of all values of a tree. It copies at most one tensor at a time. Raises BadSnapshot."""
     tensors: dict[str, Tensor] = {}
     digest = hashlib.sha256(json.dumps(_without_tensors(tree, "", tensors)).encode())
     for name, tensor in tensors.items():

@@ -8,7 +8,6 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
-from os import mkdir as mkdir_of_first_copy
 from pathlib import Path
 
 import pytest
@@ -49,7 +48,7 @@ def names(folder: Path) -> list[str]:
 def test_a_late_copy_does_not_delete_the_results_of_the_first_one(training: Training, tmp_path: Path) -> None:
     """Scripts often begin by deleting the checkpoints of an earlier run."""
     os.utime("best.pt")
-    mkdir_of_first_copy("new")
+    os.mkdir("new")
     os.remove("old.pt")
     os.remove("best.pt")
     shutil.rmtree("new")
@@ -65,12 +64,10 @@ def test_a_copy_releases_its_lock_file(training: Training, has_begun: bool) -> N
     assert not os.path.lexists("data.lock")
 
 
-def test_before_the_first_step_a_copy_deletes_what_it_has_created(training: Training, tmp_path: Path) -> None:
+def test_before_the_first_step_a_copy_deletes_its_temporary_folder(training: Training, tmp_path: Path) -> None:
     before = names(tmp_path)
     with tempfile.TemporaryDirectory(dir=".") as folder:
         Path(folder, "part.csv").write_text("own")
-    Path("download.zip").write_text("own")
-    os.remove("download.zip")
     assert names(tmp_path) == before
 
 

@@ -159,6 +159,16 @@ def test_two_copies_share_the_batches_and_reach_the_same_loss(tmp_path: Path) ->
     assert shared_samples < 0.85 * samples  # half of them, except before the second copy is ready
 
 
+@pytest.mark.slow
+def test_a_script_with_an_optimizer_that_is_refused_continues_alone(tmp_path: Path) -> None:
+    script = "import torch; torch.optim.LBFGS(torch.nn.Linear(2, 1).double().parameters()); print('last line')"
+    (tmp_path / "train.py").write_text(script)
+    command = [sys.executable, "-m", "grapevine", "run", "--metrics-port", "-1", "train.py"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=150)
+    assert (done.returncode, done.stdout) == (0, "last line\n"), done.stderr
+    assert "the loop continues without the cluster" in done.stderr
+
+
 @pytest.mark.scripts
 def test_two_copies_can_write_to_the_same_new_folder(tmp_path: Path) -> None:
     with started(tmp_path, SHORT, "--log-dir", "logs") as process:

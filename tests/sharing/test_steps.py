@@ -595,3 +595,15 @@ def test_no_gradient_is_dropped_because_another_machine_has_become_faster(factor
     cluster.machines[1].seconds = SECONDS
     cluster.run(until=100)
     assert sum(cluster.weights.values()) == 100 * BATCH
+
+
+@pytest.mark.parametrize("factor", [30, 100])
+def test_a_machine_that_is_dropped_before_it_has_finished_its_part_is_not_given_the_same_one_for_ever(
+    factor: int,
+) -> None:
+    cluster = Cluster([SECONDS] * 2, num_steps=600)
+    cluster.run(until=3)
+    cluster.machines[1].seconds *= factor
+    cluster.run(until=300)
+    cluster.check()
+    assert 600 * BATCH - sum(cluster.weights.values()) <= 4 * BATCH
