@@ -15,7 +15,7 @@ train, test = random_split(TensorDataset(images, labels), [1400, len(labels) - 1
 accumulate = 4
 epochs = 8
 loader = DataLoader(train, batch_size=16, shuffle=True, drop_last=True)
-model = nn.Sequential(nn.Linear(64, 256), nn.BatchNorm1d(256), nn.ReLU(), nn.Linear(256, 10))
+model = nn.Sequential(nn.Linear(64, 256), nn.LayerNorm(256), nn.ReLU(), nn.Linear(256, 10))
 optimizer = torch.optim.AdamW(model.parameters(), lr=2e-4)
 scheduler = torch.optim.lr_scheduler.OneCycleLR(
     optimizer, max_lr=1e-3, total_steps=epochs * len(loader) // accumulate + 1
