@@ -51,8 +51,10 @@ HOPELESS_SECONDS: Final = 2.0
 #: others are slower together than this one. If that time is unknown, they are tried if more than a fraction of a step is not computation.
 USEFUL: Final = 0.7
 OVERHEAD: Final = 0.25
-#: A smaller team stays if a step takes at most this fraction of the time before. One machine alone stays unless it is slower.
+#: A smaller team stays if a step takes at most this fraction of the time before. One machine alone may even take a little longer,
+#: because the measurements are short, and a team that only seems faster would stay for ever.
 GAIN: Final = 0.95
+GAIN_ALONE: Final = 1.1
 #: After so many seconds, all machines take part again, because the conditions may have changed. The pause doubles each time, up to the
 #: limit. The others also get the present state then, unless their links are too slow. The pause is at least so many times as long as
 #: the last attempt has cost.
@@ -249,7 +251,7 @@ class Team:
         is_slow = duration > useful * alone if self.alone_seconds else overhead > OVERHEAD
         self._steps.clear()
         before, self._before = self._before, None
-        gain = GAIN if size > 1 else 1.0
+        gain = GAIN if size > 1 else GAIN_ALONE
         if before is not None and duration > gain * self.seconds[before] and (size == 1 or duration <= alone):
             return self._return_to(before)
         # If a smaller team was faster, an even smaller one may be, for instance if all processes share a few cores.

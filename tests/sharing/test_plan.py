@@ -113,3 +113,8 @@ def test_an_evaluation_during_the_comparison_does_not_make_the_rest_longer() -> 
         if (chosen := team.add(size, 2, step, 0.1 / size, now)) is not None:
             sizes.append(size := chosen)
     assert sizes[:2] == [1, 2]
+
+
+@pytest.mark.parametrize(("together", "sizes"), [(0.0095, [2, 1]), (0.008, [2, 1, 2])])
+def test_two_machines_continue_together_only_if_they_are_clearly_faster(together: float, sizes: list[int]) -> None:
+    assert train(lambda size: together if size > 1 else 0.01, 10.0, num_all=2)[0] == sizes
