@@ -328,8 +328,8 @@ class Cluster:
         """Count a step while no other machine takes part. Return False if the loop must skip it. kind: None if further sums follow
         before the step.
 
-        From time to time, the daemon gets a step, so that machines can join after it. This needs no gradient: after a step without the
-        daemon, no other machine has the same model, so none can add to it."""
+        The loop reports a step to the daemon from time to time, so that machines can join after it. This needs no gradient: after a
+        step without the daemon, no other machine has the same model, so none can add to it."""
         now = time.monotonic()
         if now < self._alone_until or not self._alone.num_steps or kind is None:
             self._count_alone(weight, now)

@@ -80,7 +80,7 @@ MAX_HOLD_SECONDS: Final = 600.0
 class Machine:
     """What the lead knows about one machine. is_awaited: whether a step waits for its gradient. missed: how many steps it is
     behind. is_in_step: its next gradient is that of a further optimizer, and needs no computation. was_late: its last gradient with
-    samples came too late. samples: of its part in the first step that it has missed."""
+    samples came too late. samples: how many its part had in the first step that it has missed."""
 
     def __init__(self, *, is_awaited: bool) -> None:
         self.is_awaited = is_awaited

@@ -18,7 +18,7 @@ MAX_STEPS: Final = 1000
 MIN_STEPS: Final = 3
 #: The summary names a reason if the gain is below this fraction of the number of machines.
 GOOD: Final = 0.75
-#: The reason is that machines are slower if they lack so much of the speed of the fastest one together, and the gain is good for the rest.
+#: The reason is slow machines if `Share.lacking` is at least this, and the gain is close to the sum of all speeds.
 SLOWER: Final = 0.5
 #: The reason is the exchange of gradients if it takes more than this fraction of a step.
 WAITING: Final = 0.2

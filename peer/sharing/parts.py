@@ -40,7 +40,7 @@ class Share(NamedTuple):
     """What one machine must know of a `Plan`. It computes this part of each batch, beginning with the batch number `first`.
 
     speed: as a fraction of that of the fastest machine; 0: the plan has no part for it. num_machines: how many machines make the steps.
-    link_seconds: the values of `Plan.too_far`. lacking: the sum of the speeds is by so much below the number of machines."""
+    link_seconds: the values of `Plan.too_far`. lacking: the sum of 1 - speed over all measured machines; 0 if they are equally fast."""
 
     part: Part = WHOLE
     first: int = 0
