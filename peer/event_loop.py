@@ -139,8 +139,9 @@ class Background:
                 continue
             Background.busy = True
             try:
-                result.set_result(call())
+                deliver = partial(result.set_result, call())
             except BaseException as error:  # the code of the task may call sys.exit()
-                result.set_exception(error)
-            Background.busy = False
-            del result, call  # release the memory of their models
+                deliver = partial(result.set_exception, error)
+            Background.busy = False  # first, because the program may end as soon as it has the result
+            deliver()
+            del result, call, deliver  # release the memory of their models

@@ -71,6 +71,9 @@ def grapevine(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str
     processes."""
     from grapevine.cli import main  # imported here, because half of the tests do not need it
 
+    # A command ends its process at once if code of the task still runs, for instance an evaluation. This would end pytest.
+    monkeypatch.setattr("grapevine.cli.app.exit_at_once", sys.exit)
+
     def run(*words: str) -> Done:
         monkeypatch.setattr(sys, "argv", ["grapevine", *words])
         logging.getLogger().handlers.clear()

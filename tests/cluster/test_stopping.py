@@ -8,6 +8,8 @@ import json
 import os
 import signal
 import time
+from concurrent.futures import Future
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -151,6 +153,24 @@ async def test_background_work_can_check_whether_it_is_cancelled() -> None:
         assert await background.run(lambda _: 7) == 7
     with pytest.raises(ZeroDivisionError):
         await background.run(lambda _: 1 // 0)
+
+
+@pytest.mark.parametrize("divisor", [1, 0])
+async def test_background_work_is_not_busy_when_its_result_arrives(
+    divisor: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise a command that ends after the result would skip the shutdown of the interpreter, which removes its temporary files."""
+    was_busy: list[bool] = []
+
+    def watched() -> Future[int]:
+        future: Future[int] = Future()
+        future.add_done_callback(lambda _: was_busy.append(Background.busy))
+        return future
+
+    monkeypatch.setattr("grapevine.event_loop.Future", watched)
+    with suppress(ZeroDivisionError):
+        await Background().run(lambda _: 1 // divisor)
+    assert was_busy == [False]
 
 
 def test_a_limit_of_open_files_that_is_too_low_is_reported_in_one_sentence(
