@@ -33,7 +33,7 @@ from pydantic.fields import FieldInfo
 from pydantic_core import PydanticCustomError
 
 from grapevine.gossip.wire_dtype import WireDtype
-from grapevine.methods import CHOICES, METHODS, DPSGDOptions, LocalStepsOptions, Options, SharedBatchOptions
+from grapevine.methods import CHOICES, CHUNKS, METHODS, DPSGDOptions, LocalStepsOptions, Options, SharedBatchOptions
 from grapevine.topology import VARYING
 from grapevine.topology.suggestion import suggest
 
@@ -154,7 +154,7 @@ class Config(BaseModel):
         "share this batch, and with other algorithms each peer has its own",
     )
     chunks: int = Field(
-        8,
+        CHUNKS,
         ge=1,
         description="Number of parts (chunks) of a batch. If a round ends early, the finished parts count. shared-batch needs no chunks; "
         "only --chunk-seconds depends on them",

@@ -7,12 +7,15 @@ class in this module. This module must not import torch, so that `grapevine --he
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Annotated, ClassVar
+from typing import TYPE_CHECKING, Annotated, ClassVar, Final
 
 from pydantic import BaseModel, ConfigDict, Field
 
 if TYPE_CHECKING:
     from grapevine.config import Config
+
+#: The default of --chunks.
+CHUNKS: Final = 8
 
 
 class Options(BaseModel):
@@ -117,6 +120,12 @@ class SharedBatchOptions(Options):
         description="Use a batch of --batch-size samples for each peer in every step, instead of one that all peers share. The steps get "
         "better, not shorter [alike]",
     )
+
+    @classmethod
+    def shared_defaults(cls, given: Mapping[str, object]) -> Mapping[str, object]:
+        """A batch of any size can be shared. If the usual number of chunks does not fit, it counts as one chunk."""
+        size = str(given.get("batch_size", CHUNKS))
+        return {**cls.defaults, **({"chunks": 1} if size.isdecimal() and int(size) % CHUNKS else {})}
 
 
 class DPSGDOptions(MixingOptions, RandomGraphs):

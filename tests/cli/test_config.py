@@ -37,6 +37,12 @@ def test_the_priority_of_the_sources(tmp_path: Path) -> None:
     assert load({}, {"GRAPEVINE_STRAGGLER": "0=4x; 1=2x"}).straggler == ("0=4x", "1=2x")
 
 
+def test_a_shared_batch_can_have_any_size() -> None:
+    assert [load({"batch_size": size}, {}, None).chunks for size in (4, "50", 64)] == [1, 1, 8]
+    with pytest.raises(ConfigError, match="a batch of 4 samples can't be divided into 8 equal chunks; use 4"):
+        load({"batch_size": 4, "algorithm": "dpsgd"}, {}, None)
+
+
 def test_the_defaults_of_the_task_are_applied_before_the_checks(tmp_path: Path) -> None:
     """The user sets a batch of 36 samples. It can't be divided into 8 chunks, which is the default of the option, but into the 4 chunks
     that the task sets. So the config is valid. It does not matter in which source the user sets the task."""
