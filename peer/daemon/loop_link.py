@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -24,6 +24,8 @@ from grapevine.training.accumulator import Samples
 INLINE_ELEMENTS: Final = 1 << 18
 #: If no other machine takes part, the loop makes steps for so many seconds without this process.
 ALONE_SECONDS: Final = 0.25
+#: While the loop waits for `NextStep`, the daemon checks after each pause whether this step has ended.
+NEXT_PAUSE_SECONDS: Final = 0.005
 
 
 class LoopLink:
@@ -48,7 +50,7 @@ class LoopLink:
         self._vectors: dict[int, Tensor] = {}
         self._state: Path | None = None  # the file with the state of another machine
         self._waiting: Tensor | None = None  # the vector for whose sum the loop waits
-        self._copying: set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Task[None]] = set()
 
     def run(self) -> None:
         """Read the messages of the loop from now on."""
@@ -80,6 +82,8 @@ class LoopLink:
                 self._vectors[number] = _take(Path(path), num_elements, torch.float32)
             case channel.Step():
                 self._add(message)
+            case channel.AskNext(seconds):
+                self._spawn(self._report_next(seconds), "wait for the next step")
             case channel.Saved(path):
                 self.stepping.saved(_take(Path(path), Path(path).stat().st_size, torch.uint8))
             case channel.Interrupt():
@@ -98,6 +102,20 @@ class LoopLink:
         number = steps.next_step + alone.num_steps
         gradient = Gradient(number, step.about, step.seconds, step.samples, step.num_fetched, vector.numel(), None)
         self.stepping.add(gradient, vector, step.loss)
+
+    async def _report_next(self, seconds: float) -> None:
+        steps, until = self.stepping.steps, self._events.time() + seconds
+        while steps.next_result is None and steps.is_passed_by and self._events.time() < until:  # noqa: ASYNC110
+            await asyncio.sleep(NEXT_PAUSE_SECONDS)
+        if (done := steps.next_result) is not None:
+            self.send(channel.NextStep(done.sum.ends_epoch))
+        else:
+            self.send(channel.NextStep(False if steps.is_passed_by else None))
+
+    def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
+        task = asyncio.create_task(work, name=name)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
 
     # what the peer reads of its trainer
 
@@ -179,9 +197,7 @@ class LoopLink:
             waiting.copy_(vector)
             self.send(message)
         else:
-            task = asyncio.create_task(self._copy(vector, waiting, message), name="copy a gradient")
-            self._copying.add(task)
-            task.add_done_callback(self._copying.discard)
+            self._spawn(self._copy(vector, waiting, message), "copy a gradient")
 
     async def _copy(self, vector: Tensor, waiting: Tensor, message: channel.Message) -> None:
         await asyncio.to_thread(waiting.copy_, vector)

@@ -90,6 +90,12 @@ class Step(NamedTuple):
     loss: float | None = None
 
 
+class AskNext(NamedTuple):
+    """The loop waits for `NextStep`, at most so many seconds."""
+
+    seconds: float
+
+
 class Saved(NamedTuple):
     """The loop has written its state to a file, because another machine needs it."""
 
@@ -142,6 +148,13 @@ class Summed(NamedTuple):
     num_behind: int
     saves: bool
     alone_seconds: float = 0.0
+
+
+class NextStep(NamedTuple):
+    """The reply to `AskNext`. ends_epoch: whether the others have ended an epoch with their next step in this time. None: they make no step
+    without this machine."""
+
+    ends_epoch: bool | None
 
 
 class Restore(NamedTuple):
@@ -201,8 +214,10 @@ class Computed(NamedTuple):
     error: str = ""
 
 
-_FromLoop: TypeAlias = Enter | Ready | Memory | Step | Saved | Finish | Interrupt
-_ToLoop: TypeAlias = Joined | Others | Start | Summed | Restore | Resting | Save | TrainingEnded | Left | DaemonFailed
+_FromLoop: TypeAlias = Enter | Ready | Memory | Step | AskNext | Saved | Finish | Interrupt
+_ToLoop: TypeAlias = (
+    Joined | Others | Start | Summed | NextStep | Restore | Resting | Save | TrainingEnded | Left | DaemonFailed
+)
 Message: TypeAlias = _FromLoop | _ToLoop | Compute | Computed
 _ENCODING: Final = Encoding[Message](Message)
 

@@ -22,7 +22,7 @@ MAX_DIFFERENT: Final = 5
 WARNINGS: Final = (
     "the machines read their data in different orders, so they use some samples twice and others never; run the same script with the same "
     "data everywhere, give its random generators a seed, and skip no step because of the loss of a part; after a rest or a late "
-    "start, `enumerate` counts too few batches, so no step may depend on its last number",
+    "start, `enumerate` counts other batches, so no `break` may depend on its number",
     "the machines train different weights, so the result gets worse; change or load weights at the same step on all machines",
 )
 

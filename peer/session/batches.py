@@ -22,6 +22,7 @@ from torch.nn.modules.batchnorm import _NormBase
 from torch.utils.data import DataLoader, IterableDataset
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
+from grapevine.session.miscount import Miscount
 from grapevine.session.own_batches import cut, num_samples, problem_with
 from grapevine.session.passes import (
     LoaderBatch,
@@ -95,6 +96,7 @@ class Batches:
     """Divides the training batches of the script in this process.
 
     num_empty_passes: how many epochs had no data, because the training is complete. quick: the steps that are only counted.
+    miscount: corrects the loop after it has skipped batches.
 
     seed: the same on all machines of the cluster. begin: called once, before the first batch is divided. The script has made at least two
     steps by then. are_whole: this machine computes whole batches. It reads the batches of an epoch in another order than the others."""
@@ -102,21 +104,18 @@ class Batches:
     def __init__(self, seed: int, begin: Callable[[], None], *, are_whole: bool = False) -> None:
         self.quick = QuickSteps()
         self._seed, self._begin = seed, begin
-        self._are_whole, self._offset = (
-            are_whole,
-            0.0,
-        )  # the offset is where it begins to read, as a fraction of an epoch
+        self._are_whole = are_whole
+        self._offset = 0.0  # where it begins to read whole batches, as a fraction of an epoch
         self._has_begun = self._has_ended = False
         self._min_samples = 1
         self._schedule = PartSchedule()
         self._own_seed = 0  # added to the seeds of worker processes, so that machines augment their samples differently
         self._order = OrderState()
-        self._next_order = (
-            ""  # the random numbers of the next passes, if this machine continues with the state of another one
-        )
+        self._next_order = ""  # the random numbers of the next passes, from the state of another machine
         self._random = StepRandom()
         self._modes = Modes()
         self._steps = StepSamples(self._modes)
+        self.miscount = Miscount(self._steps)
         self._sources = Sources()
         self._num_passes = self.num_empty_passes = 0
         self._starting: Pass | None = None
@@ -176,6 +175,11 @@ class Batches:
         return self._steps.has_unused
 
     @property
+    def ends_epoch(self) -> bool:
+        """Whether the last step has ended with the last batch of an epoch."""
+        return self._steps.ends_epoch
+
+    @property
     def _longest(self) -> int | None:
         return self._own.source.longest or self._sources.longest
 
@@ -192,9 +196,9 @@ class Batches:
             self._offset, part = part.start, WHOLE
         self._schedule.add(part, first)
 
-    def catch_up(self, num_batches: int) -> None:
-        """Leave out this machine's part of the next batches that loaders request, because it is late by so many."""
-        self._schedule.num_late += num_batches
+    def catch_up(self, num_steps: int) -> None:
+        """Leave out this machine's part of the next steps whose batches loaders request, because it is late by so many."""
+        self._schedule.num_late += num_steps
 
     def samples_of_step(self) -> float:
         """Return how much the gradient of this step counts. Call this exactly once for each step of an optimizer, also before `begin`.
@@ -239,17 +243,30 @@ class Batches:
         self._schedule.part = EMPTY
         self._num_passes, self._next_order = state["num_passes"], state["order"]
         self._missed.clear()
+        self.miscount.forget()
         self._steps.ignore_received()
         for own, position in itertools.zip_longest([*self._steps.latest], state["passes"]):
             if position is None:
                 break
             self._steps.next_number = position["first"] + position["batch"]
-            if own is not None and (own.number, own.start) == (position["number"], position["start"]):
+            is_same = own is not None and (own.number, own.start) == (position["number"], position["start"])
+            if isinstance(own, Pass) and (is_same or not (own.is_over or own.has_counted_all)):
+                self._continue(own, position, is_same=is_same)
+            elif own is not None and is_same:
                 own.move(position)
-            elif isinstance(own, Pass) and not own.is_over:
-                self._replace(own, position)
             else:
                 self._missed.append(position)
+
+    def _continue(self, own: Pass, position: Position, *, is_same: bool) -> None:
+        """Let a running loop continue at this position. A batch that it has received in advance takes the place of the next one."""
+        if position["batch"] + own.num_ahead == own.length:
+            self._steps.next_number += own.num_ahead
+            if self._steps.batches_per_step != 1:  # `Miscount` needs the last batch
+                position["batch"] -= own.num_ahead
+        if is_same:
+            own.move(position)
+        else:
+            self._replace(own, position)
 
     def end(self) -> None:
         """End all loops over training data now, as if there were no more data."""
@@ -306,7 +323,7 @@ class Batches:
                 replay(loader, source, position["history"], self._seed, self._order)
             self._order.write(position["start"])
             current = Pass(loader, source, position["number"], position["first"], self._seed, self._order)
-            current.wanted, source.ignores_mode = position["batch"], position["ignores_mode"]
+            current.move(position)
             if position["epoch"] is not None:
                 epoch, growth = position["epoch"]
                 source.epoch, source.is_behind = (epoch - growth, growth), True
@@ -315,7 +332,7 @@ class Batches:
                 self._order.write(self._next_order)
                 self._next_order = ""
             current = Pass(loader, source, self._num_passes, self._steps.next_number, self._seed, self._order)
-            current.place = place_in_script()
+            current.place, current.step_at = place_in_script(), None if self._steps.has_unused else 0
             self._num_passes += 1
         follow_epoch(loader, source)
         source.latest = current
@@ -335,8 +352,9 @@ class Batches:
         new = DataLoader.__iter__(loader)
         current = pass_of(new)
         assert current is not None
-        current.num_ahead, current.steps = old.num_ahead, [0, 0]
-        old.has_ended = True
+        current.num_ahead, current.num_counted, current.steps = old.num_ahead, old.num_counted, [0, 0]
+        current.step_at, old.has_ended = position["batch"], True
+        self._steps.replace(old, current)
         if new is not iterator:
             old.replacement = new
             if loader.num_workers:
@@ -361,8 +379,9 @@ class Batches:
         """Return this machine's part of the next batch; None: the batch is not divided."""
         if not self._trains_with(progress):
             return None
-        is_first_of_step = progress.num_requested % (self._steps.batches_per_step or 1) == 0
-        return self._schedule.next_part(progress.first + progress.num_requested, length, is_first_of_step)
+        return self._schedule.next_part(
+            progress.first + progress.num_requested, length, self._steps.begins_step(progress)
+        )
 
     def _divide(self, current: Pass, indices: Any, is_batch: bool, dataset: Any) -> Any:
         """Return the indices of this machine's part of a batch. If it is empty, a sample takes its place."""
@@ -426,6 +445,8 @@ class Batches:
             self._join(source)
             if self._stops(source):
                 return iter(())
+            if torch.is_grad_enabled() and (unfinished := self.miscount.continued(source)) is not None:
+                return unfinished
             current = self._new_pass(loader, source)
             before, self._starting = self._starting, current
             try:
@@ -531,7 +552,7 @@ class Batches:
                 raise StopIteration
             if self._has_begun and self._trains_with(current) and current.num_received != current.length:
                 self._random.enter(self._own_seed)
-            return self._receive(current, partial(read, iterator))
+            return self.miscount.next_batch(current, partial(self._receive, current, partial(read, iterator)))
 
         return new
 
@@ -546,6 +567,7 @@ class Batches:
                 batch.num_own, batch.is_divided = 0, True
             if torch.is_grad_enabled() and self._is_own_thread():
                 self._steps.receive(batch)
+                current.num_counted += 1
             return data
 
     def _need_two(self, make: Method) -> Method:

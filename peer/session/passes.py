@@ -129,7 +129,8 @@ class Progress:
     number: the number of the pass. first: the number of its first batch in the whole training. num_ahead: how many batches a framework
     receives before the loop uses them. length: the number of batches; None: unknown. num_new: how many batches came since the last step.
     steps: how many batches came before each step of this pass. place: identifies the loop of the script that reads it; None: the training
-    loop. Scripts also read their training data to evaluate the model, often without `no_grad` and `eval`."""
+    loop. Scripts also read their training data to evaluate the model, often without `no_grad` and `eval`.
+    step_at: the index of a batch with which a step begins. None: unknown, because the first step also has batches of the last pass."""
 
     def __init__(self, source: Source, number: int, first: int) -> None:
         self.source, self.number, self.first = source, number, first
@@ -139,6 +140,7 @@ class Progress:
         self.steps: list[int] = []
         self.has_ended = False
         self.place: int | None = None
+        self.step_at: int | None = 0
 
     @property
     def is_training(self) -> bool:
@@ -151,11 +153,16 @@ class Progress:
         return self.has_ended
 
     @property
+    def num_used(self) -> int:
+        """How many batches of the pass the loop has used or skipped."""
+        return self.num_received - (0 if self.has_ended else self.num_ahead)
+
+    @property
     def position(self) -> Position:
         return Position(
             number=self.number,
             first=self.first,
-            batch=self.num_received - (0 if self.has_ended else self.num_ahead),
+            batch=self.num_used,
             epoch=self.source.epoch,
             history=[*self.source.history],
             ignores_mode=self.source.ignores_mode,
@@ -165,14 +172,15 @@ class Progress:
     def move(self, position: Position) -> None:
         """Continue at this position of the same pass."""
         self.first, self.source.ignores_mode = position["first"], position["ignores_mode"]
-        self.num_requested = self.num_received = position["batch"]
+        self.num_requested = self.num_received = self.step_at = position["batch"]
 
 
 class Pass(Progress):
     """One iteration over the data of a loader, usually an epoch.
 
     wanted: batches before this index are skipped. num_foreign: batches before this index belong to the other machines.
-    is_rotated: whether the batches have another order than on the other machines."""
+    is_rotated: whether the batches have another order than on the other machines. num_counted: how many batches the loop of the script
+    has received since it began, also from a pass that this one has replaced."""
 
     is_rotated = False
 
@@ -193,7 +201,7 @@ class Pass(Progress):
         self.iterator: Callable[[], Any] = lambda: None
         self.replacement: Any = None
         self.requested: deque[LoaderBatch] = deque()
-        self.num_draws = self.wanted = self.num_foreign = 0
+        self.num_draws = self.wanted = self.num_foreign = self.num_counted = 0
         self._is_exhausted = False
 
     @property
@@ -201,9 +209,23 @@ class Pass(Progress):
         """Whether the loop receives no more batches from this pass."""
         return self.has_ended or self.iterator() is None
 
+    @property
+    def num_used(self) -> int:
+        return super().num_used + max(self.wanted - self.num_received, 0)
+
+    @property
+    def has_counted_all(self) -> bool:
+        """Whether the loop has used as many batches as an epoch has. Many loops leave the epoch then."""
+        return self.num_used + self.surplus == self.length
+
+    @property
+    def surplus(self) -> int:
+        """How many batches the loop counts more than the other machines. Negative if it counts fewer."""
+        return self.num_counted - max(self.num_received, self.wanted)
+
     def move(self, position: Position) -> None:
         self.first, self.source.ignores_mode = position["first"], position["ignores_mode"]
-        self.wanted = position["batch"] + self.num_ahead
+        self.wanted, self.step_at = position["batch"] + self.num_ahead, position["batch"]
         self.num_foreign = self.num_requested
 
     def num_plain(self) -> int:
@@ -226,6 +248,7 @@ class Pass(Progress):
         self.num_draws += num_batches
         self.num_requested += num_batches
         self.num_received += num_batches
+        self.num_counted += num_batches
 
     def rotate(self, iterator: Any, start: float) -> None:
         """Begin at a fraction of the batches, once. iterator: that of the loader."""

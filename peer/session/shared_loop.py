@@ -61,6 +61,8 @@ SKIPPED: Final = Sum(0.0, 0, True, "")
 #: A loop that does not use a DataLoader joins at this step of an optimizer, or after so many steps of different ones.
 JOINS_AT_STEP: Final = 3
 MAX_FIRST_SUMS: Final = 100
+#: A loop that has skipped batches waits for the last step of the epoch: twice as long as it needs for a step alone, and so many seconds.
+LAST_STEP_SECONDS: Final = 5.0
 SKIPPING: Final = (
     "this machine skips the steps that the others have made without it, so the script counts too few epochs and batches; if its loss or "
     "its steps depend on these numbers, the result differs from that of one machine"
@@ -122,6 +124,8 @@ class Cluster:
         self.gradients.is_alone = self._add_alone
         self.gradients.num_whole = lambda: self.batches.num_whole
         self.gradients.on_refusal = self._refuse
+        if not whole_batches and self._local is None:
+            self.batches.miscount.next_ends_epoch = self._next_ends_epoch
 
     def activate(self) -> None:
         """Share the batches and the gradients of this process from now on."""
@@ -269,6 +273,8 @@ class Cluster:
             return SKIPPED
         if not self._has_begun or not self.is_connected or self._local is not None:
             return own
+        if self.batches.miscount.is_extra_step:
+            return SKIPPED
         total = self._exchange(vector, contribution, computed) or own
         self._skips = total is SKIPPED and bool(contribution.last_kind)
         return total
@@ -294,6 +300,8 @@ class Cluster:
             num_made=self._num_sums,
             is_ahead=self.batches.is_ahead,
             batch_size=self.batches.batch_size,
+            stands_aside=self.batches.miscount.stands_aside,
+            ends_epoch=self.batches.ends_epoch,
         )
         memory, samples = self._daemon.number_of(vector), contribution.weight
         num_fetched, alone, self._alone, self._alone_until = self.batches.num_fetched, self._alone, Alone(), 0.0
@@ -386,6 +394,14 @@ class Cluster:
                     self._end(has_model)
                     return SKIPPED
         return None
+
+    def _next_ends_epoch(self) -> bool | None:
+        """Wait for the next step of the other machines, as `Miscount` needs it."""
+        began = time.monotonic()
+        self._daemon.send(channel.AskNext(2 * self._whole_seconds + LAST_STEP_SECONDS))
+        answer = self._daemon.receive()
+        self._computes_since += time.monotonic() - began
+        return answer.ends_epoch if isinstance(answer, channel.NextStep) else None
 
     def _end(self, has_model: bool) -> None:
         """Handle that the training is complete for all machines."""
@@ -486,7 +502,8 @@ class Cluster:
         self.batches.restore(json.loads(state["batches"]))
         self._use(share)
         num_sums, num_missing = state["counts"]
-        self.pace.num_missing = max(self.pace.num_missing, num_missing)
+        # The final state replaces the steps that this loop has made after the end.
+        self.pace.num_missing = num_missing if is_final else max(self.pace.num_missing, num_missing)
         self._num_skipped = max(num_sums - self._num_sums, 0)
         if self._num_skipped and not (self.pace.has_copied or is_final):
             print_notice(SKIPPING)

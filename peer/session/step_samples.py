@@ -18,7 +18,7 @@ class StepSamples:
     batches_per_step: None until the script has made two steps. num_samples: how many samples this machine has computed.
     num_whole: how many samples the last step should have on all machines together; 0: unknown. digest: identifies the samples of the last
     batch. num_repeated: how many steps in a row have used the same whole batches again. is_regular: whether the last step has used just
-    the next batch of the same pass."""
+    the next batch of the same pass. num_batches: how many the last step has used."""
 
     def __init__(self, modes: Modes) -> None:
         self._modes = modes
@@ -27,6 +27,7 @@ class StepSamples:
         self._has_used_part = self.is_regular = False
         self.latest: list[Progress] = []
         self.batches_per_step: int | None = None
+        self.num_batches = 1
         self.count = self.next_number = self.num_samples = self.num_whole = self.digest = self.num_repeated = 0
 
     @property
@@ -42,6 +43,16 @@ class StepSamples:
         """Whether the loop has received a training batch after its last step."""
         return any(batch.is_divided and batch.origin.source.is_training for batch in self._received)
 
+    @property
+    def ends_epoch(self) -> bool:
+        """Whether the last step has ended with the last batch of a pass."""
+        return any(progress.num_used == progress.length for progress in self.latest)
+
+    def begins_step(self, progress: Progress) -> bool:
+        """Return whether the next batch that this pass requests is the first one of a step."""
+        count = self.batches_per_step or 1
+        return count == 1 or (progress.step_at is not None and (progress.num_requested - progress.step_at) % count == 0)
+
     def receive(self, batch: LoaderBatch) -> None:
         """Add a batch that the loop has received."""
         progress = batch.origin
@@ -56,6 +67,12 @@ class StepSamples:
         for batch in self._received:
             batch.num_own, batch.is_divided, batch.digest = 0, True, 0
 
+    def replace(self, old: Progress, new: Progress) -> None:
+        """Handle that a running loop continues with another pass. The batches that it has received in advance count for this one."""
+        self.latest = [new if progress is old else progress for progress in self.latest]
+        for batch in self._received:
+            batch.origin = new if batch.origin is old else batch.origin
+
     def finish(self) -> float:
         """Return how much the gradient of this step counts (`Batches.samples_of_step`)."""
         self.count += 1
@@ -66,7 +83,7 @@ class StepSamples:
             self._weight, self.num_whole, self.digest = float(batch.num_own), batch.num_samples, batch.digest
             self.num_samples += batch.num_own
             self._has_used_part |= batch.num_own < batch.num_samples
-            self.num_repeated = 0
+            self.num_repeated, self.num_batches = 0, 1
             return self._weight
         self._forget_evaluations()
         if self._received:
@@ -76,8 +93,11 @@ class StepSamples:
             self._weight = float(sum(batch.num_own for batch in divided or used))
             self.num_samples += sum(batch.num_own for batch in used)
             self.num_whole = sum(batch.num_samples for batch in divided)
-            self.digest = used[-1].digest
+            self.digest, self.num_batches = used[-1].digest, len(used)
             self._has_used_part |= any(batch.num_own < batch.num_samples for batch in used)
+        if len(used) >= (self.batches_per_step or 1):
+            for progress in self.latest:
+                progress.step_at = progress.num_used
         self.num_repeated = 0 if used or self.num_whole else self.num_repeated + 1
         self._modes.on_step()
         return self._weight

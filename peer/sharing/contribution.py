@@ -28,7 +28,9 @@ class Contribution(NamedTuple):
     last_kind: if the script adds up the gradients of several optimizers before their steps, the number of the last one. Only after this
     one can a state be copied.
     is_ahead: whether the loop has fetched its parts of further batches already.
-    batch_size: the number of samples of the batches that the machines divide; 0: unknown, or they divide none."""
+    batch_size: the number of samples of the batches that the machines divide; 0: unknown, or they divide none.
+    stands_aside: whether the machine asks for no part of the next batches, because it may be late with them.
+    ends_epoch: whether the step ends with the last batch of an epoch."""
 
     kind: str
     weight: Amount
@@ -41,6 +43,8 @@ class Contribution(NamedTuple):
     last_kind: str = ""
     is_ahead: bool = False
     batch_size: Number = 0
+    stands_aside: bool = False
+    ends_epoch: bool = False
 
 
 def optimizer_of(kind: str) -> str:
@@ -54,13 +58,15 @@ class Sum(NamedTuple):
     weight: the sum of the weights.
     present: one bit for each parameter, which is 1 if any machine had a gradient for it.
     is_finite: whether all gradients were finite. Otherwise all machines must skip this step.
-    settings: the settings that all machines use for this step. num_made: the greatest one of the contributions."""
+    settings: the settings that all machines use for this step. num_made: the greatest one of the contributions.
+    ends_epoch: whether this is so for any contribution."""
 
     weight: Amount
     present: Bits
     is_finite: bool
     settings: str
     num_made: Number = 0
+    ends_epoch: bool = False
 
 
 class Adder(Protocol):

@@ -31,6 +31,7 @@ from grapevine.sharing.messages import (
     Probe,
     Refused,
     Welcome,
+    lead_id,
 )
 from grapevine.sharing.parts import divide
 from grapevine.sharing.planning import RETRY_COST, Speeds, Wire, is_balanced
@@ -80,13 +81,13 @@ MAX_HOLD_SECONDS: Final = 600.0
 class Machine:
     """What the lead knows about one machine. is_awaited: whether a step waits for its gradient. missed: how many steps it is
     behind. is_in_step: its next gradient is that of a further optimizer, and needs no computation. was_late: its last gradient with
-    samples came too late. samples: how many its part had in the first step that it has missed."""
+    samples came too late. samples: how many its part had in the first step that it has missed. stands_aside: as in its last gradient."""
 
     def __init__(self, *, is_awaited: bool) -> None:
         self.is_awaited = is_awaited
         self.missed = 0
         self.samples = 0.0
-        self.is_in_step = self.was_late = False
+        self.is_in_step = self.was_late = self.stands_aside = False
 
 
 def weighted_mean(vectors: Mapping[int, Tensor], weights: Mapping[int, float], out: Tensor) -> None:
@@ -131,6 +132,7 @@ class Lead:
         self.is_away = False
         self.can_donate = True
         self.min_samples = 1
+        self._id = lead_id(slot, now)
         self._min_machines = min_machines
         self._has_started = origin.step > 0
         self._started_at = self._opened_at = now
@@ -180,7 +182,7 @@ class Lead:
         self.is_away = False
         self._num_unseen = num_steps
         if num_steps:
-            self.origin, self.last = Origin(self.origin.step + num_steps, self.term, self.slot), None
+            self.origin, self.last = Origin(self.origin.step + num_steps, self.term, self._id), None
 
     def stop(self, now: float) -> None:
         """End no step before `go_on`, or until some time has passed, because this lead has met another one."""
@@ -249,7 +251,7 @@ class Lead:
         is_late = gradient.step != self.origin.step or self._closing is not None
         if not machine.is_in_step:
             self._measure(slot, gradient, is_late=is_late)
-        machine.is_in_step = bool(gradient.about.last_kind)
+        machine.is_in_step, machine.stands_aside = bool(gradient.about.last_kind), gradient.about.stands_aside
         opened_at = {self.origin.step: self._opened_at, self.origin.step - 1: self._before_at}.get(gradient.step)
         if opened_at is not None:
             self._speeds.add_delay(slot, now - opened_at - gradient.seconds)
@@ -267,7 +269,8 @@ class Lead:
             if not is_right:
                 self._proceed(now)
                 return
-        machine.is_awaited, machine.missed = True, 0
+        has_part = gradient.samples > 0 or self.plan is None or slot in self.plan.parts
+        machine.is_awaited, machine.missed = has_part or not machine.stands_aside, 0
         self._end_hold(slot, now)
         self._was_held.discard(slot)
         self._first_at = now if not self._gradients else self._first_at
@@ -455,7 +458,7 @@ class Lead:
     def _finish(self, vector: Tensor | None, now: float) -> None:
         """Send the result of the step to all machines, and open the next step."""
         gradients, before = self._gradients, self.origin
-        after = Origin(before.step + 1, self.term, self.slot)
+        after = Origin(before.step + 1, self.term, self._id)
         plan = self._next_plan(now)
         donor = self.slot if self.slot in gradients else min(gradients)
         kind = next(iter(gradients.values())).about.kind
@@ -513,6 +516,7 @@ class Lead:
             is_finite=all(about.is_finite for about in abouts),
             settings=gradients[model].about.settings,
             num_made=gradients[model].about.num_made,
+            ends_epoch=any(about.ends_epoch for about in abouts),
         )
 
     # the plan
@@ -547,8 +551,9 @@ class Lead:
         )
         if not present:
             return None
-        speeds = self._speeds.of(present)
-        leaving = self._leaving or self._choose_resting(speeds, now)
+        aside = {slot for slot, machine in self.machines.items() if machine.stands_aside}
+        speeds = self._speeds.of([slot for slot in present if slot not in aside] or present)
+        leaving = self._leaving or self._choose_resting(speeds, now, is_regular=not aside)
         leaving = tuple(slot for slot in leaving if slot in self.machines and speeds.keys() - leaving)
         # Their parts of the batches that loaders have fetched in advance would be lost.
         has_parts = any(
@@ -568,8 +573,8 @@ class Lead:
         self.plan = Plan(best, first, resting, too_far, relative)
         return self.plan
 
-    def _choose_resting(self, speeds: Mapping[int, float], now: float) -> tuple[int, ...]:
-        """Return the machines that rest after this step."""
+    def _choose_resting(self, speeds: Mapping[int, float], now: float, *, is_regular: bool) -> tuple[int, ...]:
+        """Return the machines that rest after this step. is_regular: whether it shows how fast the team is."""
         exchanging, self._exchanging, count = self._exchanging, 0.0, 1 + self._num_unseen
         step = EndedStep(self._num_steps, self._gradients, speeds, (now - self._opened_at) / count, count, exchanging)
-        return self.resting.after_step(step, now, may_change=not (self._is_in_step or self._pending))
+        return self.resting.after_step(step, now, may_change=is_regular and not (self._is_in_step or self._pending))

@@ -29,12 +29,18 @@ WireName: TypeAlias = Literal["fp32", "int8"]
 class Origin(NamedTuple):
     """Identifies a state of the model. Two machines with the same origin have the same model.
 
-    step: the number of the next step. term, lead: the lead that made the last step, and its term. Before the first step,
+    step: the number of the next step. lead, term: the lead that made the last step (`lead_id`), and its term. Before the first step,
     `term` can be a digest of the state. So machines that begin with the same state do not copy it."""
 
     step: Number = 0
     term: Number = 0
     lead: Number = -1
+
+
+def lead_id(slot: int, now: float) -> int:
+    """Return the id of a machine that takes over the lead at this time. After a restart, it can have the same term as before, but makes
+    other steps."""
+    return round(1000 * now) << 12 | slot
 
 
 class Plan(NamedTuple):

@@ -97,16 +97,17 @@ def _count_samples(speeds: Mapping[int, float], batch_size: int) -> dict[int, in
 class PartSchedule:
     """The parts of this machine, now and later.
 
-    part: the part now. num_late: how many of the next parts are left out, because this machine is late."""
+    part: the part now. num_late: in how many of the next steps it is left out, because this machine is late."""
 
     def __init__(self) -> None:
         self.part = WHOLE
         self.num_late = 0
+        self._is_left_out = False  # in the present step
         self._next: deque[tuple[int, Part]] = deque()
 
     @property
     def stays_whole(self) -> bool:
-        return self.part == WHOLE and not self._next and not self.num_late
+        return self.part == WHOLE and not self._next and not (self.num_late or self._is_left_out)
 
     def add(self, part: Part, first: int) -> None:
         """Use this part from the training batch number `first` on, instead of the parts that were planned for these batches."""
@@ -118,7 +119,8 @@ class PartSchedule:
         """Return the part of the training batch with this number; None: the batch is too small to be divided."""
         while is_first_of_step and self._next and self._next[0][0] <= number:
             self.part = self._next.popleft()[1]
-        if self.num_late:
-            self.num_late -= 1
+        if is_first_of_step:
+            self._is_left_out, self.num_late = self.num_late > 0, max(self.num_late - 1, 0)
+        if self._is_left_out:
             return EMPTY
         return self.part if length > 1 else None

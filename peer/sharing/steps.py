@@ -43,6 +43,7 @@ from grapevine.sharing.messages import (
     Rest,
     Wake,
     Welcome,
+    lead_id,
 )
 from grapevine.sharing.parts import Share
 from grapevine.sharing.planning import MAX_PROBE_ELEMENTS, MIN_PROBED, NUM_PROBES, PROBE_ELEMENTS, Wire
@@ -94,6 +95,7 @@ class Steps:
         self._donor: int | None = None  # after the end: a machine with the final model
         self._has_tried = False  # to copy the final model
         self._complete: set[int] = set()  # machines that need this one no more
+        self._served: set[int] = set()  # machines that have asked for the final model over their present link
         self.min_machines = min_machines
         self.min_samples = 1
         self._can_rest = can_rest
@@ -150,6 +152,17 @@ class Steps:
     def num_behind(self) -> int:
         """How many results the loop has not asked for yet, because it is late."""
         return len(self._kept)
+
+    @property
+    def next_result(self) -> Done | None:
+        """The result for the next gradient of the loop, if this step has ended already."""
+        return self._kept[0] if self._kept else None
+
+    @property
+    def is_passed_by(self) -> bool:
+        """Whether the others make the next step without waiting for this machine, and then send it the result."""
+        has_no_part = self.plan is not None and self.slot not in self.plan.parts
+        return self.is_member and has_no_part and not (self.has_ended and not self._early)
 
     @property
     def share(self) -> Share:
@@ -299,6 +312,7 @@ class Steps:
 
     def link_down(self, peer: int, now: float) -> None:
         self.links.discard(peer)
+        self._served.discard(peer)
         if peer == self._copies_from:
             self.copied(False, now)
         if self._other_lead is not None and self._other_lead[0] == peer:
@@ -321,7 +335,8 @@ class Steps:
         match message:
             case Hello():
                 self._meet(peer, message, now)
-            case NeedModel() if self._donor == self.slot:
+            case NeedModel() if self._donor == self.slot and peer not in self._served:
+                self._served.add(peer)
                 self.events.append(Donate(peer))
             case Join() if self.has_ended:
                 pass  # the sender gets `End`
@@ -471,7 +486,7 @@ class Steps:
         self._forget_sums()
         self._election.end()
         if self.origin is None:
-            self.origin = self._loop_origin = Origin(0, self.term, self.slot)
+            self.origin = self._loop_origin = Origin(0, self.term, lead_id(self.slot, now))
         min_machines = self.min_machines if self.plan is None else 1  # the lost lead will not join
         self.leading = Lead(
             self.slot,

@@ -794,6 +794,18 @@ def test_a_late_machine_leaves_out_its_parts() -> None:
         assert loop.train(iterator, 4) == [0, 0, 4, 4]
 
 
+def test_a_late_machine_leaves_out_all_accumulated_batches_of_a_step() -> None:
+    loop = Loop()
+    weights = []
+    with loop.batches.active():
+        for number, _ in enumerate(DataLoader(TensorDataset(torch.arange(180)), 10), 1):
+            if number % 3 == 0:
+                weights.append(loop.batches.samples_of_step())
+            if number == 10:
+                loop.batches.catch_up(1)
+    assert weights == [30, 30, 12, 12, 0, 12]
+
+
 def test_a_late_machine_without_a_loader_counts_as_0() -> None:
     loop = Loop()
     loop.batches.catch_up(2)

@@ -174,21 +174,37 @@ for i, batch in enumerate(loader):
             before = model.bias.item()
         optimizer.step()
         optimizer.zero_grad()
-    if i == 16:
+    if i == 3:
+        os.makedirs(f"ready-{sys.argv[1]}")
+    while i == 16 and not os.path.exists("ready-1"):
         os.makedirs("far", exist_ok=True)
+        time.sleep(0.05)
 if sys.argv[1] == "0":
     print("has made the last step:", before != model.bias.item())
+print("bias", model.bias.item())
 """
 
 
 @pytest.mark.slow
 @pytest.mark.processes
 def test_a_script_that_counts_too_few_batches_does_not_end_the_training_too_early(tmp_path: Path) -> None:
+    """With whole batches, the script gets no spare batches, so it misses the last step."""
     (tmp_path / "train.py").write_text(ACCUMULATING)
-    words = ["--local", "2", "--min-peers", "1", "--metrics-port", "-1", "train.py", "{peer}"]
+    words = ["--local", "2", "--min-peers", "1", "--whole-batches", "--metrics-port", "-1", "train.py", "{peer}"]
     command = [sys.executable, "-m", "grapevine", "run", *words]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True, timeout=150)
     assert "has made the last step: True" in done.stdout, done.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_a_script_that_counts_too_few_batches_makes_the_last_step_of_the_epoch(start: Start, tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(ACCUMULATING)
+    words = ["--join", free_address()]
+    first, second = (each.communicate(timeout=150)[0] for each in [start(*words, argument=number) for number in "01"])
+    assert "counts too few epochs" in second
+    assert "has made the last step: True" in first
+    assert re.findall("bias .*", first) == re.findall("bias .*", second) != [], first + second
 
 
 #: Two optimizers with one clipping, and a layer that is frozen at first. Process 1 begins late.

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 import torch
 
@@ -250,6 +252,45 @@ def test_a_machine_that_joins_while_the_loop_of_the_lead_trains_alone_copies_its
     lead.add(gradient_of(10), 0.4)
     assert lead.outbox[-1] == (1, Welcome(Origin(11, 1, 0), 0, lead.plan))
     assert not lead.may_train_alone()
+
+
+def test_a_restarted_lead_does_not_mistake_a_model_of_its_last_life_for_its_own() -> None:
+    before, restarted = Steps(0), Steps(0)
+    for lead, now in ((before, 0.0), (restarted, 5.0)):
+        lead.begin(now)
+        lead.add(gradient_of(0), now + 0.1)
+    restarted.link_up(1, 5.2)
+    restarted.receive(1, Join(before.origin), 5.2)
+    restarted.add(gradient_of(1), 5.3)
+    assert [message.donor for _, message in restarted.outbox if isinstance(message, Welcome)] == [0]
+
+
+def test_no_step_waits_for_a_machine_that_stands_aside() -> None:
+    lead = Lead(0, 1, Origin(), 0.0, 2)
+    for slot in (0, 1):
+        lead.join(slot, Join(Origin()), 0.0)
+
+    def add(slot: int, samples: float = 1.0, **about: Any) -> None:
+        gradient = gradient_of(lead.origin.step)
+        lead.add(slot, gradient._replace(samples=samples, about=gradient.about._replace(weight=samples, **about)), 0.1)
+
+    def parts() -> list[int]:
+        assert lead.plan is not None
+        return list(lead.plan.parts)
+
+    add(1, stands_aside=True)
+    add(0, stands_aside=True)
+    assert parts() == [0, 1], "somebody has to compute"
+    for samples in (1.0, 0.0):
+        add(1, samples, stands_aside=True)
+        add(0)
+        assert parts() == [0]
+    add(0, ends_epoch=True)
+    assert lead.last is not None
+    assert (lead.origin.step, lead.last.sum.ends_epoch) == (4, True)
+    add(1, 0.0)
+    add(0)
+    assert parts() == [0, 1]
 
 
 def test_a_machine_that_begins_after_the_end_copies_the_final_model() -> None:
@@ -583,7 +624,7 @@ def test_the_final_model_is_sent_once_to_a_machine_that_wanted_to_join_at_the_en
     machine.link_up(1, 0.0)
     machine.begin(0.0)
     machine.end(1.0)
-    for message in (Join(None), NeedModel()):
+    for message in (Join(None), NeedModel(), NeedModel()):
         machine.receive(1, message, 2.0)
     assert [event for event in machine.events if isinstance(event, Donate)] == [Donate(1)]
 

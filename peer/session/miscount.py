@@ -1,0 +1,127 @@
+"""Keeps a loop in step with the other machines if it has skipped batches, so that it counts them wrongly.
+
+Many loops count their batches, for instance those of Trainer and Lightning. When the count reaches the length of the loader, they make a
+step with the batches that they have accumulated, and may leave the epoch. With a wrong count, this happens at the wrong batch:
+
+- The data end before the count is reached. The loop gets spare batches, until it makes the step that the others have made.
+- The count is reached before the data end. This step is skipped. If the loop leaves the epoch, its next one continues with the same data.
+
+Near these two places the machine computes no samples, so that none are lost.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from copy import deepcopy
+from typing import Any, Final
+
+from grapevine.session.passes import Pass, Source, pass_of, place_in_script
+from grapevine.session.step_samples import StepSamples
+
+#: The machine asks for an empty part so many steps before it needs one, because the lead's plan takes effect later.
+STEPS_AHEAD: Final = 2
+
+
+class Miscount:
+    """Corrects the end of an epoch in which the loop has skipped batches.
+
+    next_ends_epoch: waits for the next step of the other machines. Returns whether it ends with the last batch of an epoch; None: unknown.
+    If the attribute itself is None, nothing is corrected."""
+
+    def __init__(self, steps: StepSamples) -> None:
+        self.next_ends_epoch: Callable[[], bool | None] | None = None
+        self._steps = steps
+        self._pass: Pass | None = None  # one with a wrong count
+        self._iterator: Any = None  # of this pass, while the loop may leave it too early
+        self._spare: Any = None  # a copy of its last batch
+        self._num_spare = 0  # how many the loop gets before the next real batch
+        self._steps_at_end = True  # False after the others have carried their last batches over to the next epoch
+
+    @property
+    def stands_aside(self) -> bool:
+        """Whether this machine must get no samples, because it is near the end of its count or of the data."""
+        current = self._pass
+        if current is None or current.length is None or current.is_over or not current.surplus:
+            return False
+        near = current.length - self._num_last(current) - STEPS_AHEAD * self._batches_per_step
+        if current.surplus > 0 and current.num_used + current.surplus <= current.length:
+            return current.num_requested + current.surplus > near
+        return self._has_last_step(current) and current.num_requested > near
+
+    @property
+    def is_extra_step(self) -> bool:
+        """Whether the others make no such step. The loop has reached its count, or has only a batch from before it skipped the epoch."""
+        current = self._pass
+        if current is not None and current.length is not None and current.wanted > current.length:
+            return self._steps.latest == [current]
+        return self._has_reached_count() and self._steps.num_batches < self._batches_per_step
+
+    def forget(self) -> None:
+        """Handle that the loop continues at another position."""
+        self._pass, self._iterator, self._spare, self._num_spare = None, None, None, 0
+
+    def continued(self, source: Source) -> Any:
+        """Return the iterator of the last epoch if the loop has left it too early, and now begins a new one. Otherwise return None."""
+        current = self._pass
+        if current is None or current.source is not source or not self._has_reached_count():
+            return None
+        if pass_of(self._iterator) is not current or place_in_script() not in source.places:
+            return None
+        if self._spare is not None:  # the loop has dropped the batches that it had received after the last step
+            self._num_spare = current.num_ahead + current.num_used % self._batches_per_step
+        current.num_counted = 0
+        return self._iterator
+
+    def next_batch(self, current: Pass, receive: Callable[[], Any]) -> Any:
+        """Return a spare batch, or else the result of `receive`."""
+        if not current.wanted or self.next_ends_epoch is None or len(self._steps.latest) != 1:
+            return receive()
+        if current is not self._pass:
+            self.forget()
+            self._pass = current
+        if not self._num_spare:
+            has_ended = current.has_ended
+            try:
+                return self._keep(current, receive())
+            except StopIteration:
+                if has_ended or not self._misses_step(current):
+                    raise
+                self._num_spare = -current.num_counted % self._batches_per_step
+        self._num_spare -= 1
+        current.num_counted += 1
+        return deepcopy(self._spare)
+
+    def _keep(self, current: Pass, batch: Any) -> Any:
+        self._iterator = self._spare = None
+        if self.stands_aside:
+            self._iterator = current.iterator() if current.surplus > 0 else None
+            with suppress(Exception):  # a batch can contain any object
+                self._spare = deepcopy(batch)  # the loop may change it
+        return batch
+
+    def _misses_step(self, current: Pass) -> bool:
+        """At the end of the data: return whether the others make a step that this loop does not make without spare batches."""
+        self._iterator = None
+        is_short = current.num_counted % self._batches_per_step and self._steps.has_unused
+        if self._spare is None or self.next_ends_epoch is None or not (is_short and self._has_last_step(current)):
+            return False
+        ends_epoch = self.next_ends_epoch()
+        self._steps_at_end = ends_epoch is not False
+        return bool(ends_epoch)
+
+    def _has_reached_count(self) -> bool:
+        current = self._pass
+        return current is not None and current.surplus > 0 and current.has_counted_all
+
+    def _has_last_step(self, current: Pass) -> bool:
+        """Return whether the pass may end with a step of fewer batches."""
+        return self._steps_at_end and self._num_last(current) > 0
+
+    def _num_last(self, current: Pass) -> int:
+        """Return how many batches come after the last full step of the pass."""
+        return (current.length or 0) % self._batches_per_step
+
+    @property
+    def _batches_per_step(self) -> int:
+        return self._steps.batches_per_step or 1
