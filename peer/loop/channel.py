@@ -151,8 +151,8 @@ class Summed(NamedTuple):
 
 
 class NextStep(NamedTuple):
-    """The reply to `AskNext`. ends_epoch: whether the others have ended an epoch with their next step in this time. None: they make no step
-    without this machine."""
+    """The reply to `AskNext`. ends_epoch: whether the next step of the other machines has ended an epoch. None: the time is over, or
+    they make no step without this machine."""
 
     ends_epoch: bool | None
 

@@ -243,30 +243,31 @@ class Batches:
         self._schedule.part = EMPTY
         self._num_passes, self._next_order = state["num_passes"], state["order"]
         self._missed.clear()
-        self.miscount.forget()
         self._steps.ignore_received()
         for own, position in itertools.zip_longest([*self._steps.latest], state["passes"]):
             if position is None:
                 break
             self._steps.next_number = position["first"] + position["batch"]
             is_same = own is not None and (own.number, own.start) == (position["number"], position["start"])
-            if isinstance(own, Pass) and (is_same or not (own.is_over or own.has_counted_all)):
+            if isinstance(own, Pass) and (is_same or not (own.is_over or own.num_used == own.length)):
                 self._continue(own, position, is_same=is_same)
             elif own is not None and is_same:
                 own.move(position)
             else:
                 self._missed.append(position)
+                self.miscount.forget()
 
     def _continue(self, own: Pass, position: Position, *, is_same: bool) -> None:
         """Let a running loop continue at this position. A batch that it has received in advance takes the place of the next one."""
         if position["batch"] + own.num_ahead == own.length:
             self._steps.next_number += own.num_ahead
-            if self._steps.batches_per_step != 1:  # `Miscount` needs the last batch
-                position["batch"] -= own.num_ahead
+            if self._steps.batches_per_step != 1:  # read the last batch anyway, because spare batches are copies of it
+                position = {**position, "batch": position["batch"] - own.num_ahead}
         if is_same:
             own.move(position)
         else:
             self._replace(own, position)
+        self.miscount.follow(own if is_same else own.source.latest or own)
 
     def end(self) -> None:
         """End all loops over training data now, as if there were no more data."""
@@ -332,7 +333,7 @@ class Batches:
                 self._order.write(self._next_order)
                 self._next_order = ""
             current = Pass(loader, source, self._num_passes, self._steps.next_number, self._seed, self._order)
-            current.place, current.step_at = place_in_script(), None if self._steps.has_unused else 0
+            current.place, current.step_at = place_in_script(), self._steps.first_step_at()
             self._num_passes += 1
         follow_epoch(loader, source)
         source.latest = current

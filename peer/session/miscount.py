@@ -16,6 +16,8 @@ from contextlib import suppress
 from copy import deepcopy
 from typing import Any, Final
 
+import torch
+
 from grapevine.session.passes import Pass, Source, pass_of, place_in_script
 from grapevine.session.step_samples import StepSamples
 
@@ -26,16 +28,16 @@ STEPS_AHEAD: Final = 2
 class Miscount:
     """Corrects the end of an epoch in which the loop has skipped batches.
 
-    next_ends_epoch: waits for the next step of the other machines. Returns whether it ends with the last batch of an epoch; None: unknown.
-    If the attribute itself is None, nothing is corrected."""
+    next_ends_epoch: set this function to switch the correction on. It waits for the next step of the other machines, and returns whether
+    this step ends with the last batch of an epoch. None: no such step came in time."""
 
     def __init__(self, steps: StepSamples) -> None:
         self.next_ends_epoch: Callable[[], bool | None] | None = None
         self._steps = steps
-        self._pass: Pass | None = None  # one with a wrong count
-        self._iterator: Any = None  # of this pass, while the loop may leave it too early
-        self._spare: Any = None  # a copy of its last batch
-        self._num_spare = 0  # how many the loop gets before the next real batch
+        self._pass: Pass | None = None  # the present pass, if the loop has skipped some of its batches
+        self._iterator: Any = None  # the iterator of this pass, while the loop may leave it too early
+        self._spare: Any = None  # a copy of the last batch of this pass
+        self._num_spare = 0  # how many spare batches the loop gets before the next real batch
         self._steps_at_end = True  # False after the others have carried their last batches over to the next epoch
 
     @property
@@ -52,14 +54,19 @@ class Miscount:
     @property
     def is_extra_step(self) -> bool:
         """Whether the others make no such step. The loop has reached its count, or has only a batch from before it skipped the epoch."""
-        current = self._pass
-        if current is not None and current.length is not None and current.wanted > current.length:
-            return self._steps.latest == [current]
+        if self._pass is not None and self._pass.is_skipped:
+            return self._steps.latest == [self._pass]
         return self._has_reached_count() and self._steps.num_batches < self._batches_per_step
 
     def forget(self) -> None:
-        """Handle that the loop continues at another position."""
+        """Handle that the loop has begun another epoch, or will begin one."""
         self._pass, self._iterator, self._spare, self._num_spare = None, None, None, 0
+
+    def follow(self, current: Pass) -> None:
+        """Handle that the running loop has skipped batches, and continues with this pass."""
+        if self._is_correctable:
+            self._pass, self._num_spare = current, 0
+            self._iterator = current.iterator() if self._has_reached_count() else None
 
     def continued(self, source: Source) -> Any:
         """Return the iterator of the last epoch if the loop has left it too early, and now begins a new one. Otherwise return None."""
@@ -75,11 +82,11 @@ class Miscount:
 
     def next_batch(self, current: Pass, receive: Callable[[], Any]) -> Any:
         """Return a spare batch, or else the result of `receive`."""
-        if not current.wanted or self.next_ends_epoch is None or len(self._steps.latest) != 1:
-            return receive()
-        if current is not self._pass:
+        if current is not self._pass and current.is_training and torch.is_grad_enabled():
             self.forget()
-            self._pass = current
+            self._pass = current if current.wanted and self._is_correctable else None
+        if current is not self._pass:
+            return receive()
         if not self._num_spare:
             has_ended = current.has_ended
             try:
@@ -93,9 +100,8 @@ class Miscount:
         return deepcopy(self._spare)
 
     def _keep(self, current: Pass, batch: Any) -> Any:
-        self._iterator = self._spare = None
+        self._iterator, self._spare = current.iterator() if self._has_reached_count() else None, None
         if self.stands_aside:
-            self._iterator = current.iterator() if current.surplus > 0 else None
             with suppress(Exception):  # a batch can contain any object
                 self._spare = deepcopy(batch)  # the loop may change it
         return batch
@@ -103,7 +109,7 @@ class Miscount:
     def _misses_step(self, current: Pass) -> bool:
         """At the end of the data: return whether the others make a step that this loop does not make without spare batches."""
         self._iterator = None
-        is_short = current.num_counted % self._batches_per_step and self._steps.has_unused
+        is_short = current.num_counted % self._batches_per_step and self._steps.has_unused and not current.is_skipped
         if self._spare is None or self.next_ends_epoch is None or not (is_short and self._has_last_step(current)):
             return False
         ends_epoch = self.next_ends_epoch()
@@ -112,7 +118,7 @@ class Miscount:
 
     def _has_reached_count(self) -> bool:
         current = self._pass
-        return current is not None and current.surplus > 0 and current.has_counted_all
+        return current is not None and current.surplus > 0 and current.num_used + current.surplus == current.length
 
     def _has_last_step(self, current: Pass) -> bool:
         """Return whether the pass may end with a step of fewer batches."""
@@ -121,6 +127,11 @@ class Miscount:
     def _num_last(self, current: Pass) -> int:
         """Return how many batches come after the last full step of the pass."""
         return (current.length or 0) % self._batches_per_step
+
+    @property
+    def _is_correctable(self) -> bool:
+        """Whether the correction is on, and the steps use only one loader."""
+        return self.next_ends_epoch is not None and len(self._steps.latest) == 1
 
     @property
     def _batches_per_step(self) -> int:

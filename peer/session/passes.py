@@ -130,7 +130,7 @@ class Progress:
     receives before the loop uses them. length: the number of batches; None: unknown. num_new: how many batches came since the last step.
     steps: how many batches came before each step of this pass. place: identifies the loop of the script that reads it; None: the training
     loop. Scripts also read their training data to evaluate the model, often without `no_grad` and `eval`.
-    step_at: the index of a batch with which a step begins. None: unknown, because the first step also has batches of the last pass."""
+    step_at: the index of a batch with which a step begins. The next steps follow at equal distances."""
 
     def __init__(self, source: Source, number: int, first: int) -> None:
         self.source, self.number, self.first = source, number, first
@@ -140,7 +140,7 @@ class Progress:
         self.steps: list[int] = []
         self.has_ended = False
         self.place: int | None = None
-        self.step_at: int | None = 0
+        self.step_at = 0
 
     @property
     def is_training(self) -> bool:
@@ -214,9 +214,9 @@ class Pass(Progress):
         return super().num_used + max(self.wanted - self.num_received, 0)
 
     @property
-    def has_counted_all(self) -> bool:
-        """Whether the loop has used as many batches as an epoch has. Many loops leave the epoch then."""
-        return self.num_used + self.surplus == self.length
+    def is_skipped(self) -> bool:
+        """Whether the loop has skipped to the end of the pass, although it had received a batch in advance."""
+        return self.length is not None and self.wanted > self.length
 
     @property
     def surplus(self) -> int:

@@ -24,6 +24,7 @@ class StepSamples:
         self._modes = modes
         self._received: deque[LoaderBatch] = deque(maxlen=MAX_RECEIVED)
         self._weight = 1.0
+        self._counts_on = False  # whether the loop's count of accumulated batches continues in the next epoch
         self._has_used_part = self.is_regular = False
         self.latest: list[Progress] = []
         self.batches_per_step: int | None = None
@@ -41,7 +42,11 @@ class StepSamples:
     @property
     def has_unused(self) -> bool:
         """Whether the loop has received a training batch after its last step."""
-        return any(batch.is_divided and batch.origin.source.is_training for batch in self._received)
+        return self._num_unused > 0
+
+    @property
+    def _num_unused(self) -> int:
+        return sum(batch.is_divided and batch.origin.source.is_training for batch in self._received)
 
     @property
     def ends_epoch(self) -> bool:
@@ -50,8 +55,15 @@ class StepSamples:
 
     def begins_step(self, progress: Progress) -> bool:
         """Return whether the next batch that this pass requests is the first one of a step."""
-        count = self.batches_per_step or 1
-        return count == 1 or (progress.step_at is not None and (progress.num_requested - progress.step_at) % count == 0)
+        distance = progress.num_requested - progress.step_at
+        return distance >= 0 and distance % (self.batches_per_step or 1) == 0
+
+    def first_step_at(self) -> int:
+        """Return the index of the first batch of a new pass that begins a step. It is not 0 if batches of the last pass are unused."""
+        count, num_unused = self.batches_per_step or 1, self._num_unused
+        if count == 1 or not num_unused:
+            return 0
+        return -num_unused % count if self._counts_on else count
 
     def receive(self, batch: LoaderBatch) -> None:
         """Add a batch that the loop has received."""
@@ -95,9 +107,10 @@ class StepSamples:
             self.num_whole = sum(batch.num_samples for batch in divided)
             self.digest, self.num_batches = used[-1].digest, len(used)
             self._has_used_part |= any(batch.num_own < batch.num_samples for batch in used)
-        if len(used) >= (self.batches_per_step or 1):
+        if self.batches_per_step and len(used) >= self.batches_per_step and not self.ends_epoch:
             for progress in self.latest:
                 progress.step_at = progress.num_used
+                self._counts_on |= progress.step_at % self.batches_per_step > 0
         self.num_repeated = 0 if used or self.num_whole else self.num_repeated + 1
         self._modes.on_step()
         return self._weight

@@ -29,7 +29,8 @@ class Contribution(NamedTuple):
     one can a state be copied.
     is_ahead: whether the loop has fetched its parts of further batches already.
     batch_size: the number of samples of the batches that the machines divide; 0: unknown, or they divide none.
-    stands_aside: whether the machine asks for no part of the next batches, because it may be late with them.
+    stands_aside: whether the machine asks for no part of the next batches, because its loop counts them wrongly
+    (session/miscount.py).
     ends_epoch: whether the step ends with the last batch of an epoch."""
 
     kind: str
@@ -59,7 +60,7 @@ class Sum(NamedTuple):
     present: one bit for each parameter, which is 1 if any machine had a gradient for it.
     is_finite: whether all gradients were finite. Otherwise all machines must skip this step.
     settings: the settings that all machines use for this step. num_made: the greatest one of the contributions.
-    ends_epoch: whether this is so for any contribution."""
+    ends_epoch: whether any contribution ends an epoch."""
 
     weight: Amount
     present: Bits

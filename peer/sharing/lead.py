@@ -33,7 +33,7 @@ from grapevine.sharing.messages import (
     Welcome,
     lead_id,
 )
-from grapevine.sharing.parts import divide
+from grapevine.sharing.parts import EMPTY, divide
 from grapevine.sharing.planning import RETRY_COST, Speeds, Wire, is_balanced
 from grapevine.sharing.resting import FIRST_STEPS, EndedStep, RestingMachines
 
@@ -269,7 +269,7 @@ class Lead:
             if not is_right:
                 self._proceed(now)
                 return
-        has_part = gradient.samples > 0 or self.plan is None or slot in self.plan.parts
+        has_part = gradient.samples > 0 or self.plan is None or self.plan.share_of(slot).part.size > 0
         machine.is_awaited, machine.missed = has_part or not machine.stands_aside, 0
         self._end_hold(slot, now)
         self._was_held.discard(slot)
@@ -551,9 +551,8 @@ class Lead:
         )
         if not present:
             return None
-        aside = {slot for slot, machine in self.machines.items() if machine.stands_aside}
-        speeds = self._speeds.of([slot for slot in present if slot not in aside] or present)
-        leaving = self._leaving or self._choose_resting(speeds, now, is_regular=not aside)
+        speeds = self._speeds.of(present)
+        leaving = self._leaving or self._choose_resting(speeds, now)
         leaving = tuple(slot for slot in leaving if slot in self.machines and speeds.keys() - leaving)
         # Their parts of the batches that loaders have fetched in advance would be lost.
         has_parts = any(
@@ -563,7 +562,10 @@ class Lead:
         speeds = {slot: speed for slot, speed in speeds.items() if slot not in leaving}
         too_far = dict(self.resting.too_far)
         batch_size = max(0, *(gradient.about.batch_size for gradient in gradients.values()))
-        best = divide(speeds, batch_size, self.min_samples, self._speeds.to_measure(speeds))
+        working = {slot: speed for slot, speed in speeds.items() if not self.machines[slot].stands_aside} or speeds
+        best = dict.fromkeys(speeds, EMPTY) | divide(
+            working, batch_size, self.min_samples, self._speeds.to_measure(working)
+        )
         if not resting and self.plan is not None and self.plan.too_far == too_far and is_balanced(parts, best, speeds):
             return None
         first, fastest = max(gradient.num_fetched for gradient in gradients.values()), max(speeds.values())
@@ -573,8 +575,9 @@ class Lead:
         self.plan = Plan(best, first, resting, too_far, relative)
         return self.plan
 
-    def _choose_resting(self, speeds: Mapping[int, float], now: float, *, is_regular: bool) -> tuple[int, ...]:
-        """Return the machines that rest after this step. is_regular: whether it shows how fast the team is."""
+    def _choose_resting(self, speeds: Mapping[int, float], now: float) -> tuple[int, ...]:
+        """Return the machines that rest after this step."""
         exchanging, self._exchanging, count = self._exchanging, 0.0, 1 + self._num_unseen
         step = EndedStep(self._num_steps, self._gradients, speeds, (now - self._opened_at) / count, count, exchanging)
-        return self.resting.after_step(step, now, may_change=is_regular and not (self._is_in_step or self._pending))
+        is_aside = any(machine.stands_aside for machine in self.machines.values())
+        return self.resting.after_step(step, now, may_change=not (self._is_in_step or self._pending or is_aside))

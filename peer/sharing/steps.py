@@ -160,9 +160,8 @@ class Steps:
 
     @property
     def is_passed_by(self) -> bool:
-        """Whether the others make the next step without waiting for this machine, and then send it the result."""
-        has_no_part = self.plan is not None and self.slot not in self.plan.parts
-        return self.is_member and has_no_part and not (self.has_ended and not self._early)
+        """Whether the others compute the next step without this machine, and then send it the result."""
+        return self.is_member and not self.share.part.size and (not self.has_ended or bool(self._early))
 
     @property
     def share(self) -> Share:

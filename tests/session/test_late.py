@@ -179,6 +179,8 @@ for i, batch in enumerate(loader):
     while i == 16 and not os.path.exists("ready-1"):
         os.makedirs("far", exist_ok=True)
         time.sleep(0.05)
+    if i == 16 and sys.argv[1] == "0":
+        time.sleep(5)  # so long can a machine alone make steps without noticing another one
 if sys.argv[1] == "0":
     print("has made the last step:", before != model.bias.item())
 print("bias", model.bias.item())

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterable, Iterator
 from itertools import combinations, count, islice, pairwise
+from random import Random
 from typing import Any, NamedTuple
 
 import pytest
@@ -53,17 +54,17 @@ class Step(NamedTuple):
 
 
 class Machine:
-    """others: the steps of the other machines. jump: after the first of these steps, the machine continues after the second one.
+    """others: the steps of the other machines. jumps: after the first step of such a pair, the machine continues after the second one.
 
     aside: after which steps it has asked for no part. num_waits: how often it has waited for the others."""
 
-    def __init__(self, others: list[Step] | None = None, jump: tuple[int, int] = (-1, -1)) -> None:
+    def __init__(self, others: list[Step] | None = None, *jumps: tuple[int, int]) -> None:
         self.steps: list[Step] = []
         self.aside: list[bool] = []
         self.num_waits = 0
         self.batches = Batches(7, lambda: self.batches.use_part(Part(0.0, 0.5), 0))
         self.batches.miscount.next_ends_epoch = self._next_ends_epoch
-        self._others, self._jump = others or [], jump
+        self._others, self._jumps = others or [], dict(jumps)
 
     def _next_ends_epoch(self) -> bool:
         self.num_waits += 1
@@ -86,8 +87,8 @@ class Machine:
             place = tuple(state["passes"][0][name] for name in ("number", "first", "batch"))
             self.steps.append(Step(place, batches.digest, batches.ends_epoch, json.dumps(state)))
             self.aside.append(batches.miscount.stands_aside)
-        if len(self.steps) == self._jump[0] + 1:
-            self.steps = self._others[: self._jump[1] + 1]
+        if (after := self._jumps.pop(len(self.steps) - 1, None)) is not None:
+            self.steps = self._others[: after + 1]
             self.aside += [False] * (len(self.steps) - len(self.aside))
             batches.restore(json.loads(self.steps[-1].state))
         return len(self.steps)
@@ -99,11 +100,44 @@ def test_the_steps_end_with_the_same_batches_after_any_skip(name: str, size: int
     per_epoch = -(-NUM_BATCHES // size)
     others = Machine().train(LOOPS[name], size, 6 * per_epoch)
     for jump in combinations(range(per_epoch, 3 * per_epoch, 1 if size > 1 else 3), 2):
-        steps = Machine(others, jump).train(LOOPS[name], size, 5 * per_epoch)
+        machine = Machine(others, jump)
+        steps = machine.train(LOOPS[name], size, 5 * per_epoch)
+        assert not any(machine.aside[-per_epoch:]), jump
         assert [step.place for step in steps] == [step.place for step in others[: len(steps)]], jump
         assert [step.digest for step in steps[-per_epoch:]] == [
             step.digest for step in others[-2 * per_epoch : -per_epoch]
         ]
+
+
+@pytest.mark.parametrize("name", LOOPS)
+def test_the_steps_end_with_the_same_batches_after_several_skips(name: str) -> None:
+    random = Random(0)
+    for size in (1, 2, 3, 4):
+        per_epoch = -(-NUM_BATCHES // size)
+        others = Machine().train(LOOPS[name], size, 7 * per_epoch)
+        for _ in range(12):
+            ends = sorted(random.sample(range(per_epoch, 4 * per_epoch), 6))
+            steps = Machine(others, *zip(ends[::2], ends[1::2], strict=True)).train(LOOPS[name], size, 6 * per_epoch)
+            assert [step.place for step in steps] == [step.place for step in others[: len(steps)]], (size, ends)
+
+
+@pytest.mark.parametrize("name", ["step at the last number", "Lightning", "Trainer"])
+def test_a_skip_can_come_when_the_loop_has_reached_its_count(name: str) -> None:
+    others = Machine().train(LOOPS[name], 1, 60)
+    for second in range(25, 40):
+        steps = Machine(others, (17, 22), (24, second)).train(LOOPS[name], 1, 60)
+        assert [step.place for step in steps] == [step.place for step in others], second
+
+
+def test_a_loop_that_leaves_its_epochs_before_their_end_does_not_stand_aside_for_ever() -> None:
+    def with_break(loader: Any, size: int, _: Iterator[int]) -> Iterator[bool]:
+        return by_count(islice(loader, NUM_BATCHES - 1), 0, size)
+
+    others = Machine().train(with_break, 1, 40)
+    for after in range(18, 27):
+        machine = Machine(others, (16, after))
+        machine.train(with_break, 1, 40)
+        assert not any(machine.aside[-5:]), after
 
 
 @pytest.mark.parametrize("options", [{}, {"persistent_workers": True}], ids=str)
@@ -125,6 +159,19 @@ def test_a_machine_keeps_its_part_if_the_epoch_has_no_shorter_step(name: str, si
     machine = Machine(Machine().train(LOOPS[name], size, 40), (2, 3))
     machine.train(LOOPS[name], size, 40)
     assert (any(machine.aside), machine.num_waits) == (False, 0)
+
+
+@pytest.mark.parametrize("name", ["no step at the end", "one count for all epochs"])
+def test_a_part_changes_also_if_workers_request_a_whole_epoch_in_advance(name: str) -> None:
+    machine, numbers, fractions = Machine(), count(1), []
+    with machine.batches.active():
+        loader: Any = DataLoader(torch.arange(4 * NUM_BATCHES), 4, num_workers=1, prefetch_factor=10)  # type: ignore[arg-type]
+        for epoch in range(5):
+            if epoch == 3:
+                machine.batches.use_part(Part(), machine.batches.num_fetched)
+            steps = filter(None, LOOPS[name](loader, 4, numbers))
+            fractions += [machine.batches.samples_of_step() / (machine.batches.num_whole or 16) for _ in steps]
+    assert fractions[-3:] == [1.0] * 3
 
 
 @pytest.mark.parametrize("name", ["no step at the end", "one count for all epochs"])

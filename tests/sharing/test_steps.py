@@ -254,7 +254,7 @@ def test_a_machine_that_joins_while_the_loop_of_the_lead_trains_alone_copies_its
     assert not lead.may_train_alone()
 
 
-def test_a_restarted_lead_does_not_mistake_a_model_of_its_last_life_for_its_own() -> None:
+def test_a_restarted_lead_sends_its_model_to_a_machine_with_one_from_before_the_restart() -> None:
     before, restarted = Steps(0), Steps(0)
     for lead, now in ((before, 0.0), (restarted, 5.0)):
         lead.begin(now)
@@ -276,11 +276,11 @@ def test_no_step_waits_for_a_machine_that_stands_aside() -> None:
 
     def parts() -> list[int]:
         assert lead.plan is not None
-        return list(lead.plan.parts)
+        return [slot for slot, part in lead.plan.parts.items() if part.size]
 
     add(1, stands_aside=True)
     add(0, stands_aside=True)
-    assert parts() == [0, 1], "somebody has to compute"
+    assert parts() == [0, 1], "if all machines stand aside, all keep their parts"
     for samples in (1.0, 0.0):
         add(1, samples, stands_aside=True)
         add(0)
@@ -288,6 +288,8 @@ def test_no_step_waits_for_a_machine_that_stands_aside() -> None:
     add(0, ends_epoch=True)
     assert lead.last is not None
     assert (lead.origin.step, lead.last.sum.ends_epoch) == (4, True)
+    assert lead.plan is not None
+    assert lead.plan.share_of(0).num_machines == 2, "otherwise the summary would describe one machine alone"
     add(1, 0.0)
     add(0)
     assert parts() == [0, 1]
