@@ -107,7 +107,7 @@ class LoopLink:
         steps, until = self.stepping.steps, self._events.time() + seconds
         while steps.next_result is None and steps.is_passed_by and self._events.time() < until:  # noqa: ASYNC110
             await asyncio.sleep(NEXT_PAUSE_SECONDS)
-        self.send(channel.NextStep(None if steps.next_result is None else steps.next_result.sum.ends_epoch))
+        self.send(channel.NextStep(steps.next_result is not None and steps.next_result.sum.ends_epoch))
 
     def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
         task = asyncio.create_task(work, name=name)

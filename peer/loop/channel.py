@@ -151,10 +151,10 @@ class Summed(NamedTuple):
 
 
 class NextStep(NamedTuple):
-    """The reply to `AskNext`. ends_epoch: whether the next step of the other machines has ended an epoch. None: the time is over, or
-    they make no step without this machine."""
+    """The reply to `AskNext`. ends_epoch: whether the next step of the other machines has ended an epoch. It is also False if the time is
+    over, or if they make no step without this machine."""
 
-    ends_epoch: bool | None
+    ends_epoch: bool
 
 
 class Restore(NamedTuple):

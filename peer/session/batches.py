@@ -122,7 +122,7 @@ class Batches:
         self._thread: int | None = None  # the one that trains, after its first step
         self._reading: set[int] = set()  # threads in which a loader reads samples
         self._threads: set[int] = set()  # those that have read loaders
-        self._missed: deque[Position] = deque()  # where the next passes start
+        self._missed: deque[tuple[Position, int]] = deque()  # where the next passes start, and `_num_passes` there
         self._own = Progress(Source(), -1, 0)  # of the batches that the loop makes itself
 
     # for the cluster
@@ -173,6 +173,11 @@ class Batches:
     def has_unused(self) -> bool:
         """Whether the loop has received a training batch after its last step."""
         return self._steps.has_unused
+
+    @property
+    def has_loader(self) -> bool:
+        """Whether a step has used the batches of a DataLoader."""
+        return self._sources.longest is not None
 
     @property
     def ends_epoch(self) -> bool:
@@ -234,7 +239,12 @@ class Batches:
     def state(self) -> dict[str, Any]:
         """Return where the loop is, as JSON. Call this after `samples_of_step`: the position is that of the next step."""
         positions = [latest.position for latest in self._steps.latest]
-        return {"num_passes": self._num_passes, "passes": positions, "order": self._next_order or self._order.read()}
+        return {
+            "num_passes": self._num_passes,
+            "passes": positions,
+            "order": self._next_order or self._order.read(),
+            "accumulation": [self._steps.carries_over, self._steps.counts_on],
+        }
 
     def restore(self, state: dict[str, Any]) -> None:
         """Continue where the other machines are. The samples in between are not loaded, except those of a stream.
@@ -242,6 +252,7 @@ class Batches:
         This machine's part is empty until one from `use_part` begins."""
         self._schedule.part = EMPTY
         self._num_passes, self._next_order = state["num_passes"], state["order"]
+        self._steps.carries_over, self._steps.counts_on = state["accumulation"]
         self._missed.clear()
         self._steps.ignore_received()
         for own, position in itertools.zip_longest([*self._steps.latest], state["passes"]):
@@ -254,7 +265,7 @@ class Batches:
             elif own is not None and is_same:
                 own.move(position)
             else:
-                self._missed.append(position)
+                self._missed.append((position, self._num_passes))
                 self.miscount.forget()
 
     def _continue(self, own: Pass, position: Position, *, is_same: bool) -> None:
@@ -319,7 +330,7 @@ class Batches:
         self.quick.end()
         finish(source, loader)
         if source.is_training and self._missed:
-            position = self._missed.popleft()
+            position, self._num_passes = self._missed.popleft()
             with self._read_samples():
                 replay(loader, source, position["history"], self._seed, self._order)
             self._order.write(position["start"])
@@ -333,7 +344,8 @@ class Batches:
                 self._order.write(self._next_order)
                 self._next_order = ""
             current = Pass(loader, source, self._num_passes, self._steps.next_number, self._seed, self._order)
-            current.place, current.step_at = place_in_script(), self._steps.first_step_at()
+            current.place = place_in_script()
+            self._steps.begin_pass(current)
             self._num_passes += 1
         follow_epoch(loader, source)
         source.latest = current
@@ -349,7 +361,7 @@ class Batches:
             replay(loader, old.source, position["history"], self._seed, self._order)
         missed = position.copy()
         missed["batch"] += old.num_ahead
-        self._missed.appendleft(missed)
+        self._missed.appendleft((missed, self._num_passes))
         new = DataLoader.__iter__(loader)
         current = pass_of(new)
         assert current is not None

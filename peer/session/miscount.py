@@ -1,12 +1,13 @@
 """Keeps a loop in step with the other machines if it has skipped batches, so that it counts them wrongly.
 
-Many loops count their batches, for instance those of Trainer and Lightning. When the count reaches the length of the loader, they make a
+Many loops count their batches, for instance that of Trainer. When the count reaches the length of the loader, they make a
 step with the batches that they have accumulated, and may leave the epoch. With a wrong count, this happens at the wrong batch:
 
 - The data end before the count is reached. The loop gets spare batches, until it makes the step that the others have made.
 - The count is reached before the data end. This step is skipped. If the loop leaves the epoch, its next one continues with the same data.
 
-Near these two places the machine computes no samples, so that none are lost.
+Near these two places the machine computes no samples, so that none are lost. The count of Lightning needs none of this, because it can
+be corrected.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from typing import Any, Final
 
 import torch
 
+from grapevine.session.lightning_count import add_to_count
 from grapevine.session.passes import Pass, Source, pass_of, place_in_script
 from grapevine.session.step_samples import StepSamples
 
@@ -29,16 +31,15 @@ class Miscount:
     """Corrects the end of an epoch in which the loop has skipped batches.
 
     next_ends_epoch: set this function to switch the correction on. It waits for the next step of the other machines, and returns whether
-    this step ends with the last batch of an epoch. None: no such step came in time."""
+    this step came in time and ends with the last batch of an epoch."""
 
     def __init__(self, steps: StepSamples) -> None:
-        self.next_ends_epoch: Callable[[], bool | None] | None = None
+        self.next_ends_epoch: Callable[[], bool] | None = None
         self._steps = steps
         self._pass: Pass | None = None  # the present pass, if the loop has skipped some of its batches
         self._iterator: Any = None  # the iterator of this pass, while the loop may leave it too early
         self._spare: Any = None  # a copy of the last batch of this pass
         self._num_spare = 0  # how many spare batches the loop gets before the next real batch
-        self._steps_at_end = True  # False after the others have carried their last batches over to the next epoch
 
     @property
     def stands_aside(self) -> bool:
@@ -66,6 +67,8 @@ class Miscount:
         """Handle that the running loop has skipped batches, and continues with this pass."""
         if self._is_correctable:
             self._pass, self._num_spare = current, 0
+            if current.length is not None and add_to_count(-current.surplus):
+                current.num_counted -= current.surplus
             self._iterator = current.iterator() if self._has_reached_count() else None
 
     def continued(self, source: Source) -> Any:
@@ -76,7 +79,7 @@ class Miscount:
         if pass_of(self._iterator) is not current or place_in_script() not in source.places:
             return None
         if self._spare is not None:  # the loop has dropped the batches that it had received after the last step
-            self._num_spare = current.num_ahead + current.num_used % self._batches_per_step
+            self._num_spare = current.num_ahead + (current.num_used - current.step_at) % self._batches_per_step
         current.num_counted = 0
         return self._iterator
 
@@ -84,7 +87,8 @@ class Miscount:
         """Return a spare batch, or else the result of `receive`."""
         if current is not self._pass and current.is_training and torch.is_grad_enabled():
             self.forget()
-            self._pass = current if current.wanted and self._is_correctable else None
+            if current.wanted:
+                self.follow(current)
         if current is not self._pass:
             return receive()
         if not self._num_spare:
@@ -94,7 +98,7 @@ class Miscount:
             except StopIteration:
                 if has_ended or not self._misses_step(current):
                     raise
-                self._num_spare = -current.num_counted % self._batches_per_step
+                self._num_spare = self._batches_per_step - self._num_last(current)
         self._num_spare -= 1
         current.num_counted += 1
         return deepcopy(self._spare)
@@ -109,12 +113,8 @@ class Miscount:
     def _misses_step(self, current: Pass) -> bool:
         """At the end of the data: return whether the others make a step that this loop does not make without spare batches."""
         self._iterator = None
-        is_short = current.num_counted % self._batches_per_step and self._steps.has_unused and not current.is_skipped
-        if self._spare is None or self.next_ends_epoch is None or not (is_short and self._has_last_step(current)):
-            return False
-        ends_epoch = self.next_ends_epoch()
-        self._steps_at_end = ends_epoch is not False
-        return bool(ends_epoch)
+        may_miss = self._has_last_step(current) and self._steps.has_unused and not current.is_skipped
+        return may_miss and self._spare is not None and self.next_ends_epoch is not None and self.next_ends_epoch()
 
     def _has_reached_count(self) -> bool:
         current = self._pass
@@ -122,11 +122,11 @@ class Miscount:
 
     def _has_last_step(self, current: Pass) -> bool:
         """Return whether the pass may end with a step of fewer batches."""
-        return self._steps_at_end and self._num_last(current) > 0
+        return not self._steps.carries_over and self._num_last(current) > 0
 
     def _num_last(self, current: Pass) -> int:
         """Return how many batches come after the last full step of the pass."""
-        return (current.length or 0) % self._batches_per_step
+        return ((current.length or 0) - current.step_at) % self._batches_per_step
 
     @property
     def _is_correctable(self) -> bool:

@@ -62,7 +62,7 @@ SKIPPED: Final = Sum(0.0, 0, True, "")
 JOINS_AT_STEP: Final = 3
 MAX_FIRST_SUMS: Final = 100
 #: A loop that has skipped batches waits for the last step of the epoch: twice as long as it needs for a step alone, and so many seconds.
-LAST_STEP_SECONDS: Final = 5.0
+LAST_STEP_SECONDS: Final = 3.0
 SKIPPING: Final = (
     "this machine skips the steps that the others have made without it, so the script counts too few epochs and batches; if its loss or "
     "its steps depend on these numbers, the result differs from that of one machine"
@@ -285,7 +285,11 @@ class Cluster:
             now = time.monotonic()
             self._whole_seconds, self._last_sum_at = now - self._last_sum_at, now
             self._first_steps[optimizer := optimizer_of(contribution.kind)] += 1
-            if self._first_steps[optimizer] >= JOINS_AT_STEP or self._num_sums > MAX_FIRST_SUMS:
+            # If an epoch has two steps, the loader joins only after the third one.
+            if (
+                self._first_steps[optimizer] >= JOINS_AT_STEP + self.batches.has_loader
+                or self._num_sums > MAX_FIRST_SUMS
+            ):
                 self._begin()
         self._kind, self._num_elements = contribution.kind, max(self._num_elements, num_elements)
 
@@ -302,6 +306,7 @@ class Cluster:
             batch_size=self.batches.batch_size,
             stands_aside=self.batches.miscount.stands_aside,
             ends_epoch=self.batches.ends_epoch,
+            digest=self.batches.digest if self.batches.batch_size and self._local is None else 0,
         )
         memory, samples = self._daemon.number_of(vector), contribution.weight
         num_fetched, alone, self._alone, self._alone_until = self.batches.num_fetched, self._alone, Alone(), 0.0
@@ -395,13 +400,13 @@ class Cluster:
                     return SKIPPED
         return None
 
-    def _next_ends_epoch(self) -> bool | None:
+    def _next_ends_epoch(self) -> bool:
         """Wait for the next step of the other machines, as `Miscount` needs it."""
         began = time.monotonic()
         self._daemon.send(channel.AskNext(2 * self._whole_seconds + LAST_STEP_SECONDS))
         answer = self._daemon.receive()
         self._computes_since += time.monotonic() - began
-        return answer.ends_epoch if isinstance(answer, channel.NextStep) else None
+        return isinstance(answer, channel.NextStep) and answer.ends_epoch
 
     def _end(self, has_model: bool) -> None:
         """Handle that the training is complete for all machines."""

@@ -18,13 +18,15 @@ class StepSamples:
     batches_per_step: None until the script has made two steps. num_samples: how many samples this machine has computed.
     num_whole: how many samples the last step should have on all machines together; 0: unknown. digest: identifies the samples of the last
     batch. num_repeated: how many steps in a row have used the same whole batches again. is_regular: whether the last step has used just
-    the next batch of the same pass. num_batches: how many the last step has used."""
+    the next batch of the same pass. num_batches: how many the last step has used.
+    carries_over: whether the loop has begun an epoch with unused batches of the last one. counts_on: whether its count of accumulated
+    batches continues in the next epoch."""
 
     def __init__(self, modes: Modes) -> None:
         self._modes = modes
         self._received: deque[LoaderBatch] = deque(maxlen=MAX_RECEIVED)
         self._weight = 1.0
-        self._counts_on = False  # whether the loop's count of accumulated batches continues in the next epoch
+        self.carries_over = self.counts_on = False
         self._has_used_part = self.is_regular = False
         self.latest: list[Progress] = []
         self.batches_per_step: int | None = None
@@ -42,11 +44,7 @@ class StepSamples:
     @property
     def has_unused(self) -> bool:
         """Whether the loop has received a training batch after its last step."""
-        return self._num_unused > 0
-
-    @property
-    def _num_unused(self) -> int:
-        return sum(batch.is_divided and batch.origin.source.is_training for batch in self._received)
+        return any(batch.is_divided and batch.origin.source.is_training for batch in self._received)
 
     @property
     def ends_epoch(self) -> bool:
@@ -58,12 +56,12 @@ class StepSamples:
         distance = progress.num_requested - progress.step_at
         return distance >= 0 and distance % (self.batches_per_step or 1) == 0
 
-    def first_step_at(self) -> int:
-        """Return the index of the first batch of a new pass that begins a step. It is not 0 if batches of the last pass are unused."""
-        count, num_unused = self.batches_per_step or 1, self._num_unused
-        if count == 1 or not num_unused:
-            return 0
-        return -num_unused % count if self._counts_on else count
+    def begin_pass(self, progress: Progress) -> None:
+        """Handle a new pass. If batches of the last one are unused, its first batch does not begin a step."""
+        count = self.batches_per_step or 1
+        num_unused = sum(bool(batch.digest) and batch.origin.is_training for batch in self._received)
+        if count > 1 and num_unused and progress.is_training:
+            self.carries_over, progress.step_at = True, -num_unused % count if self.counts_on else count
 
     def receive(self, batch: LoaderBatch) -> None:
         """Add a batch that the loop has received."""
@@ -76,6 +74,7 @@ class StepSamples:
 
     def ignore_received(self) -> None:
         """Don't count the received batches, because the other machines have computed them."""
+        self.digest = 0
         for batch in self._received:
             batch.num_own, batch.is_divided, batch.digest = 0, True, 0
 
@@ -107,10 +106,7 @@ class StepSamples:
             self.num_whole = sum(batch.num_samples for batch in divided)
             self.digest, self.num_batches = used[-1].digest, len(used)
             self._has_used_part |= any(batch.num_own < batch.num_samples for batch in used)
-        if self.batches_per_step and len(used) >= self.batches_per_step and not self.ends_epoch:
-            for progress in self.latest:
-                progress.step_at = progress.num_used
-                self._counts_on |= progress.step_at % self.batches_per_step > 0
+        self._learn_steps(len(used))
         self.num_repeated = 0 if used or self.num_whole else self.num_repeated + 1
         self._modes.on_step()
         return self._weight
@@ -167,6 +163,14 @@ class StepSamples:
         elif len(progress.steps) == 2 and not progress.has_ended and progress.num_received != progress.length:
             self.batches_per_step = progress.steps[1]
             progress.num_ahead = max(0, progress.steps[0] - progress.steps[1])
+
+    def _learn_steps(self, num_used: int) -> None:
+        """Record at which batches the steps of the passes begin. Only the first step of a pass can be shorter and still show this."""
+        if self.batches_per_step and not self.ends_epoch:
+            for progress in self.latest:
+                if num_used >= self.batches_per_step or len(progress.steps) == 1:
+                    progress.step_at = progress.num_used
+                    self.counts_on |= progress.step_at % self.batches_per_step > 0
 
     def _take_used(self) -> list[LoaderBatch]:
         """Remove and return the received batches that the gradient contains."""

@@ -31,7 +31,8 @@ class Contribution(NamedTuple):
     batch_size: the number of samples of the batches that the machines divide; 0: unknown, or they divide none.
     stands_aside: whether the machine asks for no part of the next batches, because its loop counts them wrongly
     (session/miscount.py).
-    ends_epoch: whether the step ends with the last batch of an epoch."""
+    ends_epoch: whether the step ends with the last batch of an epoch.
+    digest: identifies the last batch, which is the same on all machines; 0: unknown."""
 
     kind: str
     weight: Amount
@@ -46,6 +47,7 @@ class Contribution(NamedTuple):
     batch_size: Number = 0
     stands_aside: bool = False
     ends_epoch: bool = False
+    digest: Number = 0
 
 
 def optimizer_of(kind: str) -> str:
@@ -60,7 +62,7 @@ class Sum(NamedTuple):
     present: one bit for each parameter, which is 1 if any machine had a gradient for it.
     is_finite: whether all gradients were finite. Otherwise all machines must skip this step.
     settings: the settings that all machines use for this step. num_made: the greatest one of the contributions.
-    ends_epoch: whether any contribution ends an epoch."""
+    ends_epoch: whether any contribution ends an epoch. digest: that of the contribution with these settings."""
 
     weight: Amount
     present: Bits
@@ -68,6 +70,7 @@ class Sum(NamedTuple):
     settings: str
     num_made: Number = 0
     ends_epoch: bool = False
+    digest: Number = 0
 
 
 class Adder(Protocol):

@@ -462,9 +462,12 @@ class Lead:
         plan = self._next_plan(now)
         donor = self.slot if self.slot in gradients else min(gradients)
         kind = next(iter(gradients.values())).about.kind
-        joining = self._take_joining(kind)
+        total = self._sum()
+        # After the last step of an epoch, a joining script would get an epoch without batches. So it joins one step later.
+        is_last = total.ends_epoch and not (self.last and self.last.sum.ends_epoch)
+        joining = {} if is_last else self._take_joining(kind)
         attempt = 0 if self._closing is None else self._closing.attempt
-        done = Done(before, after, self._sum(), plan, (), vector, attempt, kind)
+        done = Done(before, after, total, plan, (), vector, attempt, kind)
         self.outbox += [
             (slot, done._replace(donates_to=tuple(joining)) if slot == donor else done) for slot in self.machines
         ]
@@ -517,6 +520,7 @@ class Lead:
             settings=gradients[model].about.settings,
             num_made=gradients[model].about.num_made,
             ends_epoch=any(about.ends_epoch for about in abouts),
+            digest=gradients[model].about.digest,
         )
 
     # the plan

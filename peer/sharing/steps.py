@@ -5,6 +5,7 @@ passes the results on to the loop. It also finds the lead: the first machine tha
 
 **Late loops.** If a step ended without the gradient of this machine, `Steps` keeps its result until the loop asks for it. So the loop makes
 the same steps as all others, only later. If it is too late, or if the machine was disconnected, it copies the state of another one.
+It also does so if it has skipped steps, and then gets to other batches than the others.
 
 **Several leads.** After an interruption, two groups of machines can have a lead each. When the leads are connected again, the group that
 has made fewer steps joins the other one.
@@ -19,7 +20,7 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from grapevine.sharing.contribution import Contribution
+from grapevine.sharing.contribution import Contribution, Sum
 from grapevine.sharing.election import Election
 from grapevine.sharing.events import Begin, Copy, Donate, Ended, Failed, Load, Rested, Result, StepEvent, Transfer
 from grapevine.sharing.lead import MAX_MISSED, Lead
@@ -117,6 +118,7 @@ class Steps:
         self._has_to_probe = True  # once for each lead, and after each rest
         self._waits = False  # the last copy took too long, or the loop could not catch up after it
         self._is_catching_up = False  # the loop has sent no gradient since the last copy
+        self._has_same_batch = False  # the last step of the loop had the same batch as that of the others
         self._mine: Gradient | None = None  # the gradient for whose step the loop waits
         self._kept: deque[Done] = deque()
         self._transfers: set[tuple[int, int]] = set()  # step and attempt of the present ones
@@ -653,14 +655,26 @@ class Steps:
             self._join(now)
 
     def _deliver(self, done: Done, now: float) -> None:
-        if self._mine is not None and done.kind not in ("", self._mine.about.kind):
-            self._waits = True  # the other loops train other parameters, so this one needs their state
+        is_other_kind = self._mine is not None and done.kind not in ("", self._mine.about.kind)
+        if is_other_kind or self._has_drifted(done.sum):
+            if is_other_kind:
+                self._waits = True  # the other loops train other parameters, so this one needs their state
+            else:
+                self._loop_origin = Origin(self.next_step, -1)  # no machine has this state, so the lead sends a copy
             self._lag_behind()
             self._join(now)
             self._finish_if_due()
             return
         self._mine, self._is_waiting, self._loop_origin = None, False, done.after
         self.events.append(Result(done))
+
+    def _has_drifted(self, total: Sum) -> bool:
+        """Return whether the loop has skipped steps, and now reads other batches than the others. A copy of their state mends this, unless
+        it has never read the same ones."""
+        if self._mine is None or not (self._mine.about.digest and total.digest):
+            return False
+        had_same, self._has_same_batch = self._has_same_batch, self._mine.about.digest == total.digest
+        return had_same and not self._has_same_batch and self._mine.about.num_made < total.num_made
 
     def _send_gradient(self, now: float) -> None:
         assert self._mine is not None

@@ -42,4 +42,4 @@ async def test_the_loop_learns_whether_the_next_step_ends_an_epoch(
             total = Sum(1.0, 1, True, "", ends_epoch=ends_epoch)
             steps.receive(0, Done(Origin(), Origin(1), total, None, (), torch.ones(1)), 1.0)
         assert await asyncio.to_thread(own.poll, 30.0)
-        assert channel.receive(own) == channel.NextStep(ends_epoch)
+        assert channel.receive(own) == channel.NextStep(bool(ends_epoch))

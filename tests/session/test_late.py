@@ -201,7 +201,7 @@ def test_a_script_that_counts_too_few_batches_does_not_end_the_training_too_earl
 @pytest.mark.slow
 @pytest.mark.processes
 def test_a_script_that_counts_too_few_batches_makes_the_last_step_of_the_epoch(start: Start, tmp_path: Path) -> None:
-    (tmp_path / "train.py").write_text(ACCUMULATING)
+    (tmp_path / "train.py").write_text(ACCUMULATING.replace("time.sleep(1)", "pass"))
     words = ["--join", free_address()]
     first, second = (each.communicate(timeout=150)[0] for each in [start(*words, argument=number) for number in "01"])
     assert "counts too few epochs" in second

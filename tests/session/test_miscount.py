@@ -38,7 +38,7 @@ LOOPS: dict[str, Epoch] = {
     "step at the last number": lambda loader, size, _: by_count(loader, len(loader), size),
     "no step at the end": lambda loader, size, _: by_count(loader, 0, size),
     "one count for all epochs": lambda loader, size, numbers: (next(numbers) % size == 0 for _ in loader),
-    "Lightning": lambda loader, size, _: by_count(islice(loader, len(loader)), len(loader), size),
+    "leaves at the last number": lambda loader, size, _: by_count(islice(loader, len(loader)), len(loader), size),
     "Trainer": lambda loader, size, _: by_count(islice(in_advance(loader), len(loader)), len(loader), size),
     "accelerate": lambda loader, size, _: (n % size == 0 or last for n, last in enumerate(in_advance(loader), 1)),
 }
@@ -121,12 +121,41 @@ def test_the_steps_end_with_the_same_batches_after_several_skips(name: str) -> N
             assert [step.place for step in steps] == [step.place for step in others[: len(steps)]], (size, ends)
 
 
-@pytest.mark.parametrize("name", ["step at the last number", "Lightning", "Trainer"])
+@pytest.mark.parametrize("name", ["step at the last number", "leaves at the last number", "Trainer"])
 def test_a_skip_can_come_when_the_loop_has_reached_its_count(name: str) -> None:
     others = Machine().train(LOOPS[name], 1, 60)
     for second in range(25, 40):
         steps = Machine(others, (17, 22), (24, second)).train(LOOPS[name], 1, 60)
         assert [step.place for step in steps] == [step.place for step in others], second
+
+
+@pytest.mark.parametrize("size", [2, 4])
+def test_a_loop_can_make_a_step_with_its_first_batch(size: int) -> None:
+    def from_0(loader: Any, size: int, _: Iterator[int]) -> Iterator[bool]:
+        return (i % size == 0 or i + 1 == len(loader) for i, _ in enumerate(loader))
+
+    others = Machine().train(from_0, size, 20)
+    first = [step.place for step in others].index((1, NUM_BATCHES, 1))
+    steps = Machine(others, (first, first + 1)).train(from_0, size, 20)
+    assert [step.place for step in steps] == [step.place for step in others]
+
+
+def test_evaluations_before_the_loop_continues_do_not_change_the_numbers_of_later_epochs() -> None:
+    def evaluating(loader: Any, size: int, _: Iterator[int]) -> Iterator[bool]:
+        yield from by_count(loader, 0, size)
+        with torch.no_grad():
+            list(DataLoader(torch.arange(2)))  # type: ignore[arg-type]
+
+    others = Machine().train(evaluating, 1, 50)
+    steps = Machine(others, (NUM_BATCHES - 1, 25)).train(evaluating, 1, 50)
+    assert [step.place for step in steps] == [step.place for step in others]
+
+
+def test_a_machine_learns_from_the_state_that_the_others_make_no_step_at_the_end() -> None:
+    others = Machine().train(LOOPS["no step at the end"], 3, 15)
+    machine = Machine(others, (1, 7))
+    machine.train(LOOPS["no step at the end"], 3, 15)
+    assert (any(machine.aside), machine.num_waits) == (False, 0)
 
 
 def test_a_loop_that_leaves_its_epochs_before_their_end_does_not_stand_aside_for_ever() -> None:
@@ -148,8 +177,8 @@ def test_worker_processes_continue_an_epoch_that_the_loop_has_left(options: dict
 
 
 def test_a_machine_stands_aside_only_near_the_end_of_the_epoch_in_which_it_has_skipped() -> None:
-    machine = Machine(Machine().train(LOOPS["Lightning"], 3, 15), (3, 4))
-    machine.train(LOOPS["Lightning"], 3, 15)
+    machine = Machine(Machine().train(LOOPS["leaves at the last number"], 3, 15), (3, 4))
+    machine.train(LOOPS["leaves at the last number"], 3, 15)
     assert [number for number, aside in enumerate(machine.aside) if aside] == [5, 6]
     assert machine.num_waits == 1
 

@@ -265,6 +265,43 @@ def test_a_restarted_lead_sends_its_model_to_a_machine_with_one_from_before_the_
     assert [message.donor for _, message in restarted.outbox if isinstance(message, Welcome)] == [0]
 
 
+@pytest.mark.parametrize(
+    ("digests", "num_made", "copies"),
+    [((7, 7, 8), 1, True), ((7, 7, 8), 9, False), ((8, 8, 8), 1, False), ((7, 0, 7), 1, False)],
+)
+def test_a_loop_that_has_skipped_steps_copies_the_state_when_it_gets_to_other_batches(
+    digests: tuple[int, ...], num_made: int, copies: bool
+) -> None:
+    machine = Steps(1)
+    machine.link_up(0, 0.0)
+    machine.receive(0, Hello(1, 0, 0), 0.0)
+    machine.begin(0.0, origin=Origin())
+    machine.receive(0, Welcome(Origin(), None, None), 0.0)
+    for step, digest in enumerate(digests):
+        gradient = gradient_of(step)
+        machine.add(gradient._replace(about=gradient.about._replace(digest=digest, num_made=num_made)), 0.1)
+        total = Sum(1.0, 1, True, "", num_made=9, digest=7)
+        machine.receive(0, Done(Origin(step), Origin(step + 1), total, None, (), torch.ones(3)), 0.1)
+    assert sum(isinstance(event, Result) for event in machine.events) == 3 - copies
+    assert (machine.outbox[-1] == (0, Join(Origin(2, -1), "model"))) == copies
+
+
+@pytest.mark.parametrize("ends_epoch", [(False, True, False), (False, True, True)])
+def test_no_machine_joins_after_the_last_step_of_an_epoch_unless_each_has_only_one(
+    ends_epoch: tuple[bool, ...],
+) -> None:
+    lead = Lead(0, 1, Origin(), 0.0)
+    lead.join(0, Join(Origin()), 0.0)
+    members = []
+    for step, is_last in enumerate(ends_epoch):
+        gradient = gradient_of(step)
+        lead.add(0, gradient._replace(about=gradient.about._replace(ends_epoch=is_last)), 0.1)
+        members.append(len(lead.machines))
+        if step == 0:
+            lead.join(1, Join(None), 0.1)
+    assert members == [1, 1, 2]
+
+
 def test_no_step_waits_for_a_machine_that_stands_aside() -> None:
     lead = Lead(0, 1, Origin(), 0.0, 2)
     for slot in (0, 1):
