@@ -118,7 +118,7 @@ class Steps:
         self._has_to_probe = True  # once for each lead, and after each rest
         self._waits = False  # the last copy took too long, or the loop could not catch up after it
         self._is_catching_up = False  # the loop has sent no gradient since the last copy
-        self._has_same_batch = False  # the last step of the loop had the same batch as that of the others
+        self._has_same_batch = True  # False if the last step of the loop had another batch than that of the others
         self._mine: Gradient | None = None  # the gradient for whose step the loop waits
         self._kept: deque[Done] = deque()
         self._transfers: set[tuple[int, int]] = set()  # step and attempt of the present ones
@@ -669,8 +669,8 @@ class Steps:
         self.events.append(Result(done))
 
     def _has_drifted(self, total: Sum) -> bool:
-        """Return whether the loop has skipped steps, and now reads other batches than the others. A copy of their state mends this, unless
-        it has never read the same ones."""
+        """Return whether the loop has skipped steps, and now reads other batches than the others. A copy of their state mends this. If it
+        does not, the machine has other data, and further copies would be useless."""
         if self._mine is None or not (self._mine.about.digest and total.digest):
             return False
         had_same, self._has_same_batch = self._has_same_batch, self._mine.about.digest == total.digest

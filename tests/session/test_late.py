@@ -252,3 +252,68 @@ def test_a_late_machine_with_two_optimizers_takes_part(local_steps: str, start: 
     assert re.search(r"this one computed [5-9]\d% of the samples", first), first + second
     assert "counts too few epochs" in second
     assert re.findall("weights .*", first) == re.findall("weights .*", second) != []
+
+
+#: Fails if a validation is missing. Process 1 begins late.
+LIGHTNING = """
+import os
+import sys
+import time
+
+import lightning
+import torch
+from torch.utils.data import DataLoader
+
+num_batches = BATCHES
+torch.manual_seed(0)
+data = torch.randn(8 * num_batches, 5)
+
+
+class Model(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.linear = torch.nn.Linear(5, 1)
+
+    def training_step(self, batch, _):
+        if self.global_step == 8:
+            os.makedirs("far", exist_ok=True)
+        while sys.argv[1] == "1" and not os.path.exists("far"):
+            time.sleep(0.05)
+        time.sleep(0.01 * len(batch))
+        return (self.linear(batch) - 1).square().mean()
+
+    def validation_step(self, batch, _):
+        self.log("loss", loss := (self.linear(batch) - 1).square().mean())
+        print("validation", loss.item())
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=0.01)
+
+
+lightning.Trainer(
+    max_epochs=150 // num_batches,
+    accumulate_grad_batches=3,
+    callbacks=[lightning.pytorch.callbacks.EarlyStopping("loss")],
+    num_sanity_val_steps=0,
+    enable_checkpointing=False,
+    enable_progress_bar=False,
+    logger=False,
+).fit(Model(), DataLoader(data, 8, shuffle=True), DataLoader(data, len(data)))
+"""
+
+
+@pytest.mark.scripts
+@pytest.mark.processes
+@pytest.mark.parametrize("num_batches", [50, 5])
+def test_a_late_machine_with_lightning_validates_the_same_models(
+    num_batches: int, start: Start, tmp_path: Path
+) -> None:
+    pytest.importorskip("lightning")
+    (tmp_path / "train.py").write_text(LIGHTNING.replace("BATCHES", str(num_batches)))
+    words = ["--join", free_address()]
+    outputs = [each.communicate(timeout=150)[0] for each in [start(*words, argument=number) for number in "01"]]
+    first, second = (re.findall("^validation .*", output, re.MULTILINE) for output in outputs)
+    assert "counts too few epochs" in outputs[1]
+    assert "different orders" not in "".join(outputs)
+    assert first[-2:] == second[: second.index(first[-1]) + 1][-2:]
+    assert second[0] in first

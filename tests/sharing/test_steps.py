@@ -267,7 +267,7 @@ def test_a_restarted_lead_sends_its_model_to_a_machine_with_one_from_before_the_
 
 @pytest.mark.parametrize(
     ("digests", "num_made", "copies"),
-    [((7, 7, 8), 1, True), ((7, 7, 8), 9, False), ((8, 8, 8), 1, False), ((7, 0, 7), 1, False)],
+    [((7, 7, 8), 1, True), ((7, 7, 8), 9, False), ((7, 0, 7), 1, False)],
 )
 def test_a_loop_that_has_skipped_steps_copies_the_state_when_it_gets_to_other_batches(
     digests: tuple[int, ...], num_made: int, copies: bool
@@ -284,6 +284,13 @@ def test_a_loop_that_has_skipped_steps_copies_the_state_when_it_gets_to_other_ba
         machine.receive(0, Done(Origin(step), Origin(step + 1), total, None, (), torch.ones(3)), 0.1)
     assert sum(isinstance(event, Result) for event in machine.events) == 3 - copies
     assert (machine.outbox[-1] == (0, Join(Origin(2, -1), "model"))) == copies
+    if copies:  # it does so only once, because its data may differ
+        machine.receive(0, Welcome(Origin(9), 0, None), 0.2)
+        machine.copied(True, 0.2)
+        gradient = gradient_of(9)
+        machine.add(gradient._replace(about=gradient.about._replace(digest=8)), 0.3)
+        machine.receive(0, Done(Origin(9), Origin(10), total, None, (), torch.ones(3)), 0.3)
+        assert isinstance(machine.events[-1], Result)
 
 
 @pytest.mark.parametrize("ends_epoch", [(False, True, False), (False, True, True)])
