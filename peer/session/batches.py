@@ -458,7 +458,11 @@ class Batches:
             self._join(source)
             if self._stops(source):
                 return iter(())
-            if torch.is_grad_enabled() and (unfinished := self.miscount.continued(source)) is not None:
+            if (
+                torch.is_grad_enabled()
+                and not self._missed
+                and (unfinished := self.miscount.continued(source)) is not None
+            ):
                 return unfinished
             current = self._new_pass(loader, source)
             before, self._starting = self._starting, current

@@ -58,7 +58,8 @@ MAX_ALONE_SECONDS: Final = 5.0
 MIN_QUICK_STEPS: Final = 8
 #: The result of a step that this loop must not make.
 SKIPPED: Final = Sum(0.0, 0, True, "")
-#: A loop that does not use a DataLoader joins at this step of an optimizer, or after so many steps of different ones.
+#: A loop that does not use a DataLoader joins at this step of an optimizer, or after so many steps of different ones. One with
+#: a DataLoader does so a step later, if the loader has not joined before.
 JOINS_AT_STEP: Final = 3
 MAX_FIRST_SUMS: Final = 100
 #: A loop that has skipped batches waits for the last step of the epoch: twice as long as it needs for a step alone, and so many seconds.

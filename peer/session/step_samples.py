@@ -165,7 +165,7 @@ class StepSamples:
             progress.num_ahead = max(0, progress.steps[0] - progress.steps[1])
 
     def _learn_steps(self, num_used: int) -> None:
-        """Record at which batches the steps of the passes begin. Only the first step of a pass can be shorter and still show this."""
+        """Record at which batches the steps of the passes begin. A step with fewer batches is ignored, except the first one of a pass."""
         if self.batches_per_step and not self.ends_epoch:
             for progress in self.latest:
                 if num_used >= self.batches_per_step or len(progress.steps) == 1:

@@ -226,6 +226,8 @@ class Lead:
             self.outbox += [(slot, Welcome(join.origin, None, self.plan)), (slot, last)]
         else:
             self._pending[slot] = join
+            if slot in self.machines:
+                self.machines[slot].is_awaited = False  # it sends no gradient before it has the state
         self._proceed(now)
 
     def leave(self, slot: int, now: float) -> None:
@@ -460,9 +462,12 @@ class Lead:
         gradients, before = self._gradients, self.origin
         after = Origin(before.step + 1, self.term, self._id)
         plan = self._next_plan(now)
-        donor = self.slot if self.slot in gradients else min(gradients)
-        kind = next(iter(gradients.values())).about.kind
         total = self._sum()
+        # A machine with other batches will copy the state itself.
+        donor = min(
+            gradients, key=lambda slot: (gradients[slot].about.digest not in (0, total.digest), slot != self.slot, slot)
+        )
+        kind = next(iter(gradients.values())).about.kind
         # After the last step of an epoch, a joining script would get an epoch without batches. So it joins one step later.
         is_last = total.ends_epoch and not (self.last and self.last.sum.ends_epoch)
         joining = {} if is_last else self._take_joining(kind)
@@ -538,6 +543,8 @@ class Lead:
                 self._speeds.forget(slot)
             self._speeds.add(slot, gradient.samples, gradient.seconds)
             machine.was_late = is_late
+        elif machine.stands_aside or gradient.about.stands_aside:
+            pass  # its part is empty although it is not slow
         elif gradient.seconds and gradient.about.batch_size > 0 and self.last and part is not None and not part.size:
             num_batches = max(self.last.sum.weight / gradient.about.batch_size, 1.0)  # of a step, each with one sample
             self._speeds.add(slot, num_batches, gradient.seconds)

@@ -56,6 +56,8 @@ MAX_SILENT_SECONDS: Final = 4.8
 SILENT_DECAY: Final = 0.999
 #: How long a machine that begins to train waits for a lead with a lower number.
 FIRST_LEAD_SECONDS: Final = 10.0
+#: A loop that has skipped steps copies the state after so many steps in a row with other batches.
+COPY_AFTER: Final = frozenset(4**power for power in range(12))
 NO_FINAL_MODEL: Final = "the other machines have ended the training, and this one could not copy the model"
 #: Results that the loop has not asked for yet take at most so many bytes.
 MAX_KEPT_BYTES: Final = 1 << 29
@@ -118,7 +120,7 @@ class Steps:
         self._has_to_probe = True  # once for each lead, and after each rest
         self._waits = False  # the last copy took too long, or the loop could not catch up after it
         self._is_catching_up = False  # the loop has sent no gradient since the last copy
-        self._has_same_batch = True  # False if the last step of the loop had another batch than that of the others
+        self._num_other = 0  # how many steps of the loop in a row had other batches than those of the others
         self._mine: Gradient | None = None  # the gradient for whose step the loop waits
         self._kept: deque[Done] = deque()
         self._transfers: set[tuple[int, int]] = set()  # step and attempt of the present ones
@@ -669,12 +671,12 @@ class Steps:
         self.events.append(Result(done))
 
     def _has_drifted(self, total: Sum) -> bool:
-        """Return whether the loop has skipped steps, and now reads other batches than the others. A copy of their state mends this. If it
-        does not, the machine has other data, and further copies would be useless."""
+        """Return whether the loop has skipped steps, and now reads other batches than the others. A copy of their state usually mends this.
+        The machine may also have other data, so further copies get ever rarer."""
         if self._mine is None or not (self._mine.about.digest and total.digest):
             return False
-        had_same, self._has_same_batch = self._has_same_batch, self._mine.about.digest == total.digest
-        return had_same and not self._has_same_batch and self._mine.about.num_made < total.num_made
+        self._num_other = 0 if self._mine.about.digest == total.digest else self._num_other + 1
+        return self._num_other in COPY_AFTER and self._mine.about.num_made < total.num_made
 
     def _send_gradient(self, now: float) -> None:
         assert self._mine is not None

@@ -101,13 +101,13 @@ class Machine:
                 samples = []
 
     def step(self, epoch: int, samples: list[int]) -> None:
-        weight = self.batches.samples_of_step()
+        weight, digest = self.batches.samples_of_step(), self.batches.digest
         if (part := self.changes.get(len(self.steps))) is not None:
             self.batches.use_part(part, self.batches.num_fetched)
         if (other := self.pauses.get(len(self.steps))) is not None:
             self.continue_after(other)
         samples, state = samples if weight else [], json.dumps(self.batches.state())
-        self.steps.append(Step(epoch, weight, samples, self.batches.digest, state, self.batches.num_fetched))
+        self.steps.append(Step(epoch, weight, samples, digest, state, self.batches.num_fetched))
 
 
 def numbers(batch: Any) -> list[int]:

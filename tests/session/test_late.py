@@ -275,6 +275,9 @@ class Model(lightning.LightningModule):
         self.linear = torch.nn.Linear(5, 1)
 
     def training_step(self, batch, _):
+        os.makedirs(f"ready-{sys.argv[1]}", exist_ok=True)
+        while self.global_step == 8 and not os.path.exists("ready-1"):
+            time.sleep(0.05)
         if self.global_step == 8:
             os.makedirs("far", exist_ok=True)
         while sys.argv[1] == "1" and not os.path.exists("far"):

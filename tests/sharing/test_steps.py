@@ -284,7 +284,7 @@ def test_a_loop_that_has_skipped_steps_copies_the_state_when_it_gets_to_other_ba
         machine.receive(0, Done(Origin(step), Origin(step + 1), total, None, (), torch.ones(3)), 0.1)
     assert sum(isinstance(event, Result) for event in machine.events) == 3 - copies
     assert (machine.outbox[-1] == (0, Join(Origin(2, -1), "model"))) == copies
-    if copies:  # it does so only once, because its data may differ
+    if copies:  # not again at once, because its data may differ
         machine.receive(0, Welcome(Origin(9), 0, None), 0.2)
         machine.copied(True, 0.2)
         gradient = gradient_of(9)
@@ -307,6 +307,36 @@ def test_no_machine_joins_after_the_last_step_of_an_epoch_unless_each_has_only_o
         if step == 0:
             lead.join(1, Join(None), 0.1)
     assert members == [1, 1, 2]
+
+
+def test_a_machine_that_has_stood_aside_gets_its_part_again() -> None:
+    """Its steps with one sample take almost as long as those with half a batch, as on a GPU."""
+    lead = Lead(0, 1, Origin(), 0.0, 2, can_rest=False)
+    for slot in (0, 1):
+        lead.join(slot, Join(Origin()), 0.0)
+    for step in range(14):
+        assert lead.plan is not None
+        for slot, part in sorted(lead.plan.parts.items(), reverse=True):
+            samples, stands_aside = round(BATCH * part.size), slot == 1 and 2 <= step < 13
+            about = Contribution("model", samples, 1, True, "", batch_size=BATCH, stands_aside=stands_aside)
+            lead.add(
+                slot,
+                gradient_of(step)._replace(about=about, samples=samples, seconds=0.02 + 0.0005 * samples),
+                0.1 * step,
+            )
+    assert lead.plan is not None
+    assert lead.plan.parts[1].size > 0.35
+
+
+def test_a_step_does_not_wait_for_a_member_that_copies_the_state_and_gets_none_from_one_that_has_drifted() -> None:
+    lead = Lead(0, 1, Origin(), 0.0, 3)
+    for slot in (0, 1, 2):
+        lead.join(slot, Join(Origin()), 0.0)
+    lead.join(2, Join(Origin(0, -1)), 0.1)
+    for slot, digest in enumerate((8, 7)):
+        gradient = gradient_of(0)
+        lead.add(slot, gradient._replace(about=gradient.about._replace(digest=digest, num_made=slot)), 0.1)
+    assert lead.outbox[-1] == (2, Welcome(lead.origin, 1, lead.plan))
 
 
 def test_no_step_waits_for_a_machine_that_stands_aside() -> None:
