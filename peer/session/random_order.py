@@ -87,10 +87,12 @@ class CommonRandom:
         seed = _mixed(self._seeds, self._num_uses)
         self._num_uses += 1
         others = () if self._only_torch else (random.getstate(), get_bit_generator())
-        self._saved.append((torch.default_generator.get_state(), *others))
+        # An inner block continues with the random numbers of the outer one. Worker processes get their first batches in such a block.
+        is_inner = self._order is not None and any(self._saved)
+        self._saved.append((None if is_inner else torch.default_generator.get_state(), *others))
         if self._order is None:
             torch.default_generator.manual_seed(seed)
-        else:
+        elif not is_inner:
             self._order.enter()
         if others:
             random.seed(seed)
@@ -103,9 +105,10 @@ class CommonRandom:
         if not saved:
             return
         for_torch, *others = saved
-        if self._order is not None:
-            self._order.leave()
-        torch.default_generator.set_state(for_torch)
+        if for_torch is not None:
+            if self._order is not None:
+                self._order.leave()
+            torch.default_generator.set_state(for_torch)
         if others:
             random.setstate(others[0])
             set_bit_generator(others[1])

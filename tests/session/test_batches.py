@@ -313,6 +313,19 @@ def test_before_the_machines_share_batches_all_random_numbers_are_those_of_one_m
         assert [draw() for _ in loader] == expected
 
 
+@pytest.mark.parametrize("options", [{}, {"num_workers": 1}, {"num_workers": 1, "persistent_workers": True}], ids=str)
+def test_all_epochs_have_the_order_of_a_script_without_grapevine(options: dict[str, Any]) -> None:
+    def train(step: Callable[[], object]) -> list[list[int]]:
+        torch.manual_seed(3)
+        loader = DataLoader(SAMPLES, 8, shuffle=True, **options)
+        return [(numbers(batch), step())[0] for _ in range(3) for batch in loader]
+
+    expected, loop = train(lambda: None), Loop(WHOLE)
+    with loop.batches.active():
+        assert train(loop.batches.samples_of_step) == expected
+    assert loop.begun
+
+
 def test_scripts_without_a_seed_draw_the_same_numbers() -> None:
     def draw() -> tuple[float, float]:
         with Batches(7, lambda: None).active():
