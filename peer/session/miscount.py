@@ -1,7 +1,7 @@
 """Keeps a loop in step with the other machines if it has skipped batches, so that it counts them wrongly.
 
-Many loops count their batches, for instance that of Trainer. When the count reaches the length of the loader, they make a
-step with the batches that they have accumulated, and may leave the epoch. With a wrong count, this happens at the wrong batch:
+Many loops count their batches, for instance that of Trainer. When the count reaches the length of the loader, they make a step with their
+accumulated batches, and may leave the epoch. With a wrong count, this happens at the wrong batch:
 
 - The data end before the count is reached. The loop gets spare batches, until it makes the step that the others have made.
 - The count is reached before the data end. This step is skipped. If the loop leaves the epoch, its next one continues with the same data.
@@ -23,7 +23,7 @@ from grapevine.session.lightning_count import add_to_count
 from grapevine.session.passes import Pass, Source, pass_of, place_in_script
 from grapevine.session.step_samples import StepSamples
 
-#: The machine asks for an empty part so many steps before it needs one, because the lead's plan takes effect later.
+#: The machine requests an empty part so many steps in advance, because a new plan applies only to later batches.
 STEPS_AHEAD: Final = 2
 
 

@@ -286,7 +286,7 @@ class Cluster:
             now = time.monotonic()
             self._whole_seconds, self._last_sum_at = now - self._last_sum_at, now
             self._first_steps[optimizer := optimizer_of(contribution.kind)] += 1
-            # If an epoch has two steps, the loader joins only after the third one.
+            # With two steps in an epoch, `Batches` knows the batches of a step only after the third one. It must join first, between steps.
             if (
                 self._first_steps[optimizer] >= JOINS_AT_STEP + self.batches.has_loader
                 or self._num_sums > MAX_FIRST_SUMS

@@ -764,15 +764,21 @@ def test_the_lead_learns_the_size_of_the_batches_that_are_divided(size: int, are
     assert loop.batches.batch_size == expected
 
 
-def test_parts_change_between_two_steps() -> None:
+def weights_of_three_batches(after: int, change: Callable[[Batches], object]) -> list[float]:
+    """Return the weights of steps that accumulate three batches. change: called once, after this number of batches."""
     loop = Loop()
     weights = []
     with loop.batches.active():
         for number, _ in enumerate(DataLoader(TensorDataset(torch.arange(180)), 10), 1):
             if number % 3 == 0:
                 weights.append(loop.batches.samples_of_step())
-            if number == 9:
-                loop.batches.use_part(Part(0.0, 0.7), loop.batches.num_fetched + 1)
+            if number == after:
+                change(loop.batches)
+    return weights
+
+
+def test_parts_change_between_two_steps() -> None:
+    weights = weights_of_three_batches(9, lambda batches: batches.use_part(Part(0.0, 0.7), batches.num_fetched + 1))
     assert weights == [30, 30, 12, 12, 21, 21]
 
 
@@ -808,14 +814,7 @@ def test_a_late_machine_leaves_out_its_parts() -> None:
 
 
 def test_a_late_machine_leaves_out_all_accumulated_batches_of_a_step() -> None:
-    loop = Loop()
-    weights = []
-    with loop.batches.active():
-        for number, _ in enumerate(DataLoader(TensorDataset(torch.arange(180)), 10), 1):
-            if number % 3 == 0:
-                weights.append(loop.batches.samples_of_step())
-            if number == 10:
-                loop.batches.catch_up(1)
+    weights = weights_of_three_batches(10, lambda batches: batches.catch_up(1))
     assert weights == [30, 30, 12, 12, 0, 12]
 
 

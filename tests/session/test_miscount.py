@@ -56,7 +56,7 @@ class Step(NamedTuple):
 class Machine:
     """others: the steps of the other machines. jumps: after the first step of such a pair, the machine continues after the second one.
 
-    aside: after which steps it has asked for no part. num_waits: how often it has waited for the others."""
+    aside: for each step, whether the machine has requested an empty part. num_waits: how often it has waited for the others."""
 
     def __init__(self, others: list[Step] | None = None, *jumps: tuple[int, int]) -> None:
         self.steps: list[Step] = []
