@@ -50,7 +50,7 @@ explore: $(VENV)/test-ready
 soak: $(VENV)/run-ready
 	$(BIN)/python bench/soak.py --faults kill restart pause cut
 
-# the generated wire code in peer/wire, after a change of the schema in proto/
+# the generated wire code in peer/grapevine/wire, after a change of the schema in proto/
 proto: $(VENV)/test-ready
 	PYTHON=$(BIN)/python sh proto/generate.sh
 
@@ -119,4 +119,4 @@ $(VENV)/docs-ready: pyproject.toml constraints.txt | $(VENV)/made
 	touch $(VENV)/run-ready $@
 
 clean:
-	rm -rf $(VENV) build src/*.egg-info .pytest_cache .mypy_cache .ruff_cache .import_linter_cache
+	rm -rf $(VENV) build .pytest_cache .mypy_cache .ruff_cache .import_linter_cache

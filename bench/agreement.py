@@ -21,7 +21,7 @@ import tempfile
 from typing import Any
 
 from grapevine.compare.run import run_processes
-from grapevine.config import validated
+from grapevine.options.config import validated
 from grapevine.sim.simulate import simulate
 
 CONFIGURATIONS: tuple[tuple[str, str, str], ...] = (

@@ -39,8 +39,8 @@ from torch import Tensor
 from torch.multiprocessing.spawn import ProcessContext, start_processes
 from torch.nn.parallel import DistributedDataParallel
 
-from grapevine.assembly import make_scenario, make_shares, make_stragglers
-from grapevine.config import Config, validated
+from grapevine.assembly.parts import make_scenario, make_shares, make_stragglers
+from grapevine.options.config import Config, validated
 from grapevine.training.data import Indices, SampleStream
 from grapevine.training.evaluate import Evaluator
 from grapevine.training.flat import FlatModel

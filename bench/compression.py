@@ -12,7 +12,7 @@ import statistics
 from pathlib import Path
 from typing import Any
 
-from grapevine.config import validated
+from grapevine.options.config import validated
 from grapevine.sim.simulate import simulate
 
 FORMATS = {

@@ -28,7 +28,7 @@ from typing import Any
 
 from result_file import ResultFile
 
-from grapevine.config import choices
+from grapevine.options.config import choices
 
 PAGE = Path(__file__).parents[1] / "docs" / "reference" / "results.md"
 BEGIN, END = "<!-- written by `python bench/laboratory.py` -->\n", "<!-- to here -->\n"
@@ -90,7 +90,7 @@ def summary(report: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def simulated(options: Mapping[str, Any]) -> dict[str, Any]:
-    from grapevine.config import validated
+    from grapevine.options.config import validated
     from grapevine.sim.simulate import simulate
 
     return {**summary(simulate(validated(options))), "lr": options["lr"]}

@@ -12,14 +12,14 @@ from pathlib import Path
 
 from rich.console import Console
 
-from grapevine.cluster.forkserver import start_early
-from grapevine.cluster.live import ProgressView, headline
-from grapevine.cluster.results import Results
-from grapevine.cluster.table import Row, Screen, update_rows
-from grapevine.cluster.up import LocalRun
-from grapevine.config import Config, validated
-from grapevine.event_loop import run_loop
-from grapevine.statistics.observation import Observation
+from grapevine.launch.forkserver import start_early
+from grapevine.launch.results import Results
+from grapevine.launch.up import LocalRun
+from grapevine.options.config import Config, validated
+from grapevine.report.observation import Observation
+from grapevine.system.event_loop import run_loop
+from grapevine.terminal.live import ProgressView, headline
+from grapevine.terminal.table import Row, Screen, update_rows
 from grapevine.wire.gossip_pb2 import State, StatusReply
 
 

@@ -5,13 +5,14 @@ from __future__ import annotations
 from pathlib import Path
 
 from grapevine.cli.options import PANELS, default_of, described
-from grapevine.config import declared, flag, is_alike
+from grapevine.options.config import declared, flag, is_alike
 
 PAGE = Path(__file__).resolve().parents[1] / "docs" / "reference" / "options.md"
 HEADER = """\
 # Options
 
-<!-- Written by `make options` from peer/config.py and peer/methods.py. Change the descriptions there. -->
+<!-- Written by `make options` from peer/grapevine/options/config.py and peer/grapevine/options/methods.py. Change the descriptions there.
+-->
 
 Set an option in one of these places. The first one wins:
 

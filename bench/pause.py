@@ -27,7 +27,7 @@ from pathlib import Path
 
 from soak import cluster
 
-from grapevine.config import validated
+from grapevine.options.config import validated
 
 STEP_SECONDS = 0.24
 #: Seconds of training before and after one process is killed.

@@ -38,10 +38,10 @@ from baselines import KINDS, baseline_config, simulate_baseline
 from result_file import ResultFile
 from results_page import insert
 
-from grapevine.cluster.forkserver import context
-from grapevine.config import validated
-from grapevine.exit_codes import Fatal
+from grapevine.launch.forkserver import context
+from grapevine.options.config import validated
 from grapevine.sim.simulate import simulate
+from grapevine.system.exit_codes import Fatal
 
 HERE = Path(__file__).parent
 GRID = (0.1, 0.2, 0.3, 0.5, 0.7, 1.0)

@@ -15,9 +15,9 @@ import time
 
 from prometheus_client.exposition import choose_encoder
 
-from grapevine.config import validated
 from grapevine.daemon.peer import BoundPorts, Peer
-from grapevine.event_loop import run_loop
+from grapevine.options.config import validated
+from grapevine.system.event_loop import run_loop
 from tests.transport.memory import MemoryNetwork
 
 #: The Accept header of Prometheus, which selects the OpenMetrics format.

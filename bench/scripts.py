@@ -35,7 +35,7 @@ import slow_links
 from result_file import ResultFile
 from results_page import insert
 
-from grapevine.cluster.addresses import free_address
+from grapevine.launch.addresses import free_address
 
 HERE = Path(__file__).parent
 ROOT = HERE.parent

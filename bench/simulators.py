@@ -1,5 +1,5 @@
-"""Compares two ways to simulate a run: with the simulator (peer/sim), and with the code of the daemon in virtual time (tests/virtual). How
-much processor time does each of them need per peer and round?
+"""Compares two ways to simulate a run: with the simulator (peer/grapevine/sim), and with the code of the daemon in virtual time
+(tests/virtual). How much processor time does each of them need per peer and round?
 
     python -m bench.simulators [--peers 8 32] [--rounds 100]
 
@@ -12,8 +12,8 @@ import argparse
 import asyncio
 import time
 
-from grapevine.config import Config, validated
 from grapevine.daemon.peer import BoundPorts, Peer
+from grapevine.options.config import Config, validated
 from grapevine.sim.simulate import simulate
 from tests.transport.memory import MemoryNetwork
 from tests.virtual.loop import VirtualLoop

@@ -37,9 +37,9 @@ from typing import Any
 import torch
 from safetensors.torch import load_file
 
-from grapevine.config import Config, validated
-from grapevine.keyring import Keyring, new_keyring
-from grapevine.secret import VARIABLE
+from grapevine.options.config import Config, validated
+from grapevine.security.keyring import Keyring, new_keyring
+from grapevine.security.secret import VARIABLE
 from grapevine.training.evaluate import Evaluator
 from grapevine.training.flat import FlatModel
 from grapevine.training.task import build_model, load_task

@@ -50,7 +50,7 @@ def choices() -> list[Choice]:
 
 
 def run(choice: Choice, scenario: str, seed: int) -> dict[str, Any]:
-    from grapevine.config import validated
+    from grapevine.options.config import validated
     from grapevine.sim.simulate import simulate
 
     settings = {

@@ -28,7 +28,6 @@ RUN python3 docker/slim.py /opt/venv
 COPY LICENSE ./
 COPY peer peer
 COPY topology topology
-COPY src src
 COPY docker/join.py docker/health.py docker/chaos.py docker/chaos.txt /opt/grapevine/docker/
 RUN /opt/venv/bin/pip install --no-compile --no-deps --target /opt/grapevine . \
     && /opt/venv/bin/pip uninstall -y pip

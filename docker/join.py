@@ -32,8 +32,8 @@ import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from grapevine.secret import VARIABLE, private_file, read_token, split_secrets
-from grapevine.text_file import read_text
+from grapevine.security.secret import VARIABLE, private_file, read_token, split_secrets
+from grapevine.system.text_file import read_text
 
 TOKEN_FILE = Path("/token/read")  # Prometheus reads it
 #: A folder with the number of peers that each container has counted. The name of a file is the container's host name.

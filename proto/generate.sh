@@ -1,13 +1,13 @@
 #!/bin/sh
 # Generates gossip.binpb (the schema, which gossip_pb2.py reads) and gossip_pb2.pyi (its types) from gossip.proto. They contain the messages
-# only; peer/transport/grpc.py registers the methods of the service itself.
+# only; peer/grapevine/transport/grpc.py registers the methods of the service itself.
 #
 # usage: proto/generate.sh [FOLDER]
-#   FOLDER   where to write the files, by default peer/wire
+#   FOLDER   where to write the files, by default peer/grapevine/wire
 #   PYTHON   (environment variable) a Python interpreter with grpcio-tools and mypy-protobuf, by default python3
 set -eu
 here=$(cd "$(dirname "$0")" && pwd)
-out=${1:-$here/../peer/wire}
+out=${1:-$here/../peer/grapevine/wire}
 python=${PYTHON:-python3}
 bin=$(dirname "$("$python" -c 'import sys; print(sys.executable)')")
 scratch=$(mktemp -d)

@@ -67,8 +67,8 @@ def grapevine(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str
     """Return a function that runs the command `grapevine WORDS` in this process. Only the peers that the command starts have their own
     processes.
 
-    This is faster than a new process for each command, which would have to import torch. tests/test_readme.py tests commands in their own
-    processes."""
+    This is faster than a new process for each command, which would have to import torch. tests/docs/test_readme.py tests commands in their
+    own processes."""
     from grapevine.cli import main  # imported here, because half of the tests do not need it
 
     # A command ends its process at once if code of the task still runs, for instance an evaluation. This would end pytest.

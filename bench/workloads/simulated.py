@@ -9,7 +9,7 @@ from __future__ import annotations
 import argparse
 import json
 
-from grapevine.config import validated
+from grapevine.options.config import validated
 from grapevine.sim.simulate import simulate
 
 SAMPLES = 32

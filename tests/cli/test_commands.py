@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from grapevine import __version__
-from grapevine.config import OPTIONS, Config, choices, flag
+from grapevine.options.config import OPTIONS, Config, choices, flag
 from tests.conftest import Grapevine
 
 GRAPH_0 = [[[1, 5], [6, 7], [0, 4], [2, 3]], [[1, 7], [3, 6]], [[1, 0], [3, 7], [5, 6]], [[1, 2], [7, 0]], [[3, 1]]]
@@ -21,9 +21,9 @@ GRAPH_0 = [[[1, 5], [6, 7], [0, 4], [2, 3]], [[1, 7], [3, 6]], [[1, 0], [3, 7], 
 def in_an_empty_folder(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """Run each test in an empty folder. Do not start the fork server (the process from which peers are started), because few tests need
     it."""
-    monkeypatch.setattr("grapevine.cluster.forkserver.start_early", lambda config: None)
+    monkeypatch.setattr("grapevine.launch.forkserver.start_early", lambda config: None)
     # Otherwise messages about long waits would appear on a busy machine.
-    monkeypatch.setattr("grapevine.cluster.up.LONG_WAIT", 100.0)
+    monkeypatch.setattr("grapevine.launch.up.LONG_WAIT", 100.0)
     monkeypatch.chdir(tmp_path)
 
 
@@ -264,7 +264,7 @@ def test_an_unexpected_exception_is_one_json_line(grapevine: Grapevine, monkeypa
     def broken(*_: object) -> None:
         raise ZeroDivisionError("a bug")
 
-    monkeypatch.setattr("grapevine.cluster.up.check", broken)
+    monkeypatch.setattr("grapevine.launch.up.check", broken)
     done = grapevine("up", "--log-format", "json")
     *_, entry = [json.loads(line) for line in done.err.splitlines()]
     assert (done.code, entry["level"], entry["code"]) == (1, "critical", 1)
@@ -331,7 +331,7 @@ def test_the_command_line_can_turn_off_a_switch_of_the_config_file(
 def test_training_with_plain_sgd_does_not_import_the_compiler_of_torch() -> None:
     """These imports would make each start slower: sympy and torch._dynamo take half a second each."""
     program = (
-        "import sys; from grapevine.config import validated; from grapevine.sim.simulate import simulate\n"
+        "import sys; from grapevine.options.config import validated; from grapevine.sim.simulate import simulate\n"
         "simulate(validated({'peers': 2, 'max_rounds': 2}))\n"
         "print(sorted({'sympy', 'torch._dynamo'} & set(sys.modules)))"
     )

@@ -12,8 +12,8 @@ from safetensors import safe_open
 from safetensors.torch import load_file
 
 from grapevine.cli.export import export_checkpoints, export_running
-from grapevine.config import ConfigError
 from grapevine.state.checkpoints import files_of
+from grapevine.system.exit_codes import ConfigError
 from tests.daemon.rig import Rig, config
 from tests.daemon.tasks import Normalized
 from tests.daemon.test_checkpoints import ROUNDS, settings, train

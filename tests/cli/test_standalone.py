@@ -18,12 +18,12 @@ from rich.console import Console
 from torch import nn
 
 from grapevine.cli import standalone
-from grapevine.cluster.console import Reporter
-from grapevine.cluster.results import Results
-from grapevine.cluster.start import Slot
-from grapevine.config import ConfigError, validated
-from grapevine.exit_codes import ExitCode
-from grapevine.keyring import new_keyring
+from grapevine.launch.results import Results
+from grapevine.launch.start import Slot
+from grapevine.options.config import validated
+from grapevine.security.keyring import new_keyring
+from grapevine.system.exit_codes import ConfigError, ExitCode
+from grapevine.terminal.console import Reporter
 from tests.daemon.tasks import Linear
 
 REPORT = {
@@ -86,7 +86,7 @@ def host(monkeypatch: pytest.MonkeyPatch) -> Host:
         yield made
 
     monkeypatch.setattr(standalone, "open_peer", open_peer)
-    monkeypatch.setattr(standalone, "configure_logs_from", lambda _: None)
+    monkeypatch.setattr(standalone, "configure_logs", lambda *_: None)
     return made
 
 

@@ -9,7 +9,7 @@ import struct
 import sys
 import time
 
-from grapevine.config import Config
+from grapevine.options.config import Config
 
 
 def send_partial_report(config: Config) -> None:

@@ -17,7 +17,7 @@ from grapevine.compare.report_page import element, headline, overall, render, wr
 from grapevine.compare.run import config_of
 from grapevine.compare.tables import summarise
 from grapevine.compare.theory import theory
-from grapevine.config import validated
+from grapevine.options.config import validated
 from grapevine.sim.simulate import simulate
 from tests.compare.example_results import example
 

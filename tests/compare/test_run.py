@@ -18,7 +18,6 @@ from typer.testing import CliRunner
 
 from grapevine.cli.app import app
 from grapevine.cli.compare import interruptible
-from grapevine.cluster.live import progress_text
 from grapevine.compare.cells import Cell, CellResult, load, matrix, save
 from grapevine.compare.run import (
     _run_command,
@@ -30,14 +29,15 @@ from grapevine.compare.run import (
     run_processes,
 )
 from grapevine.compare.watch import CellWatch
-from grapevine.config import Config, ConfigError, validated
-from grapevine.exit_codes import ExitCode, Fatal
-from grapevine.logs import line
-from grapevine.statistics.observation import Observation
-from tests.cluster.forked_command import fork_instead_of_popen
-from tests.cluster.test_up import DONE_WITHIN, assert_no_orphans, start_command
+from grapevine.options.config import Config, validated
+from grapevine.report.observation import Observation
+from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
+from grapevine.system.logs import line
+from grapevine.terminal.live import progress_text
 from tests.compare.partial_report import send_partial_report
 from tests.conftest import Grapevine
+from tests.launch.forked_command import fork_instead_of_popen
+from tests.launch.test_up import DONE_WITHIN, assert_no_orphans, start_command
 
 BASE = {
     "peers": 3,
@@ -79,7 +79,7 @@ def test_the_command_line_of_a_config_results_in_the_same_config(monkeypatch: py
         raise Fatal(ExitCode.CONFIG, "end of the test")
 
     monkeypatch.delenv("GRAPEVINE_SAVE")
-    monkeypatch.setattr("grapevine.cluster.up.check", check)
+    monkeypatch.setattr("grapevine.launch.up.check", check)
     CliRunner().invoke(app, ["up", *words])
     assert seen == [config]
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from grapevine.compare.theory import expected_speed_up, one_slow, own_rate, theory
-from grapevine.config import validated
+from grapevine.options.config import validated
 from grapevine.sim.simulate import simulate
 from grapevine.training.stragglers import parse
 

@@ -8,9 +8,9 @@ from dataclasses import dataclass, field
 
 import torch
 
-from grapevine.config import Config, validated
 from grapevine.daemon.peer import BoundPorts, Peer
-from grapevine.statistics.figures import PeerSummary
+from grapevine.options.config import Config, validated
+from grapevine.report.figures import PeerSummary
 from grapevine.transport.base import Transport
 from grapevine.transport.grpc import GrpcTransport
 from tests.transport.memory import MemoryNetwork

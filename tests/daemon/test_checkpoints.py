@@ -19,11 +19,11 @@ import pytest
 import torch
 from torch import Tensor
 
-from grapevine.config import ConfigError
 from grapevine.daemon.checkpointing import Checkpointing, check_checkpoints, is_due
-from grapevine.gossip.members import Member, invalid_member_field
+from grapevine.members.records import Member, invalid_member_field
 from grapevine.state.checkpoints import KEPT, CheckpointFile, CheckpointFolder, files_of, has_ended, record_end
 from grapevine.state.snapshot import read
+from grapevine.system.exit_codes import ConfigError
 from tests.daemon.rig import Rig, config
 from tests.virtual.loop import VirtualLoop
 from tests.virtual.trainer import run_peers

@@ -13,7 +13,7 @@ import pytest
 
 from grapevine.daemon import round_runner
 from grapevine.daemon.peer import Peer
-from grapevine.gossip import digest as digests
+from grapevine.members import digest as digests
 from grapevine.web import cluster_monitor
 from grapevine.web.cluster_monitor import full_state
 from tests.daemon.rig import Rig, config

@@ -11,7 +11,7 @@ import pytest
 
 from grapevine.daemon.control_links import ControlLinks
 from grapevine.daemon.peer import Peer
-from grapevine.gossip.members import Member, State
+from grapevine.members.records import Member, State
 from tests.daemon.rig import config
 
 

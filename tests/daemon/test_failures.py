@@ -9,11 +9,11 @@ import socket
 import pytest
 import torch
 
-from grapevine.config import ConfigError, validated
 from grapevine.daemon.peer import Peer
-from grapevine.exit_codes import ExitCode, Fatal
-from grapevine.gossip.deadlines import PRESETS, DeadlineBounds
 from grapevine.gossip.round import RoundReport
+from grapevine.members.deadlines import PRESETS, DeadlineBounds
+from grapevine.options.config import validated
+from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.training.task import TaskError
 from tests.daemon.rig import Rig, config, grpc_transport
 from tests.transport.faulty import FaultyWiring

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 import pytest
 
 from grapevine.cli.status import to_json
-from grapevine.gossip import digest
-from grapevine.statistics.figures import PeerSummary, figure
+from grapevine.members import digest
+from grapevine.report.figures import PeerSummary, figure
 from grapevine.web import page
 from tests.daemon.rig import Rig, config
 from tests.daemon.test_cluster_monitor import page_of, running, until

@@ -15,8 +15,8 @@ from grapevine.daemon.exchanging import LinkCarrier, LinkExchange
 from grapevine.daemon.peer import Peer
 from grapevine.gossip.effects import Gather, Reply
 from grapevine.gossip.exchanges import Exchanger
-from grapevine.gossip.members import Member as Record
-from grapevine.gossip.members import State
+from grapevine.members.records import Member as Record
+from grapevine.members.records import State
 from grapevine.transport.base import ExchangeHandle, ExchangeKey, LossReason
 from tests.daemon.rig import config
 from tests.transport.rig import Member, Rig, loss_reasons

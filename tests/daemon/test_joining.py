@@ -15,10 +15,10 @@ import pytest
 import torch
 
 from grapevine.daemon.peer import BoundPorts, Peer
-from grapevine.exit_codes import ExitCode, Fatal
 from grapevine.gossip.coordination import Status
 from grapevine.gossip.round import RoundReport
-from grapevine.statistics.figures import PeerSummary
+from grapevine.report.figures import PeerSummary
+from grapevine.system.exit_codes import ExitCode, Fatal
 from tests.daemon.rig import config
 from tests.transport.memory import MemoryNetwork, MemoryTransport
 from tests.virtual.loop import VirtualLoop

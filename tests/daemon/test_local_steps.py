@@ -13,12 +13,12 @@ import pytest
 import torch
 from torch import Tensor
 
-from grapevine import methods
-from grapevine.assembly import make_accumulator, make_optimizer, make_schedule, make_shares
-from grapevine.config import Config
+from grapevine.assembly.parts import make_accumulator, make_optimizer, make_schedule, make_shares
 from grapevine.daemon.peer_parts import identity
 from grapevine.gossip.algorithm import Optimizer
 from grapevine.gossip.algorithms import ALGORITHMS
+from grapevine.options import methods
+from grapevine.options.config import Config
 from grapevine.sim.simulator import Simulation
 from grapevine.training.accumulator import Accumulator, InFlight, LocalSteps
 from grapevine.training.data import SampleStream

@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from grapevine.daemon.loop_link import LoopLink
-from grapevine.loop import channel
+from grapevine.sharing import channel
 from grapevine.sharing.contribution import Sum
 from grapevine.sharing.messages import Done, Hello, Origin, Plan, Welcome
 from grapevine.sharing.parts import EMPTY, WHOLE, Part

@@ -9,13 +9,13 @@ from dataclasses import replace
 import pytest
 import torch
 
-from grapevine.assembly import BAD_INPUT, make_model, make_optimizer, make_schedule, make_wire
-from grapevine.exit_codes import ExitCode, Fatal
-from grapevine.gossip.deadlines import PRESETS
+from grapevine.assembly.parts import BAD_INPUT, make_model, make_optimizer, make_schedule, make_wire
 from grapevine.gossip.host import Action
 from grapevine.gossip.round import RoundReport
+from grapevine.members.deadlines import PRESETS
+from grapevine.report.figures import PeerSummary
 from grapevine.sim.simulator import Simulation
-from grapevine.statistics.figures import PeerSummary
+from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.training.task import load_task
 from tests.daemon.rig import Rig, config
 from tests.virtual.trainer import in_virtual_time

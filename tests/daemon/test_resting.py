@@ -14,10 +14,10 @@ from safetensors import safe_open
 from torch import Tensor
 
 from grapevine.cli.export import Mean, export_checkpoints
-from grapevine.cluster.observer import Observer
-from grapevine.cluster.up import LocalRun
 from grapevine.daemon.peer import OLD_MODEL_SECONDS, Peer
 from grapevine.daemon.stepping import Stepping
+from grapevine.launch.observer import Observer
+from grapevine.launch.up import LocalRun
 from grapevine.sharing.events import Copy
 from grapevine.state.snapshot import unpack
 from grapevine.transport.message_stream import MessageStream, SlowNetwork, SlowStream

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from grapevine.exit_codes import ExitCode, Fatal
+from grapevine.system.exit_codes import ExitCode, Fatal
 from tests.daemon.test_joining import Machines, run_in_virtual_time
 from tests.transport.memory import MemoryDonor
 

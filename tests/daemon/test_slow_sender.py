@@ -12,8 +12,8 @@ import pytest
 from torch import Tensor
 
 from grapevine.daemon.peer import Peer
-from grapevine.gossip.deadlines import PRESETS, DeadlineBounds
-from grapevine.gossip.members import Member, State
+from grapevine.members.deadlines import PRESETS, DeadlineBounds
+from grapevine.members.records import Member, State
 from grapevine.transport.base import ExchangeKey, LossReason, Transport
 from grapevine.transport.exchange import byte_view
 from grapevine.transport.records import to_wire

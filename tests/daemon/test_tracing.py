@@ -25,17 +25,17 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor, SpanExporter, Sp
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.sdk.trace.sampling import ALWAYS_OFF
 
-from grapevine.cluster.forkserver import context
-from grapevine.config import validated
 from grapevine.daemon import spans
 from grapevine.daemon.spans import MAX_EARLY, PeerSpans
 from grapevine.daemon.tracing import check_tracing, open_tracing
-from grapevine.exit_codes import ExitCode, Fatal
+from grapevine.launch.forkserver import context
+from grapevine.options.config import validated
+from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.transport.base import ExchangeKey
-from tests.cluster.forked_command import ForkedCommand
 from tests.conftest import Grapevine
 from tests.daemon.rig import Rig, config
 from tests.daemon.run_without_tracing import report_imports
+from tests.launch.forked_command import ForkedCommand
 from tests.transport.rig import Rig as Links
 
 ROUNDS = 6
@@ -224,7 +224,7 @@ def test_opentelemetry_is_not_imported_without_the_option() -> None:
 
 def test_a_missing_package_is_reported_in_one_sentence(grapevine: Grapevine, monkeypatch: pytest.MonkeyPatch) -> None:
     find = importlib.util.find_spec
-    monkeypatch.setattr("grapevine.cluster.forkserver.start_early", lambda config: None)
+    monkeypatch.setattr("grapevine.launch.forkserver.start_early", lambda config: None)
     monkeypatch.setattr("grapevine.daemon.tracing.find_spec", lambda name: None if "sdk" in name else find(name))
     for arguments in (
         ("up", "--peers", "2"),

@@ -21,18 +21,18 @@ import pytest
 import torch
 from torch import Tensor
 
-from grapevine.cluster.forkserver import context
-from grapevine.cluster.process import open_peer
-from grapevine.cluster.start import Slot
-from grapevine.config import Config, ConfigError
 from grapevine.daemon import trainer_choice
 from grapevine.daemon.peer_parts import assemble, warm_up
 from grapevine.daemon.trainer_choice import PROCESS_FROM, make_gradient_worker, num_cores, trainer_kind, why_no_process
-from grapevine.event_loop import run_loop
-from grapevine.exit_codes import Fatal
-from grapevine.keyring import new_keyring
-from grapevine.loop.gradient_process import GradientProcess
+from grapevine.launch.forkserver import context
+from grapevine.launch.process import open_peer
+from grapevine.launch.start import Slot
+from grapevine.options.config import Config
+from grapevine.security.keyring import new_keyring
+from grapevine.system.event_loop import run_loop
+from grapevine.system.exit_codes import ConfigError, Fatal
 from grapevine.training.chunk import LocalGradientWorker
+from grapevine.training.gradient_process import GradientProcess
 from grapevine.training.task import TaskError
 from tests.daemon.rig import config
 from tests.daemon.tasks import Large
@@ -125,7 +125,7 @@ def test_a_process_with_threads_or_cuda_is_not_forked(
 
 
 @pytest.mark.usefixtures("single_threaded")
-@pytest.mark.parametrize("function", ["grapevine.loop.gradient_process.map_vector", "os.fork"])
+@pytest.mark.parametrize("function", ["grapevine.training.gradient_process.map_vector", "os.fork"])
 def test_a_thread_computes_if_memory_or_processes_run_out(
     function: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -7,10 +7,10 @@ import pytest
 import torch
 from numpy.typing import NDArray
 
-from grapevine.assembly import make_schedule, make_shares
-from grapevine.config import Config
+from grapevine.assembly.parts import make_schedule, make_shares
 from grapevine.gossip.algorithm import Delivery
 from grapevine.gossip.algorithms import ALGORITHMS
+from grapevine.options.config import Config
 from grapevine.training.data import SampleStream
 from grapevine.training.flat import FlatModel
 from grapevine.training.task import build_model

@@ -8,16 +8,17 @@ from __future__ import annotations
 import pytest
 import torch
 
-from grapevine.assembly import handshake_options, make_schedule, make_wire
-from grapevine.config import ConfigError, flag, validated
+from grapevine.assembly.parts import handshake_options, make_schedule, make_wire
 from grapevine.daemon.peer_parts import identity
-from grapevine.gossip.compression import wire_format
 from grapevine.gossip.gossip_round import payload_bytes
-from grapevine.gossip.wire_dtype import WireDtype
+from grapevine.options.config import flag, validated
 from grapevine.sim.simulator import Simulation
+from grapevine.system.exit_codes import ConfigError
 from grapevine.training.flat import FlatModel
 from grapevine.training.task import build_model, load_task
 from grapevine.transport.handshake import check_hello
+from grapevine.wire.compression import wire_format
+from grapevine.wire.wire_dtype import WireDtype
 from tests.daemon.rig import Rig, config
 
 ROUNDS = 4

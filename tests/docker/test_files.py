@@ -15,9 +15,9 @@ from typing import Any
 import pytest
 from ruamel.yaml import YAML
 
-from grapevine.config import OPTIONS, validated
-from grapevine.secret import VARIABLE
-from grapevine.sources import ENV_PREFIX
+from grapevine.options.config import OPTIONS, validated
+from grapevine.options.sources import ENV_PREFIX
+from grapevine.security.secret import VARIABLE
 
 ROOT = Path(__file__).parents[2]
 COMPOSE = ROOT / "docker-compose.yml"

@@ -22,8 +22,8 @@ from docker.join import (
     secret_options,
     store_count,
 )
-from grapevine.config import OPTIONS, flag
-from grapevine.secret import new_secret, read_token
+from grapevine.options.config import OPTIONS, flag
+from grapevine.security.secret import new_secret, read_token
 
 
 class Network:

@@ -14,7 +14,6 @@ import torch
 from torch import Tensor
 
 from grapevine.gossip.algorithm import Algorithm, Delivery, PeerState, RoundGenerator, Update
-from grapevine.gossip.compression import wire_format
 from grapevine.gossip.effects import (
     Accumulate,
     Accumulated,
@@ -29,9 +28,10 @@ from grapevine.gossip.effects import (
     View,
 )
 from grapevine.gossip.round import advance
-from grapevine.gossip.wire_dtype import WireDtype
-from grapevine.methods import METHODS, Options, OuterStep
-from grapevine.topology import Schedule
+from grapevine.options.methods import METHODS, Options, OuterStep
+from grapevine.wire.compression import wire_format
+from grapevine.wire.wire_dtype import WireDtype
+from grapevine_topology import Schedule
 
 #: Returns the gradients of a test: (round, peer, parameters [d]) -> (sum of the gradients [d], number of samples).
 Gradients = Callable[[int, int, Tensor], tuple[Tensor, int]]

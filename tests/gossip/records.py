@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from grapevine.gossip.digest import NO_DIGEST, Digest
-from grapevine.gossip.members import Member, State
+from grapevine.members.digest import NO_DIGEST, Digest
+from grapevine.members.records import Member, State
 
 
 def record(slot: int, digest: Digest = NO_DIGEST, **values: Any) -> Member:

@@ -24,7 +24,7 @@ from grapevine.gossip.algorithm import PeerState, RoundGenerator, Update
 from grapevine.gossip.algorithms.ad_psgd import ADPSGD
 from grapevine.gossip.effects import Accumulated, Answer, Effect, Either, EitherAnswer, Exchange, Inbox, Reply
 from grapevine.gossip.round import advance
-from grapevine.topology import PairSchedule, RoundPlan, build
+from grapevine_topology import PairSchedule, RoundPlan, build
 from tests.gossip.lockstep import PlainSGD
 
 Event: TypeAlias = tuple[str, int, int]

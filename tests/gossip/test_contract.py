@@ -13,12 +13,12 @@ import pytest
 import torch
 from torch import Tensor
 
-from grapevine.config import validated
 from grapevine.gossip.algorithm import Algorithm, Delivery, RoundBroken, ScheduleOptions
 from grapevine.gossip.algorithms import ALGORITHMS
 from grapevine.gossip.algorithms.ring_all_reduce import RingAllReduce
-from grapevine.methods import METHODS, LocalStepsOptions
-from grapevine.topology import Schedule, build
+from grapevine.options.config import validated
+from grapevine.options.methods import METHODS, LocalStepsOptions
+from grapevine_topology import Schedule, build
 from tests.gossip.lockstep import LockstepHost
 
 N, D = 6, 11

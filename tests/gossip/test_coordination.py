@@ -17,8 +17,8 @@ from hypothesis import strategies as st
 
 from grapevine.gossip.closing import CloseReason, ClosingPolicy, Deadline, OwnBatch, make_closing
 from grapevine.gossip.coordination import Closed, Coordination, Sender, Status
-from grapevine.gossip.members import Member, State
-from grapevine.topology import FixedSchedule, RandomGraphSchedule, Schedule, build
+from grapevine.members.records import Member, State
+from grapevine_topology import FixedSchedule, RandomGraphSchedule, Schedule, build
 from tests.gossip import CLOSINGS
 
 Message = Closed | Sequence[Member]

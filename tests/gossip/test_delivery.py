@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from grapevine.gossip.algorithm import mixing_weights
-from grapevine.gossip.deadlines import DeadlineBounds, NeighborDeadlines, Suspects
-from grapevine.topology import FixedSchedule, RoundPlan, build
+from grapevine.members.deadlines import DeadlineBounds, NeighborDeadlines, Suspects
+from grapevine_topology import FixedSchedule, RoundPlan, build
 
 
 def test_the_deadline_of_a_neighbor_is_median_plus_mads_within_bounds() -> None:

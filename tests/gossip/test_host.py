@@ -11,9 +11,8 @@ import pytest
 import torch
 from torch import Tensor
 
-from grapevine.assembly import make_algorithm, make_policy, make_schedule
+from grapevine.assembly.parts import make_algorithm, make_policy, make_schedule
 from grapevine.gossip.coordination import Closed, Coordination
-from grapevine.gossip.deadlines import DeadlineBounds
 from grapevine.gossip.effects import Accumulated, Exchange
 from grapevine.gossip.host import (
     Action,
@@ -27,6 +26,7 @@ from grapevine.gossip.host import (
     WaitForExchanges,
 )
 from grapevine.gossip.round import RoundReport, Timing, advance
+from grapevine.members.deadlines import DeadlineBounds
 from tests.daemon.rig import config
 
 SETTINGS = RoundSettings(drains=False, round_timeout=100.0, start_timeout=100.0, bounds=DeadlineBounds(2.0, 20.0))

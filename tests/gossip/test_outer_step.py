@@ -15,15 +15,15 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.optim.sgd import sgd  # creating a torch.optim.SGD imports torch._dynamo, which takes some seconds
 
-from grapevine import methods
 from grapevine.gossip.algorithm import Algorithm
 from grapevine.gossip.algorithms.diloco import DiLoCo
 from grapevine.gossip.algorithms.noloco import NoLoCo
 from grapevine.gossip.algorithms.ring_all_reduce import RingAllReduce
 from grapevine.gossip.algorithms.slowmo import SlowMo
 from grapevine.gossip.ring import OuterAlgorithm
-from grapevine.methods import Options
-from grapevine.topology import RandomPairsSchedule
+from grapevine.options import methods
+from grapevine.options.methods import Options
+from grapevine_topology import RandomPairsSchedule
 from tests.gossip.lockstep import Gradients, LockstepHost
 from tests.gossip.test_contract import params, schedule_of, varying_gradient, zero_gradient
 

@@ -12,8 +12,8 @@ from torch import Tensor
 from grapevine.gossip.algorithm import Algorithm, Delivery
 from grapevine.gossip.algorithms.dpsgd import DPSGD
 from grapevine.gossip.algorithms.qg_dsgdm import QGDSGDm
-from grapevine.gossip.compression import PIECE
 from grapevine.gossip.outliers import CHANGES, CORRUPT, MULTIPLE, OUTLIER, Outliers
+from grapevine.wire.compression import PIECE
 from tests.gossip.lockstep import LockstepHost
 from tests.gossip.test_contract import WITH_ROUNDS, N, params, schedule_of, zero_gradient
 

@@ -15,7 +15,7 @@ from grapevine.gossip.algorithm import Algorithm, RoundGenerator, Update
 from grapevine.gossip.algorithms.al_dsgd import ALDSGD, NUM_GRAPHS
 from grapevine.gossip.algorithms.dpsgd import DPSGD
 from grapevine.gossip.effects import Answer, Exchange
-from grapevine.topology import RoundPlan
+from grapevine_topology import RoundPlan
 from tests.gossip.lockstep import LockstepHost
 from tests.gossip.test_contract import params, schedule_of, zero_gradient
 from tests.gossip.test_papers import LR, QUADRATICS, TARGETS, D, N, mixing_matrix, quadratic

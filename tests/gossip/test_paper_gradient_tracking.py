@@ -13,7 +13,7 @@ import torch
 
 from grapevine.gossip.algorithms.dpsgd import DPSGD
 from grapevine.gossip.algorithms.gradient_tracking import MAX_MISSED_ROUNDS, GradientTracking
-from grapevine.topology import VARYING, build_varying
+from grapevine_topology import VARYING, build_varying
 from tests.gossip.lockstep import LockstepHost
 from tests.gossip.test_contract import params, schedule_of, varying_gradient
 from tests.gossip.test_paper_qg_dsgdm import distances

@@ -13,7 +13,7 @@ from grapevine.gossip.algorithms import ALGORITHMS
 from grapevine.gossip.algorithms.dpsgd import DPSGD
 from grapevine.gossip.algorithms.matcha import Matcha
 from grapevine.gossip.algorithms.ring_all_reduce import RingAllReduce
-from grapevine.topology import Schedule, build_varying
+from grapevine_topology import Schedule, build_varying
 from tests.gossip.lockstep import LockstepHost
 from tests.gossip.test_contract import schedule_of, zero_gradient
 

@@ -8,7 +8,6 @@ import pytest
 import torch
 from torch import Tensor
 
-from grapevine import methods
 from grapevine.gossip.algorithm import (
     MAX_FLOAT32_INTEGER,
     PeerState,
@@ -22,6 +21,7 @@ from grapevine.gossip.algorithms.async_sgd import MAX_UNREPORTED, AsyncSGD
 from grapevine.gossip.algorithms.sync_sgd import SyncSGD
 from grapevine.gossip.effects import Accumulate, Accumulated, Both, Exchange, Gather, Inbox, Reply
 from grapevine.gossip.round import advance
+from grapevine.options import methods
 from tests.gossip.lockstep import PlainSGD
 from tests.gossip.test_contract import schedule_of
 

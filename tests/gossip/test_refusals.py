@@ -8,15 +8,15 @@ from pathlib import Path
 
 import pytest
 
-from grapevine.assembly import BAD_INPUT, make_schedule, make_wire
-from grapevine.config import CHOICE_OPTIONS, Config, choices, flag
+from grapevine.assembly.parts import BAD_INPUT, make_schedule, make_wire
 from grapevine.daemon.peer_parts import Parts, assemble
 from grapevine.gossip.algorithm import Algorithm, Delivery, RoundBroken
 from grapevine.gossip.algorithms import ALGORITHMS
-from grapevine.gossip.wire_dtype import KINDS
-from grapevine.methods import CHOICES, METHODS, HasParameterServer, LocalStepsOptions
+from grapevine.options.config import CHOICE_OPTIONS, Config, choices, flag
+from grapevine.options.methods import CHOICES, METHODS, HasParameterServer, LocalStepsOptions
 from grapevine.sim.simulator import Simulation
-from grapevine.topology import VARYING
+from grapevine.wire.wire_dtype import KINDS
+from grapevine_topology import VARYING
 from tests.daemon.rig import config
 
 RANDOM: dict[str, object] = {"topology": "random-regular", "degree": 2, "random_graph_every": 5}

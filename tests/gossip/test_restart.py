@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from grapevine.gossip.coordination import Closed, Coordination, Status
-from grapevine.gossip.members import SLOT_KEPT_SECONDS, Member, State
+from grapevine.members.records import SLOT_KEPT_SECONDS, Member, State
 from tests.gossip.test_coordination import Cluster, ring
 
 

@@ -10,10 +10,10 @@ import torch
 from torch import Tensor
 
 from grapevine.gossip.algorithm import PeerState, RoundBroken
-from grapevine.gossip.compression import wire_format
 from grapevine.gossip.effects import Answer, Effect, Exchange, GetView, Inbox, View
 from grapevine.gossip.ring import WHOLE_BYTES, Ring, sends_whole_vectors
-from grapevine.gossip.wire_dtype import WireDtype
+from grapevine.wire.compression import wire_format
+from grapevine.wire.wire_dtype import WireDtype
 from tests.gossip.lockstep import PlainSGD, deliver
 
 D = 13

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 
 import pytest
 
-from grapevine.gossip.members import Checkpoint, StartState, choose_start
+from grapevine.members.records import Checkpoint, StartState, choose_start
 
 
 @pytest.mark.parametrize(

@@ -12,9 +12,9 @@ import pytest
 import torch
 from torch import Tensor
 
-from grapevine import methods
 from grapevine.gossip.algorithm import RoundBroken
 from grapevine.gossip.algorithms.sync_sgd import SyncSGD
+from grapevine.options import methods
 from tests.gossip.lockstep import LockstepHost
 from tests.gossip.test_contract import params, schedule_of, zero_gradient
 from tests.gossip.test_papers import pick

@@ -1,4 +1,5 @@
-"""Tests that the members of a sum agree on its contributions (peer/gossip/views.py), while peers stop, restart and lose connections.
+"""Tests that the members of a sum agree on its contributions (peer/grapevine/gossip/views.py), while peers stop, restart and lose
+connections.
 
 If a member is lost during a sum, the others repeat the sum, or copy its result from a member that has finished it. In these tests, the
 state of a peer is not a model, but the list of all contributions that it contains. So a missing or repeated contribution is visible.
@@ -12,9 +13,9 @@ from dataclasses import dataclass, field
 import pytest
 
 from grapevine.gossip.effects import View
-from grapevine.gossip.members import State
 from grapevine.gossip.views import MINORITY_SECONDS, StateId, Views
-from grapevine.topology import RingSchedule, build
+from grapevine.members.records import State
+from grapevine_topology import RingSchedule, build
 from tests.gossip.test_coordination import Cluster
 
 Contribution = tuple[int, int]  # (process, number of the contribution)

@@ -23,11 +23,11 @@ from grapevine.gossip.algorithms.choco_sgd import ChocoSGD
 from grapevine.gossip.algorithms.dpsgd import DPSGD
 from grapevine.gossip.algorithms.matcha import Matcha
 from grapevine.gossip.algorithms.ring_all_reduce import RingAllReduce
-from grapevine.gossip.compression import PIECE, pieces, wire_format
 from grapevine.gossip.effects import Accumulate, Accumulated, Exchange, GetView, Inbox, View
 from grapevine.gossip.gossip_round import GossipAlgorithm
 from grapevine.gossip.round import advance
-from grapevine.gossip.wire_dtype import WireDtype
+from grapevine.wire.compression import PIECE, pieces, wire_format
+from grapevine.wire.wire_dtype import WireDtype
 from tests.gossip.lockstep import LockstepHost, PlainSGD, deliver
 from tests.gossip.test_contract import params, run_rounds, schedule_of, varying_gradient, zero_gradient
 from tests.gossip.test_papers import mixing_matrix, pick, quadratic

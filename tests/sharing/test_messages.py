@@ -6,7 +6,7 @@ from multiprocessing import Pipe
 
 import pytest
 
-from grapevine.loop import channel
+from grapevine.sharing import channel
 from grapevine.sharing.contribution import Contribution, Sum
 from grapevine.sharing.messages import Done, Gradient, Message, Origin, decode, encode
 

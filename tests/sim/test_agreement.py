@@ -12,13 +12,13 @@ import pytest
 import torch
 from torch import Tensor
 
-from grapevine.config import Config
 from grapevine.gossip.algorithm import Algorithm, RoundGenerator
 from grapevine.gossip.algorithms import ALGORITHMS
 from grapevine.gossip.algorithms.dpsgd import DPSGD
+from grapevine.options.config import Config
+from grapevine.report.figures import PeerSummary
 from grapevine.sim.simulator import Simulation
-from grapevine.statistics.figures import PeerSummary
-from grapevine.topology import RoundPlan
+from grapevine_topology import RoundPlan
 from tests.daemon.rig import PATIENT, Rig, config
 
 

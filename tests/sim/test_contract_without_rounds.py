@@ -13,11 +13,11 @@ import pytest
 import torch
 from torch import Tensor
 
-from grapevine.exit_codes import ExitCode
 from grapevine.gossip.algorithm import Algorithm
 from grapevine.gossip.algorithms import ALGORITHMS
 from grapevine.gossip.coordination import Status
 from grapevine.sim.simulator import Simulation
+from grapevine.system.exit_codes import ExitCode
 from tests.daemon.rig import TASK, config
 
 WITHOUT_ROUNDS = [kind for kind in ALGORITHMS.values() if not (kind.has_rounds or kind.shares_batches)]

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from grapevine.config import validated
+from grapevine.options.config import validated
 from grapevine.sim.simulate import simulate
 
 # The slow peer needs 1.25 rounds for a chunk. So it contributes to 80 % of the rounds, with one chunk of eight.

@@ -13,12 +13,12 @@ from typing import Any, cast
 import pytest
 import torch
 
-from grapevine.exit_codes import ExitCode
 from grapevine.gossip.algorithms import ALGORITHMS
 from grapevine.gossip.coordination import Status
 from grapevine.gossip.ring import RingAlgorithm
 from grapevine.sim.simulate import simulate
 from grapevine.sim.simulator import Simulation
+from grapevine.system.exit_codes import ExitCode
 from grapevine.training.stragglers import TraceEnded
 from tests.daemon.rig import TASK, config
 from tests.gossip import CLOSINGS

@@ -6,10 +6,10 @@ from collections import defaultdict
 
 import pytest
 
-from grapevine.config import Config
 from grapevine.gossip.algorithms import ALGORITHMS
 from grapevine.gossip.round import RoundReport
-from grapevine.methods import METHODS
+from grapevine.options.config import Config
+from grapevine.options.methods import METHODS
 from grapevine.sim.driver import SimPeer
 from grapevine.sim.simulator import Simulation
 from tests.daemon.rig import Rig, config

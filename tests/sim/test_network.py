@@ -1,4 +1,5 @@
-"""Tests when messages arrive in the simulated network. The times must agree with the formulas in the docstring of peer/sim/network.py."""
+"""Tests when messages arrive in the simulated network. The times must agree with the formulas in the docstring of
+peer/grapevine/sim/network.py."""
 
 from __future__ import annotations
 
@@ -7,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from grapevine.scenario import Network, Partition
+from grapevine.options.scenario import Network, Partition
 from grapevine.sim.network import KEEPALIVE_SECONDS, RECONNECT_SECONDS, NetworkModel
 
 

@@ -12,12 +12,12 @@ import torch
 from rich.console import Console
 from torch import Tensor
 
-from grapevine.assembly import make_model, make_optimizer, make_shares
-from grapevine.cluster import live
-from grapevine.exit_codes import ExitCode
-from grapevine.methods import AsyncSGDOptions
+from grapevine.assembly.parts import make_model, make_optimizer, make_shares
+from grapevine.options.methods import AsyncSGDOptions
 from grapevine.sim.simulate import simulate
 from grapevine.sim.simulator import Simulation
+from grapevine.system.exit_codes import ExitCode
+from grapevine.terminal import live
 from grapevine.training.chunk import LocalGradientWorker
 from grapevine.training.data import SampleStream
 from grapevine.training.task import load_task

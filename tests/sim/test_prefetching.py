@@ -26,7 +26,7 @@ from grapevine.training.data import Indices
 from grapevine.training.flat import FlatModel
 from grapevine.training.task import Task, build_model, load_task
 from tests.daemon.rig import config
-from tests.loop.test_gradient_process import run_in_new_process
+from tests.training.test_gradient_process import run_in_new_process
 
 DIM = 50_826
 

@@ -1,4 +1,4 @@
-"""Tests simulated peers that share their batches. They use the same protocol as real peers (peer/sharing)."""
+"""Tests simulated peers that share their batches. They use the same protocol as real peers (peer/grapevine/sharing)."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from grapevine.config import Config, validated
+from grapevine.options.config import Config, validated
 from grapevine.sim.simulate import simulate
 from grapevine.sim.simulator import Simulation
 from tests.daemon.test_shared_batch import shared, train_alone

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from grapevine.topology import MatchaSchedule, build, describe, draw_facts, draw_schedule
+from grapevine_topology import MatchaSchedule, build, describe, draw_facts, draw_schedule
 from tests.topology.test_matcha import graph_0
 
 

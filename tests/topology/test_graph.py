@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from grapevine.topology import RANDOM_TOPOLOGIES, TOPOLOGIES, Edge, Matching, Topology, TopologyError, build
+from grapevine_topology import RANDOM_TOPOLOGIES, TOPOLOGIES, Edge, Matching, Topology, TopologyError, build
 
 GRAPH_0 = [[(1, 5), (6, 7), (0, 4), (2, 3)], [(1, 7), (3, 6)], [(1, 0), (3, 7), (5, 6)], [(1, 2), (7, 0)], [(3, 1)]]
 

@@ -16,7 +16,7 @@ from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 from scipy.optimize import linprog
 
-from grapevine.topology import (
+from grapevine_topology import (
     TOPOLOGIES,
     FixedSchedule,
     MatchaSchedule,
@@ -30,9 +30,9 @@ from grapevine.topology import (
     solutions,
     solve,
 )
-from grapevine.topology.central_path import activation_probabilities
-from grapevine.topology.graph import Matrix, laplacian
-from grapevine.topology.matcha import MAX_PEERS, STEPS, compute, mixing_parameter
+from grapevine_topology.central_path import activation_probabilities
+from grapevine_topology.graph import Matrix, laplacian
+from grapevine_topology.matcha import MAX_PEERS, STEPS, compute, mixing_parameter
 from tests.topology.test_graph import GRAPH_0
 
 MATCHINGS_0 = tuple(tuple(sorted((min(e), max(e)) for e in m)) for m in GRAPH_0)

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from grapevine.topology import Matching, Topology, build, decompose, misra_gries
-from grapevine.topology.matching import _Coloring
+from grapevine_topology import Matching, Topology, build, decompose, misra_gries
+from grapevine_topology.matching import _Coloring
 
 
 def assert_valid_matchings(topology: Topology, matchings: tuple[Matching, ...]) -> None:

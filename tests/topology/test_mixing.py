@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from grapevine.topology import MixingMatrix, TopologyError, build, metropolis, metropolis_row
+from grapevine_topology import MixingMatrix, TopologyError, build, metropolis, metropolis_row
 
 
 @settings(max_examples=40, deadline=None)

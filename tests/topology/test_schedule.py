@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from grapevine.topology import (
+from grapevine_topology import (
     AlternatingSchedule,
     FixedSchedule,
     MatchaSchedule,
@@ -26,8 +26,8 @@ from grapevine.topology import (
     stable_seed,
     stable_uniform,
 )
-from grapevine.topology.graph import laplacian
-from grapevine.topology.varying import EquiDynSchedule
+from grapevine_topology.graph import laplacian
+from grapevine_topology.varying import EquiDynSchedule
 from tests.topology.test_matcha import graph_0
 
 SCHEDULES: list[Schedule] = [

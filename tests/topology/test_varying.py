@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 from numpy.typing import NDArray
 
-from grapevine.topology import RandomPairsSchedule, Schedule, TopologyError, build_varying
-from grapevine.topology.base_graph import base_graph
-from grapevine.topology.varying import EquiDynSchedule, PeriodicSchedule, basis_rho, pairs_of_shift
+from grapevine_topology import RandomPairsSchedule, Schedule, TopologyError, build_varying
+from grapevine_topology.base_graph import base_graph
+from grapevine_topology.varying import EquiDynSchedule, PeriodicSchedule, basis_rho, pairs_of_shift
 
 ALGORITHMS_PAGE = Path(__file__).parents[2] / "docs" / "reference" / "algorithms.md"
 Matrix = NDArray[np.float64]

@@ -1,4 +1,4 @@
-"""Tests that peer/training does not import asyncio, the transport, the daemon or the simulator."""
+"""Tests that peer/grapevine/training does not import asyncio, the transport, the daemon or the simulator."""
 
 from __future__ import annotations
 

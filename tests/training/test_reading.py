@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset, IterableDataset, TensorDataset
 
-from grapevine.config import validated
+from grapevine.options.config import validated
 from grapevine.sim.simulate import simulate
 from grapevine.training.chunk import LocalGradientWorker
 from grapevine.training.data import EveryNth, PartitionError, SampleStream, partition_dataset

@@ -11,7 +11,7 @@ from collections import deque
 from typing import Final, Protocol
 
 from grapevine.daemon.peer import Peer
-from grapevine.gossip.members import Member
+from grapevine.members.records import Member
 from grapevine.transport.base import Listener, Transport
 from grapevine.transport.client import PeerClient, PeerUnreachable
 from grapevine.transport.grpc import PeerService

@@ -8,7 +8,7 @@ import grpc
 import grpc.aio
 import numpy as np
 
-from grapevine.certificates import ANY_MEMBER
+from grapevine.security.certificates import ANY_MEMBER
 from grapevine.transport import grpc as grpc_transport
 from grapevine.transport.base import ExchangeKey, Identity
 from grapevine.transport.codec import encode_header

@@ -11,8 +11,8 @@ import torch
 from torch import Tensor
 
 from grapevine.gossip.coordination import Closed
-from grapevine.gossip.members import Member as Record
-from grapevine.keyring import Keyring
+from grapevine.members.records import Member as Record
+from grapevine.security.keyring import Keyring
 from grapevine.transport.base import ExchangeHandle, ExchangeKey, Identity, LossReason, Outcome, Transport
 from grapevine.transport.grpc import GrpcTransport
 from grapevine.wire import gossip_pb2 as wire

@@ -31,8 +31,8 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from grapevine.certificates import ANY_MEMBER, issue
-from grapevine.secret import VARIABLE, new_secret
+from grapevine.security.certificates import ANY_MEMBER, issue
+from grapevine.security.secret import VARIABLE, new_secret
 from grapevine.wire import gossip_pb2 as wire
 
 ADDRESSES = ("10.79.0.1", "10.79.0.2")

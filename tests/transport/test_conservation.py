@@ -1,6 +1,6 @@
 """Tests atomic exchanges. They must succeed at both peers or fail at both, although vectors are lost or damaged and connections break.
 
-peer/transport/exchange.py describes the protocol and its only exception.
+peer/grapevine/transport/exchange.py describes the protocol and its only exception.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ import grpc.aio
 import pytest
 import torch
 
-from grapevine.keyring import Keyring, new_keyring
+from grapevine.security.keyring import Keyring, new_keyring
 from grapevine.transport import grpc_channel as channel_settings
 from grapevine.transport.base import ExchangeKey
 from grapevine.transport.client import NotAdmitted, PeerClient, PeerUnreachable

@@ -44,7 +44,8 @@ def run_benchmark(*options: str) -> dict[str, Any]:
 
 def test_peers_continue_alone_and_connect_again_soon_after_a_silent_cut() -> None:
     """The cut lasts 8 s. After that, TCP can wait for another 8 s before it sends again, also in a gRPC channel with default options. Peers
-    must connect again within 2 s. The limit in this test is higher, for busy machines. peer/transport/README.md has measurements."""
+    must connect again within 2 s. The limit in this test is higher, for busy machines. peer/grapevine/transport/README.md has
+    measurements."""
     result = run_benchmark("--seconds", "8", "--no-reference")
     for noticed, again in zip(result["noticed_seconds"], result["again_seconds"], strict=True):
         assert noticed is not None

@@ -18,8 +18,8 @@ from grapevine.daemon.peer import BoundPorts, Peer
 from grapevine.gossip.algorithms import ALGORITHMS
 from grapevine.gossip.ring import RingAlgorithm
 from grapevine.gossip.round import RoundReport
+from grapevine.report.figures import PeerSummary
 from grapevine.sharing.planning import RETRY_COST
-from grapevine.statistics.figures import PeerSummary
 from grapevine.transport.message_stream import MessageStream, SlowNetwork, SlowStream
 from tests.transport.faulty import FaultyStream, FaultyWiring
 from tests.transport.memory import MemoryNetwork, MemoryStream, MemoryTransport

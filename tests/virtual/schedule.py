@@ -7,7 +7,7 @@ import random
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from grapevine.config import Config
+from grapevine.options.config import Config
 from tests.daemon.rig import config
 
 #: The algorithms that continue after the loss of any peer.

@@ -14,9 +14,9 @@ from pathlib import Path
 
 import pytest
 
-from grapevine.config import Config
 from grapevine.daemon.peer import BoundPorts, Peer
-from grapevine.gossip.members import Checkpoint, choose_start
+from grapevine.members.records import Checkpoint, choose_start
+from grapevine.options.config import Config
 from grapevine.state.checkpoints import files_of
 from grapevine.state.snapshot import read
 from tests.daemon.rig import config

@@ -12,11 +12,11 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Any
 
-from grapevine.assembly import make_policy, make_schedule
+from grapevine.assembly.parts import make_policy, make_schedule
 from grapevine.daemon.prometheus_metrics import PeerMetrics
 from grapevine.gossip.coordination import Coordination
-from grapevine.gossip.digest import Digest
-from grapevine.gossip.members import Member, State
+from grapevine.members.digest import Digest
+from grapevine.members.records import Member, State
 from grapevine.web.cluster_monitor import ClusterMonitor
 from grapevine.web.server import WebServer
 from tests.daemon.rig import config

@@ -16,7 +16,7 @@ import pytest
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 from grapevine.web.cluster_monitor import ClusterMonitor, PeerEnd
-from tests.cluster.test_up import DONE_WITHIN, assert_no_orphans, start_command, wait_for
+from tests.launch.test_up import DONE_WITHIN, assert_no_orphans, start_command, wait_for
 from tests.web.rig import RunningServer, make_monitor, member, receive_records, running_server
 
 CHROMIUM = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)

@@ -1,7 +1,7 @@
 """The source of the Grafana dashboards, written with Grafana's SDK.
 
 `make dashboards` writes the JSON files in docker/grafana/provisioning/dashboards. Change the dashboards here, not there. The tests in
-tests/monitoring check that the files are up to date, that every query returns data, and that every metric has a panel or an entry in
+tests/docker/monitoring check that the files are up to date, that every query returns data, and that every metric has a panel or an entry in
 WITHOUT_PANEL.
 """
 
@@ -19,7 +19,7 @@ from dashboards.one_peer import one_peer
 
 FOLDER = Path(__file__).parents[1] / "provisioning" / "dashboards"
 
-#: Metrics without a panel, with the reason. The figures of a peer (peer/statistics/figures.py) need no panel.
+#: Metrics without a panel, with the reason. The figures of a peer (peer/grapevine/report/figures.py) need no panel.
 WITHOUT_PANEL = {
     "grapevine_eval_metric": "Only tasks with their own metrics have it, and its unit differs.",
 }

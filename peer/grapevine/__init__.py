@@ -1,0 +1,33 @@
+"""Grapevine: peer-to-peer training for PyTorch, in which no machine waits for a slow one.
+
+`grapevine.join` connects a training loop of the user to a cluster (grapevine/script/own_loop.py). `grapevine.part` returns this machine's
+part of a batch that the loop makes itself (grapevine/script/batches.py).
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from grapevine.system import former_names
+from grapevine.system.version import __version__
+
+former_names.install("grapevine")
+
+__all__ = ["__version__", "join", "part"]
+
+if TYPE_CHECKING:
+    from grapevine.script.batches import take_part as part
+    from grapevine.script.own_loop import join as join
+
+
+def __getattr__(name: str) -> Any:
+    """Import `join` and `part` at their first use, because these imports load torch."""
+    if name == "join":
+        from grapevine.script.own_loop import join
+
+        return join
+    if name == "part":
+        from grapevine.script.batches import take_part
+
+        return take_part
+    raise AttributeError(f"module 'grapevine' has no attribute {name!r}")

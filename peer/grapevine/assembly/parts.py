@@ -1,0 +1,297 @@
+"""Build the parts of a run from its config: schedule, algorithm, optimizer, emulated devices and so on.
+
+Real and simulated peers call the same functions, so both refuse the same invalid options.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+from torch import Tensor
+from torch.utils.data import Dataset
+
+from grapevine.gossip.algorithm import MAX_FLOAT32_INTEGER, Algorithm, Optimizer, PeerState, ScheduleOptions
+from grapevine.gossip.algorithms import ALGORITHMS
+from grapevine.gossip.closing import Backups, ClosingPolicy, make_closing
+from grapevine.gossip.host import RoundSettings
+from grapevine.members.deadlines import PRESETS
+from grapevine.options.config import TIMING, Config, alike, flag, joined
+from grapevine.options.methods import AsyncSGDOptions, HasParameterServer, MixingOptions, RandomGraphs, SyncSGDOptions
+from grapevine.options.scenario import Scenario, load_scenario, spec_error
+from grapevine.system.exit_codes import ConfigError
+from grapevine.training.accumulator import Accumulator, InFlight, LocalSteps
+from grapevine.training.data import DataShare, EveryNth, PartitionError, SampleStream, partition_dataset
+from grapevine.training.flat import FlatModel
+from grapevine.training.optimizer import MasterOptimizer
+from grapevine.training.stragglers import Slowness, StragglerError, parse
+from grapevine.training.task import Task, TaskError, build_model
+from grapevine.wire.compression import WireFormat, wire_format
+from grapevine.wire.wire_dtype import WireDtype
+from grapevine_topology import TOPOLOGIES, VARYING, RandomGraphSchedule, Schedule, TopologyError, build, build_varying
+
+#: The errors that invalid options, topologies, tasks or data sets raise. The message of each is one sentence for the user.
+BAD_INPUT = (ConfigError, TopologyError, TaskError, PartitionError, StragglerError)
+
+
+def check_method(config: Config) -> None:
+    """Raise ConfigError if the algorithm does not converge with the other options, or if an option has no effect with it."""
+    for sentence in (*config.misplaced().values(), config.method.conflict(config), *_conflicts(config)):
+        if sentence is not None:
+            raise ConfigError(sentence)
+
+
+def _conflicts(config: Config) -> Iterator[str]:
+    kind, name, wire = ALGORITHMS[config.algorithm], config.algorithm, wire_dtype(config)
+    if kind.has_rounds and config.closing == "none":
+        yield f"--closing: none is for algorithms without rounds, and {name} has rounds; leave it out"
+    other = "leave it out, or choose an --algorithm with rounds, for instance dpsgd"
+    if not kind.has_rounds and config.closing != "none":
+        yield f"--closing: {name} has no rounds that {config.closing} could end; {other}"
+    if not kind.has_rounds and config.in_flight != "carry":
+        yield f"--in-flight: this option has no effect with {name}, which has no rounds; {other}"
+    if config.task == TIMING and name == "relay":
+        yield f"--task: {TIMING} has no model, and relay needs one; choose another --algorithm, for instance dpsgd"
+    if config.topology in VARYING and not kind.supports_varying_topology:
+        others = joined((other for other, kind in ALGORITHMS.items() if kind.supports_varying_topology), "or")
+        yield f"--topology: the edges of {config.topology} change from round to round, and {name} needs a fixed graph; use {others}"
+    if kind.shares_batches and config.topology in TOPOLOGIES and config.topology != "complete":
+        yield (
+            f"--topology: {name} connects all peers with each other, not on topology {config.topology}; leave it out, or choose another "
+            "--algorithm, for instance relay"
+        )
+    if wire.kind not in kind.wire_dtypes:
+        yield f"--wire-dtype: {name} does not converge with {wire}; use {joined(kind.wire_dtypes, 'or')}"
+    if config.method.redraws_graph:
+        if config.topology in VARYING:
+            yield f"--random-graph-every: the topology {config.topology} already changes in every round; leave one of the two out"
+        if wire.keeps_replicas:
+            yield f"--wire-dtype: {wire} needs fixed edges, but --random-graph-every changes them; use bf16 or fp16"
+    if _consensus_step(config) is not None and not wire.keeps_replicas:
+        yield f"--consensus-step: this option has no effect with --wire-dtype {wire}, only with int8 and top-k:R; leave it out"
+    if config.optimizer != "sgd" and kind.plain_sgd:
+        yield f"--optimizer: {name} has its own optimizer step and works only with sgd, not {config.optimizer}; leave it out"
+    samples = config.batch_size * config.local_steps
+    if samples > MAX_FLOAT32_INTEGER and (kind.sums_gradients or kind.has_parameter_server):
+        option = flag("local_steps" if config.local_steps > 1 else "batch_size")
+        yield f"{option}: with {name}, a peer can have at most {MAX_FLOAT32_INTEGER:,} samples in a round, not {samples:,}; lower it"
+
+
+def _consensus_step(config: Config) -> float | None:
+    return config.method.consensus_step if isinstance(config.method, MixingOptions) else None
+
+
+def make_schedule(config: Config) -> Schedule:
+    """Return the schedule: which peers exchange in which round. Raise TopologyError or ConfigError."""
+    check_method(config)
+    graph = config.options_of("topology")
+    varying: Schedule | None = None
+    if config.topology in VARYING:
+        varying = build_varying(config.topology, config.peers, seed=config.seed, k=graph.get("base_k"))
+        topology = varying.control_graph(0)
+    else:
+        topology = build(config.topology, config.peers, seed=config.seed, **graph)
+    if isinstance(config.method, RandomGraphs) and (every := config.method.random_graph_every):
+        varying = RandomGraphSchedule(topology.name, config.peers, every=every, seed=config.seed, **graph)
+    return ALGORITHMS[config.algorithm].make_schedule(ScheduleOptions(topology, config.seed, config.method, varying))
+
+
+def wire_dtype(config: Config) -> WireDtype:
+    """Return --wire-dtype, or else the default of the algorithm."""
+    return WireDtype.parse(config.wire_dtype or ALGORITHMS[config.algorithm].wire_dtypes[0])
+
+
+def make_wire(config: Config) -> WireFormat:
+    """Return the object that encodes vectors for the network. Raise ConfigError."""
+    try:
+        return wire_format(wire_dtype(config))
+    except ValueError as error:
+        raise ConfigError(f"--wire-dtype: {error}") from None
+
+
+def in_effect(config: Config) -> Config:
+    """Return the config as reports and web pages show it, with the --wire-dtype that the algorithm uses."""
+    return config.model_copy(update={"wire_dtype": str(wire_dtype(config))})
+
+
+def handshake_options(config: Config) -> dict[str, object]:
+    """Return the options that must be equal on all peers, with the values that are used. Two peers compare them when they connect."""
+    values = alike(in_effect(config))
+    if values.get("consensus_step") == wire_dtype(config).fraction:
+        values["consensus_step"] = None  # this default follows from wire_dtype, which is compared too
+    return values
+
+
+def steps_locally(config: Config) -> bool:
+    """Return whether a peer makes optimizer steps of its own in a round. The result is then a change of its model, not a gradient."""
+    return config.local_steps > 1 or ALGORITHMS[config.algorithm].steps_locally
+
+
+def parameter_server_of(config: Config) -> int | None:
+    """Return the id of the parameter server, whose model is the result of the run. Return None if the algorithm has none."""
+    return config.method.head if isinstance(config.method, HasParameterServer) else None
+
+
+def max_rounds(config: Config, peer: int) -> int | None:
+    """Return the number of rounds after which a peer stops, None for no limit."""
+    kind = ALGORITHMS[config.algorithm]
+    only_server_counts = kind.has_parameter_server and not kind.has_rounds
+    return None if only_server_counts and peer != parameter_server_of(config) else config.max_rounds
+
+
+def planned_samples(config: Config) -> int | None:
+    """Return on how many samples the cluster will have trained at the end, for learning rate schedules. None: unknown."""
+    kind = ALGORITHMS[config.algorithm]
+    if config.max_samples is not None or config.max_rounds is None or not (kind.has_rounds or kind.shares_batches):
+        return config.max_samples
+    if kind.shares_batches:
+        return config.max_rounds * config.step_samples
+    return config.max_rounds * config.num_computing * config.batch_size * config.local_steps
+
+
+def make_round_settings(config: Config) -> RoundSettings:
+    drains = config.in_flight == "drain"
+    return RoundSettings(drains, config.round_timeout, config.start_timeout, PRESETS[config.preset])
+
+
+def make_policy(config: Config, peer: int) -> ClosingPolicy:
+    """Return a closing policy, the rule by which a peer ends a round. Each peer needs its own, because it may adapt to earlier rounds."""
+    method, own = config.method, config.options_of("closing")
+    if isinstance(method, SyncSGDOptions) and method.backup_workers:
+        return Backups(config.num_computing - method.backup_workers, peer == method.head)
+    return make_closing(config.closing, quorum=own.get("quorum", 0.5), seconds=own.get("round_deadline"))
+
+
+def make_scenario(config: Config) -> Scenario:
+    """Return the emulated speed of machines and network, and the emulated failures. Raise ConfigError."""
+    scenario = load_scenario(config.scenario, config.peers)
+    for spec in scenario.straggler:
+        try:
+            parse([spec], config.peers)
+        except StragglerError as error:
+            raise spec_error(config.scenario, spec, str(error)) from None
+    return scenario
+
+
+def make_real_scenario(config: Config) -> Scenario:
+    """Return the scenario of a run with real processes. Raise ConfigError if only the simulator can emulate it."""
+    scenario = make_scenario(config)
+    if (only := scenario.only_simulated) is not None:
+        raise ConfigError(f"--scenario: {config.scenario} has {only}, which only `grapevine simulate` can emulate")
+    return scenario
+
+
+def make_stragglers(config: Config, scenario: Scenario) -> list[Slowness]:
+    """Return the delays of each peer, according to the scenario and --straggler. Raise StragglerError."""
+    return parse((*scenario.straggler, *config.straggler), config.peers, config.seed)
+
+
+def nominal_chunk_seconds(config: Config, scenario: Scenario) -> float:
+    """Return how many seconds an emulated machine of normal speed needs for a chunk. 0: the run does not emulate this."""
+    return config.chunk_seconds or scenario.chunk_seconds or 0.0
+
+
+def make_algorithm(
+    config: Config, peer: int, params: Tensor, optimizer: Optimizer, num_elements: int | None = None
+) -> Algorithm:
+    """Return the object that runs the algorithm of one peer. Raise ConfigError if the options are invalid.
+
+    params [d]: the initial parameters, which are equal on all peers; the algorithm updates them in place. optimizer: applies gradients to
+    them. num_elements: the size of the simulated model if `params` is empty, as with the task `timing`."""
+    state = PeerState(
+        peer=peer,
+        num_peers=config.peers,
+        params=params,
+        optimizer=optimizer,
+        batch_size=config.step_samples,
+        weighting=config.weighting,
+        different_data=config.partition != "iid",
+        local_steps=config.local_steps,
+        wire=make_wire(config),
+        # The default is the fraction of the elements that the format sends. In tests with top-k:R, random vectors converge on all graphs
+        # for each gamma up to 2 R, and on some graphs they diverge from 3 R on. A greater gamma converges faster.
+        consensus_step=_consensus_step(config) or wire_dtype(config).fraction,
+        options=config.method,
+        num_elements=num_elements,
+    )
+    if isinstance(optimizer, MasterOptimizer):
+        state.num_params, state.learning_rate_factor = optimizer.num_params, optimizer.learning_rate_factor
+    return ALGORITHMS[config.algorithm](state)
+
+
+def make_shares(config: Config, task: Task, data: Dataset[Any]) -> list[DataShare]:
+    """Return the part of the training data of each peer. Raise PartitionError.
+
+    A parameter server never reads its part. If all peers share their batches and their data are alike, each gets the whole data set."""
+    if _has_common_order(config):
+        whole = partition_dataset(task, data, 1, config.partition, seed=config.seed)
+        if not isinstance(whole[0], EveryNth) and len(whole[0]) < config.peers:
+            raise PartitionError(
+                f"{len(whole[0])} samples cannot be divided among {config.peers} peers: use fewer peers."
+            )
+        return whole * config.peers
+    alpha = config.options_of("partition").get("alpha", 0.5)
+    shares = partition_dataset(task, data, config.num_computing, config.partition, alpha, config.seed)
+    if (idle := config.method.idle_peer) is not None:
+        shares.insert(idle, shares[0])
+    return shares
+
+
+def _has_common_order(config: Config) -> bool:
+    """Return whether a batch of the run has the same samples, no matter which peers compute it."""
+    return config.method.shares_batches and config.partition == "iid"
+
+
+def make_stream(config: Config, shares: Sequence[DataShare], peer: int) -> SampleStream:
+    """Return the order in which a peer uses its samples. shares: the training data of each peer."""
+    if _has_common_order(config):
+        return SampleStream(shares[peer], config.seed, 0, config.chunk_samples, stride=config.step_samples)
+    return SampleStream(shares[peer], config.seed, peer, config.chunk_samples)
+
+
+def make_accumulator(config: Config, start: Tensor, optimizer: Callable[[Tensor], Optimizer]) -> Accumulator:
+    """Return the object that adds up the gradients of a peer in a round. start [d]: the initial parameters. optimizer: returns a new
+    optimizer for a vector [d]. The peer needs it for several steps in a round."""
+    local = None
+    if steps_locally(config):
+        y = start.clone()
+        local = LocalSteps(
+            y,
+            optimizer(y),
+            steps=config.local_steps,
+            batch_chunks=config.chunks,
+            batch_size=config.batch_size,
+            weighting=config.weighting,
+            num_peers=config.num_computing,
+        )
+    return Accumulator(
+        start.numel(),
+        config.round_chunks,
+        InFlight(config.in_flight),
+        local,
+        never_stale=isinstance(config.method, SyncSGDOptions) and config.method.backup_workers > 0,
+        replaces_failed=not config.method.shares_batches,
+    )
+
+
+def make_optimizer(config: Config, task: Task, model: FlatModel, params: Tensor) -> MasterOptimizer:
+    """Return the optimizer of a peer. params [d]: the parameters, in the order of `model`. Raise TaskError, or ConfigError if the algorithm
+    does not work with this optimizer."""
+    made = MasterOptimizer(task, model.layout, params, config.optimizer, config.lr, planned_samples(config))
+    scales_gradients = isinstance(config.method, AsyncSGDOptions) and config.method.staleness_aware_lr
+    if scales_gradients and not made.scales_with_gradient:
+        which = config.optimizer if made.is_builtin else f"the optimizer of task {config.task}"
+        raise ConfigError(
+            f"--staleness-aware-lr: this option scales gradients, but the steps of {which} do not depend on their scale; "
+            "use sgd or momentum"
+        )
+    if ALGORITHMS[config.algorithm].plain_sgd and not made.is_plain_sgd:
+        raise ConfigError(
+            f"--task: {config.algorithm} needs plain SGD, not the optimizer of task {config.task}; remove the task's method optimizer()"
+        )
+    return made
+
+
+def make_model(config: Config, task: Task) -> FlatModel:
+    """Return a new model with the initial parameters, which are equal on all peers. Raise TaskError."""
+    return FlatModel(build_model(task, config.seed))

@@ -1,0 +1,350 @@
+"""Declare the commands of `grapevine`, and convert errors to one sentence and an exit code. A command imports its module only when it runs,
+so that `grapevine --help` does not load torch."""
+
+from __future__ import annotations
+
+import atexit
+import errno
+import gc
+import logging
+import os
+import signal
+import sys
+from contextlib import nullcontext, suppress
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from grapevine.cli import script
+from grapevine.cli.options import JOIN_OPTIONS, Certificates, JoinCommand, SecretFile, all_but, switch, with_options
+from grapevine.launch.addresses import check_address
+from grapevine.options.config import DAEMON_OPTIONS, Config
+from grapevine.security.keyring import Keyring, find_keyring, keyrings_for
+from grapevine.security.secret import create_secret, new_secret
+from grapevine.system.event_loop import Background, run_loop
+from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
+from grapevine.system.logs import as_json, configure_logs, event
+from grapevine.system.own_process import exit_at_once, print_notice
+from grapevine.system.version import __version__
+from grapevine.terminal.console import Reporter, lines_above, make_console
+from grapevine_topology import TopologyError
+
+app = typer.Typer(
+    name="grapevine",
+    help="Peer-to-peer training for PyTorch, in which no machine waits for a slow one.",
+    no_args_is_help=True,
+    add_completion=False,
+    pretty_exceptions_enable=False,
+)
+
+
+Task = Annotated[
+    str | None, typer.Option("--task", metavar="MODULE:CLASS", help="Task of the run; needed if it is not built in")
+]
+AnyPeer = Annotated[str, typer.Argument(metavar="HOST:PORT", help="Address of any peer of the run")]
+AsJson = Annotated[bool, switch("--json", "Print JSON")]
+console = make_console()
+log = logging.getLogger("grapevine.run")
+
+
+def main() -> None:
+    """Run the command that the user typed. An expected error ends it with one sentence on standard error and a documented exit code."""
+    if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:  # see grapevine/__main__.py
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+    # Without this, the garbage collector visits all objects of torch when the interpreter ends. That takes almost a second.
+    atexit.register(gc.freeze)
+    try:
+        _run()
+    except SystemExit as end:
+        if Background.busy:  # the interpreter would wait for the code of the task, which still runs
+            exit_at_once(end.code if isinstance(end.code, int) else 0)
+        raise
+
+
+def _run() -> None:
+    """Run the command, and raise SystemExit at its end. Only a bug raises another exception, whose traceback Python prints."""
+    try:
+        app()
+    except Fatal as fatal:
+        _fail(fatal.code, fatal.sentence)
+    except (ConfigError, TopologyError) as error:
+        _fail(ExitCode.CONFIG, str(error))
+    except KeyboardInterrupt:
+        sys.exit(ExitCode.INTERRUPTED)
+    except Exception as error:
+        if isinstance(error, OSError) and error.errno in (errno.EMFILE, errno.ENFILE):
+            _fail(ExitCode.CONFIG, "too many open files; raise the limit (ulimit -n), or run fewer peers")
+        if not as_json():
+            raise
+        log.critical(
+            "a bug in Grapevine", exc_info=True, extra=event("failed", code=int(ExitCode.BUG), exit=ExitCode.BUG.name)
+        )
+        sys.exit(ExitCode.BUG)
+
+
+def _fail(code: ExitCode, sentence: str) -> None:
+    if as_json():
+        log.error("%s", sentence, extra=event("failed", code=int(code), exit=code.name))
+    else:
+        print_notice(sentence)
+    sys.exit(code)
+
+
+def _version(wanted: bool) -> None:
+    if wanted:
+        console.print(f"grapevine {__version__}")
+        raise typer.Exit
+
+
+@app.callback()
+def _root(
+    version: Annotated[
+        bool, typer.Option("--version", metavar="", callback=_version, is_eager=True, help="Print the version")
+    ] = False,
+) -> None:
+    return None
+
+
+@app.command()
+@with_options(all_but("peer", "listen", "addresses", "page"))
+def up(
+    config: Config,
+    open_page: Annotated[bool, switch("--open", "Open the web page of peer 0 in the browser")] = False,
+    alone: Annotated[
+        bool,
+        switch("--alone", "Also train one machine alone, as fast as the fastest peer, and compare it with the cluster"),
+    ] = False,
+) -> None:
+    """Run a cluster of several peers on this machine, with a live view, until the target loss or a limit."""
+    if open_page and config.metrics_port < 0:
+        raise ConfigError("--open: with --metrics-port -1 there is no page; leave out --metrics-port, or set a port")
+    configure_logs(config.log_format, config.log_level, config.peer)
+    with Reporter(console).until_interrupted():
+        _run_cluster(config, open_page=open_page, alone=alone)
+
+
+def _run_cluster(config: Config, *, open_page: bool, alone: bool) -> None:
+    """Run the cluster of `grapevine up`, and print its results. Raise Interrupted or KeyboardInterrupt before training, and Fatal."""
+    from grapevine.launch.forkserver import started_early
+
+    is_live = console.is_interactive and config.log_format == "text"
+    with lines_above(console) if is_live and sys.stderr.isatty() else nullcontext(), started_early(config):
+        with console.status("loading torch ...") if is_live else nullcontext():
+            from grapevine.launch.process import check_open_files
+            from grapevine.launch.results import Results
+            from grapevine.launch.up import LocalRun
+            from grapevine.terminal.live import LiveView, ProgressView
+
+        check_open_files(0, config.peers)  # before the event loop, which also opens files
+        keyring = find_keyring(config.certificates, config.secret_file, os.environ)
+        view = (LiveView if is_live else ProgressView)(console, config)
+        with Results(config, view) as results:
+            report = run_loop(LocalRun(results, view, keyring=keyring, open_page=open_page, alone=alone).run())
+    view.show_summary(report)
+    results.announce()
+
+
+@app.command()
+@with_options(all_but(*DAEMON_OPTIONS))
+def simulate(
+    config: Config,
+    exact: Annotated[
+        bool,
+        switch(
+            "--exact",
+            "Compute each chunk of a batch separately, as real peers do; slower, but with exactly their results",
+        ),
+    ] = False,
+    parameters: Annotated[
+        int, typer.Option("--parameters", min=1, help="With --task timing: size of the model, in 32-bit numbers")
+    ] = 50_826,
+) -> None:
+    """Simulate a cluster in virtual time, in one process: hundreds of peers, or thousands with --task timing."""
+    from grapevine.cli.simulate import run_simulation
+
+    run_simulation(config, console, exact=exact, num_parameters=parameters)
+
+
+@app.command()
+@with_options([*all_but(*DAEMON_OPTIONS, "algorithm", "closing", "scenario", "report"), "log_format"])
+def compare(
+    config: Config,
+    scenario: Annotated[
+        list[str] | None,
+        typer.Option("--scenario", help="Name or TOML file of a scenario; may be repeated", show_default="none"),
+    ] = None,
+    algorithms: Annotated[
+        str, typer.Option("--algorithms", help="Names of algorithms, separated by commas")
+    ] = "shared-batch, ring-all-reduce, dpsgd",
+    closings: Annotated[
+        str, typer.Option("--closings", help="Names of closing policies, separated by commas")
+    ] = "barrier,first",
+    seeds: Annotated[
+        int, typer.Option("--seeds", min=1, help="Number of runs of each combination, with seeds from --seed on")
+    ] = 3,
+    simulated: Annotated[
+        bool, switch("--simulate", "Simulate the runs in virtual time instead of real processes")
+    ] = False,
+    resume: Annotated[bool, switch("--resume", "Continue a comparison: keep the finished runs in --out")] = False,
+    out: Annotated[Path, typer.Option("--out", help="Folder for the report")] = Path("comparison"),
+) -> None:
+    """Run every combination of scenario, algorithm and closing policy (the rule that ends a round), and write a report with plots."""
+    if config.log_format == "json":
+        configure_logs(config.log_format, config.log_level, config.peer)
+    if simulated:
+        from grapevine.launch.forkserver import start_early
+
+        start_early(config)
+    from grapevine.cli.compare import run_comparison
+
+    run_comparison(
+        config,
+        Reporter(console),
+        scenarios=list(dict.fromkeys(scenario or ["none"])),
+        algorithms=_names(algorithms),
+        closings=_names(closings),
+        seeds=seeds,
+        simulated=simulated,
+        resume=resume,
+        out=out,
+    )
+
+
+def _names(text: str) -> list[str]:
+    return list(dict.fromkeys(name.strip() for name in text.split(",") if name.strip()))
+
+
+@app.command()
+@with_options(all_but())
+def peer(config: Config) -> None:
+    """Run one peer of a cluster. Set the addresses of all peers with --address or in the config file."""
+    from grapevine.cli.standalone import run_standalone
+
+    run_standalone(config, console)
+
+
+app.command(context_settings={"allow_interspersed_args": False, "ignore_unknown_options": True})(script.run)
+
+
+@app.command(cls=JoinCommand)
+@with_options(JOIN_OPTIONS)
+def join(config: Config, address: AnyPeer, task: Task = None) -> None:
+    """Join a running cluster with a new machine, which takes the place of a missing peer."""
+    from grapevine.cli.join import join
+
+    join(address, config, console, task)
+
+
+@app.command()
+def invite(address: AnyPeer, secret_file: SecretFile = None, certificates: Certificates = None) -> None:
+    """Print the commands with which a new machine joins a running cluster, and the secret of the cluster."""
+    from grapevine.cli.join import invite
+
+    invite(address, find_keyring(certificates, secret_file, os.environ), console)
+
+
+@app.command()
+@with_options(["peers", "topology", "base_k", "degree", "probability", "radius", "budget", "seed"], algorithm="matcha")
+def plan(
+    config: Config,
+    as_json: AsJson = False,
+    rounds: Annotated[int, typer.Option("--rounds", min=1, help="Number of rounds to show")] = 24,
+) -> None:
+    """Print a topology, and which peers exchange in each round. MATCHA chooses these peers, unless the topology changes in every round."""
+    from grapevine.cli.plan import show_plan
+
+    show_plan(config, console, as_json=as_json, rounds=rounds)
+
+
+def _keyrings(address: str, secret_file: Path | None, certificates: Path | None) -> list[Keyring]:
+    """Return the secrets or certificates that the peer at this address may accept. Raise ConfigError."""
+    check_address(address)
+    return keyrings_for(address, find_keyring(certificates, secret_file, os.environ))
+
+
+@app.command()
+def status(
+    address: Annotated[str, typer.Argument(metavar="HOST:PORT", help="Address of the peer")],
+    as_json: AsJson = False,
+    timeout: Annotated[float, typer.Option("--timeout", min=0.1, help="Seconds to wait for the answer")] = 5.0,
+    secret_file: SecretFile = None,
+    certificates: Certificates = None,
+) -> None:
+    """Print the state of a running peer."""
+    keyrings = _keyrings(address, secret_file, certificates)
+    from grapevine.cli.status import show_status
+
+    run_loop(show_status(address, keyrings, console, as_json=as_json, timeout=timeout))
+
+
+@app.command()
+def top(
+    address: Annotated[str, typer.Argument(metavar="HOST:PORT", help="Address of any peer of the cluster")],
+    once: Annotated[bool, switch("--once", "Print the table once, and exit")] = False,
+    every: Annotated[float, typer.Option("--every", min=0.1, help="Seconds between two updates")] = 1.0,
+    timeout: Annotated[float, typer.Option("--timeout", min=0.1, help="Seconds to wait for an answer")] = 2.0,
+    secret_file: SecretFile = None,
+    certificates: Certificates = None,
+) -> None:
+    """Show a running cluster live, with one row per peer, until ctrl-C."""
+    keyrings = _keyrings(address, secret_file, certificates)
+    with suppress(KeyboardInterrupt):  # ctrl-C during the imports; later the event loop handles it
+        from grapevine.cli.top import show_top
+
+        run_loop(show_top(address, keyrings, console, once=once, every=every, timeout=timeout))
+
+
+@app.command()
+def secret(
+    path: Annotated[Path | None, typer.Argument(help="File to create, readable by this user only")] = None,
+) -> None:
+    """Create a secret for a cluster, and print it or write it to a file."""
+    if path is None:
+        print(new_secret())  # noqa: T201
+        return
+    try:
+        if not create_secret(path):
+            raise ConfigError(f"{path} exists already; a running cluster may need it, so choose another file")
+    except OSError as error:
+        raise ConfigError(f"can't create {path}: {error.strerror}") from None
+    console.print(
+        f"wrote {path}; copy it to every machine of the cluster, and start each peer with --secret-file FILE",
+        soft_wrap=True,
+    )
+
+
+@app.command()
+def export(
+    sources: Annotated[
+        list[str],
+        typer.Argument(
+            metavar="FOLDER... | HOST:PORT", help="Folders of --checkpoint, or the address of a running peer"
+        ),
+    ],
+    save: Annotated[Path, typer.Option("--save", help="File to write")] = Path("grapevine-model.safetensors"),
+    task: Task = None,
+    secret_file: SecretFile = None,
+    certificates: Certificates = None,
+) -> None:
+    """Save the mean model of a run, from its newest checkpoints or from its running peers."""
+    from grapevine.cli.export import export_checkpoints, export_running
+
+    folders = [Path(source) for source in sources]
+    if len(sources) > 1 or folders[0].is_dir() or ":" not in sources[0]:
+        export_checkpoints(folders, save, console, task)
+        return
+    keyrings = _keyrings(sources[0], secret_file, certificates)
+    run_loop(export_running(sources[0], keyrings, save, console, task))
+
+
+@app.command()
+def init(
+    path: Annotated[Path, typer.Argument(help="File to write")] = Path("grapevine.toml"),
+    force: Annotated[bool, switch("--force", "Overwrite the file")] = False,
+) -> None:
+    """Write a config file with all options, their defaults and comments."""
+    from grapevine.cli.template import write_template
+
+    write_template(path, force=force)
+    console.print(f"wrote {path}; run it with: grapevine up --config {path}")

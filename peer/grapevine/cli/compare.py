@@ -1,0 +1,159 @@
+"""`grapevine compare`: run all combinations, show their progress, print the results, and write the report."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import asdict
+from pathlib import Path
+from types import FrameType
+from typing import Any, NoReturn
+
+from rich.console import Group, RenderableType
+from rich.live import Live
+from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
+
+from grapevine.compare.cells import Cell, CellResult, matrix
+from grapevine.compare.report_page import write_comparison
+from grapevine.compare.run import check_cells, config_of, open_folder, run_cells
+from grapevine.compare.tables import failures, remarks, results_table, summarise, time_table
+from grapevine.compare.watch import CellWatch
+from grapevine.options.config import Config, choices
+from grapevine.system.exit_codes import ConfigError
+from grapevine.terminal.console import Reporter
+from grapevine.terminal.live import headline
+from grapevine.terminal.table import Screen
+from grapevine_topology.suggestion import suggest
+
+
+def run_comparison(
+    config: Config,
+    reporter: Reporter,
+    *,
+    scenarios: Sequence[str],
+    algorithms: Sequence[str],
+    closings: Sequence[str],
+    seeds: int,
+    simulated: bool,
+    resume: bool,
+    out: Path,
+) -> None:
+    """The arguments are the options of the command. Raise Fatal or ConfigError."""
+    for option, given, valid in (
+        ("algorithm", algorithms, choices("algorithm")),
+        ("closing", closings, choices("closing")),
+    ):
+        if not given:
+            raise ConfigError(f"--{option}s: name at least one: {', '.join(valid)}")
+        for name in given:
+            if name not in valid:
+                raise ConfigError(f"--{option}s: unknown {option} {name!r}; {suggest(name, valid)}")
+    if all(limit is None for limit in (config.target_loss, config.max_rounds, config.max_samples, config.max_seconds)):
+        raise ConfigError("the runs of a comparison need a limit: set --target-loss, --max-rounds or --max-seconds")
+    cells = matrix(scenarios, algorithms, closings, seeds)
+    check_cells(cells, config)
+    open_folder(out, config, simulated=simulated, resume=resume, scenarios=scenarios)
+    results = _run(cells, config, reporter, out, simulated=simulated)
+    if not reporter.as_json:
+        reporter.console.print(results_table(results))
+        for sentence in [*failures(results), *remarks(results, summarise(results))]:
+            reporter.console.print(sentence, style="yellow")
+        reporter.console.print("\nwhere the time goes", style="bold")
+        reporter.console.print(time_table(results))
+    write_comparison(out, results)
+    reporter.emit(
+        f"report: {out / 'report.html'}; the folder also has the plots, and the results as CSV and JSON",
+        "report",
+        path=str(out / "report.html"),
+    )
+
+
+@contextmanager
+def interruptible() -> Iterator[None]:
+    """A context in which SIGTERM raises KeyboardInterrupt, as Ctrl-C does. If it arrives in pydantic, which raises its own exception
+    instead, this is converted."""
+    received = False
+
+    def interrupt(sign: int, frame: FrameType | None) -> NoReturn:
+        nonlocal received
+        received = True
+        raise KeyboardInterrupt
+
+    before = {sign: signal.signal(sign, interrupt) for sign in (signal.SIGINT, signal.SIGTERM)}
+    try:
+        yield
+    except Exception:
+        if received:
+            raise KeyboardInterrupt from None
+        raise
+    finally:
+        for sign, handler in before.items():
+            signal.signal(sign, handler)
+
+
+def _run(cells: Sequence[Cell], config: Config, reporter: Reporter, out: Path, *, simulated: bool) -> list[CellResult]:
+    progress = _Progress(cells, config, reporter, simulated=simulated)
+    try:
+        with interruptible(), progress:
+            return run_cells(
+                cells, config, out, simulated=simulated, on_result=progress.add_result, on_log=progress.add_log_line
+            )
+    except KeyboardInterrupt:
+        kept = f"interrupted: {progress.finished} of {len(cells)} runs are kept in {out}; continue with --resume"
+        reporter.emit(kept, "interrupted", finished=progress.finished, cells=len(cells), path=str(out))
+        raise
+
+
+class _Progress:
+    """Prints a line for each finished run of a comparison. In a terminal, it also shows a progress bar and the peers of the current run."""
+
+    def __init__(self, cells: Sequence[Cell], config: Config, reporter: Reporter, *, simulated: bool) -> None:
+        self.finished = 0
+        self._config = config
+        self._reporter = reporter
+        self._cell: Cell | None = None
+        self._watch = CellWatch()
+        columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
+        self._bar = Progress(*columns, console=reporter.console)
+        self._task = self._bar.add_task("virtual time" if simulated else "real processes", total=len(cells))
+        self._shown = ExitStack()
+        self._terminal = reporter.console.is_interactive and not reporter.as_json
+        self._real = not simulated
+
+    def __enter__(self) -> _Progress:
+        if self._terminal:
+            live = Live(
+                get_renderable=self._render, console=self._reporter.console, refresh_per_second=4, transient=True
+            )
+            self._shown.enter_context(live)
+            if self._real:
+                self._shown.enter_context(self._watch)
+        return self
+
+    def __exit__(self, *exc: object) -> None:
+        self._shown.close()
+
+    def add_log_line(self, cell: Cell, entry: Mapping[str, Any]) -> None:
+        """Update the view with a line from the log of the current run. cell: identifies this run."""
+        if cell != self._cell:
+            self._cell = cell
+            self._watch.reset()
+        self._watch.add_log_line(entry)
+
+    def add_result(self, result: CellResult) -> None:
+        self.finished += 1
+        self._bar.update(self._task, advance=1)
+        self._cell = None
+        self._watch.reset()
+        cell, seconds, error = result.cell, result.report["seconds_to_target"], result.report["error"]
+        reached = error or (f"{seconds:.1f} s" if seconds is not None else "target not reached")
+        line = f"{cell.scenario:14s} {cell.label:26s} seed {cell.seed}  {reached}"
+        self._reporter.emit(line, "cell", **asdict(cell), seconds_to_target=seconds, error=error)
+
+    def _render(self) -> RenderableType:
+        cell = self._cell
+        if cell is None:
+            return self._bar
+        header = headline(config_of(cell, self._config), self._watch.curve)
+        return Group(self._bar, Screen(header, self._watch.rows, spare=2) if self._watch.rows else header)

@@ -1,0 +1,153 @@
+"""`grapevine export`: save the mean model of a run, from its checkpoints or from running peers."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from contextlib import closing
+from pathlib import Path
+
+from rich.console import Console
+
+from grapevine.cli.options import check_allowed
+from grapevine.members.records import Checkpoint, choose_start
+from grapevine.options.config import validated
+from grapevine.report.model_file import ModelFile, NotSaved
+from grapevine.security.keyring import Keyring
+from grapevine.state.checkpoints import CheckpointFile, files_of
+from grapevine.state.snapshot import BadSnapshot, Snapshot, read, unpack
+from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
+from grapevine.system.output import OutputFile
+from grapevine.terminal.console import Reporter
+from grapevine.terminal.crawl import Crawl
+from grapevine.training.flat import FlatModel
+from grapevine.training.task import TaskError, build_model, load_task
+
+#: The largest training state (model, optimizer and so on) that is accepted from a running peer, in bytes.
+MAX_STATE_BYTES = 1 << 38
+#: `grapevine export` gives up when a running peer has sent no data for so many seconds. The limit is high, because a peer sends its state
+#: only at the end of its round.
+SILENCE_SECONDS = 600.0
+
+
+class Mean:
+    """Computes the mean of the models of several peers. Only the mean and one model are in memory at the same time. task: the name of a
+    task whose code the user allows to run here (--task).
+
+    If the peers share their batches, the result is the newest model, because the others belong to peers that rest or are late."""
+
+    def __init__(self, task: str | None) -> None:
+        self._allowed = task
+        self.peers: list[int] = []
+        self.first: Snapshot | None = None  # its model becomes the mean
+
+    def add(self, snapshot: Snapshot) -> None:
+        """Add the model of a peer. Raise ConfigError if its parameters differ in name or shape, or if the user has not allowed its task."""
+        self.peers.append(snapshot.peer)
+        if self.first is None:
+            check_allowed(snapshot.settings["task"], self._allowed)
+            self.first = snapshot
+        elif snapshot.fingerprint != self.first.fingerprint:
+            raise ConfigError(f"export: peers {self.first.peer} and {snapshot.peer} have different models")
+        elif _shares_batches(snapshot):
+            self.first = max(self.first, snapshot, key=lambda each: each.round)
+            self.peers = [self.first.peer]
+        else:
+            self.first.model.add_(snapshot.model - self.first.model, alpha=1 / len(self.peers))
+
+    def write(self, path: Path, reporter: Reporter) -> None:
+        first = self.first
+        assert first is not None
+        try:
+            task = load_task(first.settings["task"], check=False)
+            if FlatModel(build_model(task, first.settings["seed"])).layout.fingerprint() != first.fingerprint:
+                raise ConfigError(f"export: the model of task {first.settings['task']} has changed since this run")
+        except TaskError as error:
+            raise ConfigError(str(error)) from None
+        config = validated({name: first.settings[name] for name in ("run", "task", "algorithm", "peers", "seed")})
+        with closing(ModelFile(OutputFile("--save", path), config)) as file:
+            try:
+                file.save(task, first.model, first.integers, {"rounds": first.round, "samples": first.samples_clock})
+            except NotSaved as error:
+                raise Fatal(ExitCode.CONFIG, str(error)) from None
+        what = f"the mean of {len(self.peers)} of {config.peers} peers"
+        if _shares_batches(first):
+            what = f"the newest model, that of peer {first.peer}"
+        reporter.emit(f"round {first.round}: {what}", "exported", round=first.round, peers=len(self.peers))
+        reporter.model(path)
+
+
+def _shares_batches(snapshot: Snapshot) -> bool:
+    return validated({"algorithm": snapshot.settings["algorithm"]}).method.shares_batches
+
+
+async def export_running(
+    address: str, keyrings: Sequence[Keyring], path: Path, console: Console, task: str | None = None
+) -> None:
+    """Write the mean model of a running cluster to a file. address: the address of any peer of the cluster. Raise ConfigError and Fatal."""
+    crawl, mean, reporter = Crawl(address, keyrings, timeout=5.0), Mean(task), Reporter(console)
+    try:
+        await crawl.refresh()
+        answering = crawl.answering
+        servers = [status for status in answering if status.HasField("head") and status.head == status.peer]
+        for status in servers or answering:
+            mean.add(unpack(await crawl.client(status.peer).complete_snapshot(MAX_STATE_BYTES, SILENCE_SECONDS)))
+    except BadSnapshot as error:
+        raise Fatal(ExitCode.ABSENT, f"export: the state of a peer {error}") from None
+    finally:
+        await crawl.close()
+    mean.write(path, reporter)
+
+
+def export_checkpoints(folders: Sequence[Path], path: Path, console: Console, task: str | None = None) -> None:
+    """Write the mean of the models in the checkpoints of a run to a file. Raise ConfigError and Fatal.
+
+    It uses the newest round of which all peers have a checkpoint. If there is none, it leaves out the peers whose checkpoints are too
+    old. If the peers share their batches, it uses only the newest checkpoint."""
+    mean, reporter = Mean(task), Reporter(console)
+    checkpoints = _find(folders, reporter)
+    newest = max((file for files in checkpoints.values() for file in files), key=lambda file: file.samples_clock)
+    if _shares_batches(facts := _read(newest.path, values=False)):
+        checkpoints = {facts.peer: [newest]}
+    offers = {peer: [Checkpoint(*own[:2]) for own in found] for peer, found in checkpoints.items()}
+    start = choose_start(offers, common=True, parameter_server=None)
+    for peer in sorted(checkpoints):
+        file = next((own.path for own in reversed(checkpoints[peer]) if own.round == start.round), None)
+        if file is None:
+            reporter.emit(
+                f"peer {peer} has no checkpoint of round {start.round}, so the model is the mean of the others",
+                "checkpoint-missing",
+                member=peer,
+                round=start.round,
+            )
+            continue
+        mean.add(_read(file))
+    mean.write(path, reporter)
+
+
+def _read(file: Path, *, values: bool = True) -> Snapshot:
+    try:
+        return read(file, values=values)
+    except BadSnapshot as error:
+        raise Fatal(ExitCode.CONFIG, f"export: {file} {error}") from None
+
+
+def _find(folders: Sequence[Path], reporter: Reporter) -> dict[int, list[CheckpointFile]]:
+    """Return the checkpoints in the folders, by the id of their peer. Raise ConfigError if the folders have no valid checkpoint."""
+    found: dict[int, list[CheckpointFile]] = {}
+    damaged = 0
+    for own in sorted(path for folder in folders for path in folder.glob("peer-*")):
+        match = re.fullmatch(r"peer-(\d+)", own.name)  # folders with other names have checkpoints of earlier runs
+        for path in files_of(own.parent, int(match[1])) if match is not None else ():
+            try:
+                facts = read(path, values=False)
+            except BadSnapshot as error:
+                reporter.emit(f"{path} {error}; it is not used", "checkpoint-damaged", path=str(path))
+                damaged += 1
+                continue
+            found.setdefault(facts.peer, []).append(CheckpointFile(facts.round, facts.samples_clock, path))
+    if damaged and not found:
+        raise ConfigError(f"export: none of the {damaged} checkpoints in {folders[0]} can be used")
+    if not found:
+        raise ConfigError(f"export: there is no checkpoint in {folders[0]}; use the folder of --checkpoint")
+    return found

@@ -1,0 +1,98 @@
+"""`grapevine join` adds this machine to a running cluster, in the place (slot) of a missing peer. `grapevine invite` prints the
+instructions for this. The user must copy the secret of the cluster and the file with the task, because peers never send code to each
+other."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import signal
+import sys
+from getpass import getpass
+
+from rich.console import Console
+
+from grapevine.cli.options import check_allowed
+from grapevine.launch.addresses import check_address
+from grapevine.launch.start import Slot, SlotSearch, no_slot, request_invitation
+from grapevine.options.config import SCRIPT, Config
+from grapevine.security.keyring import Keyring, find_keyring, is_local, keyrings_for
+from grapevine.security.secret import VARIABLE
+from grapevine.system.event_loop import run_loop
+from grapevine.system.exit_codes import ExitCode, Fatal
+from grapevine.terminal.console import Reporter
+
+
+def join(address: str, own: Config, console: Console, task: str | None = None) -> None:
+    """Run a new peer of a running cluster on this machine. Raise Fatal or ConfigError.
+
+    address: the address of any peer of the cluster. own: the options that the user set for this machine. task: the name of a task whose
+    code the user allows to run here; built-in tasks need no permission."""
+    check_address(address)
+    chosen = find_keyring(own.certificates, own.secret_file, os.environ)
+    if chosen is None and not is_local(address) and sys.stdin.isatty():
+        chosen = find_keyring(None, None, {VARIABLE: getpass("Secret of the cluster (not shown): ")})
+    reporter = Reporter(console)
+
+    async def run(slot: Slot) -> None:
+        signal.signal(signal.SIGINT, signal.default_int_handler)  # so ctrl-C interrupts the imports
+        check_allowed(slot.config.task, task)
+        # Imported only now, because it loads torch; a wrong secret is reported before that.
+        from grapevine.cli.standalone import run_peer
+
+        _check_task(slot.config.task)
+        await run_peer(slot, reporter)
+
+    def on_taken(slot: int) -> None:
+        reporter.emit(f"another machine took slot {slot}; trying the next empty slot", "slot-taken", slot=slot)
+
+    with reporter.until_interrupted():
+        run_loop(SlotSearch([address], chosen, on_taken=on_taken).run(own.model_dump(exclude_unset=True), run))
+
+
+def invite(address: str, chosen: Keyring | None, console: Console) -> None:
+    """Print instructions for a new machine that joins the run of the peer at this address. chosen: the secret or the certificates that the
+    user chose, or None. Raise Fatal or ConfigError."""
+    check_address(address)
+    keyring, status, invitation = answer = run_loop(request_invitation(address, keyrings_for(address, chosen)))
+    if not invitation.empty_slots:
+        raise Fatal(ExitCode.REFUSED, no_slot(address, answer))
+    reachable = invitation.addresses[status.peer] or address
+    lines = [
+        f"{len(invitation.empty_slots)} of {status.num_peers} slots of run {status.run!r} are empty. To take one with a new machine:"
+    ]
+    is_script = status.task == SCRIPT
+    command = f"    grapevine {'run --join' if is_script else 'join'} {reachable}"
+    if ":" in status.task:
+        lines.append(f"- Copy {_file_of(status.task)} to the folder from which you start Grapevine there.")
+        command += f" --task {shlex.quote(status.task)}"
+    if keyring.certificates is not None:
+        lines += ["- Copy a folder with certificates there (--certificates).", "- Run this command:"]
+        lines.append(f"{command} --certificates FOLDER{' SCRIPT' if is_script else ''}")
+    elif is_script:
+        lines += ["- Write the secret of the cluster to a file there:", f"    {keyring.secrets[0]}"]
+        lines += ["- Run this command:", f"{command} --secret-file FILE SCRIPT"]
+    else:
+        lines += ["- Run this command:", command]
+        if not is_local(reachable):
+            lines += ["- Paste the secret of the cluster when the command asks for it:", f"    {keyring.secrets[0]}"]
+    for line in lines:
+        console.print(line, markup=False, highlight=False, soft_wrap=True)
+
+
+def _check_task(task: str) -> None:
+    """Raise Fatal if the task can't be loaded on this machine."""
+    from grapevine.training.task import TaskError, load_task
+
+    try:
+        load_task(task, check=False)
+    except TaskError as error:
+        copy = f"; copy {_file_of(task)} from another machine of the cluster to this folder" if ":" in task else ""
+        raise Fatal(
+            ExitCode.CONFIG, f"every machine needs the file with the task: {str(error).removesuffix('.')}{copy}"
+        ) from None
+
+
+def _file_of(task: str) -> str:
+    """Return the path of the file with a task, as in "examples/my_task.py" for examples.my_task:MyTask."""
+    return task.partition(":")[0].replace(".", "/") + ".py"

@@ -1,0 +1,255 @@
+"""Derive the options of the command line from the declarations in grapevine/options/config.py and grapevine/options/methods.py."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import os
+import re
+import shlex
+import types
+import typing
+from collections.abc import Callable, Collection, Mapping
+from pathlib import Path
+from typing import Annotated, Any, Literal
+
+import typer
+from rich.markup import escape
+from typer.core import TyperCommand
+
+from grapevine.options.config import (
+    CHOICE_OPTIONS,
+    MACHINE_OPTIONS,
+    OPTIONS,
+    REMOVED_OPTIONS,
+    TIMING,
+    Config,
+    choices,
+    declared,
+    flag,
+    joined,
+)
+from grapevine.options.methods import CHOICES
+from grapevine.options.sources import ENV_PREFIX, load
+from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
+from grapevine.system.logs import configure_logs
+
+#: The groups of options in the help, the reference and the config file: the first option of each group, and its title.
+GROUPS = {
+    "run": "Cluster",
+    "task": "Training",
+    "scenario": "Emulated devices and network",
+    "target_loss": "End and results",
+    "peer": "This machine",
+    "log_level": "Logs and traces",
+}
+#: The options that `--help` shows. `--help-all` shows every option.
+MAIN = frozenset(
+    (
+        *("peers", "algorithm", "topology", "closing"),
+        *("task", "batch_size", "lr", "optimizer", "partition"),
+        *("scenario", "target_loss", "max_rounds", "max_seconds", "report", "save", "checkpoint"),
+        *("peer", "listen", "addresses", "secret_file"),
+    )
+)
+#: Finds the part "(default: ...)" of an option's description. Options have it if their default depends on other options.
+DEFAULT = re.compile(r" \(default: ([^)]*)\)")
+#: The end of the description of an option that must be equal on all peers.
+ALIKE = " [alike]"
+#: A boolean option x has a second parameter, which turns it off. The name of this parameter has this prefix: no_x.
+NO = "no_"
+
+
+def switch(name: str, text: str) -> Any:
+    """Return an option without a value. text: its description."""
+    return typer.Option(name, metavar="", help=text)
+
+
+#: Options that several commands have.
+SecretFile = Annotated[Path | None, typer.Option("--secret-file", help="File with the secret of the cluster")]
+Certificates = Annotated[Path | None, typer.Option("--certificates", help="Folder with ca.crt, tls.crt and tls.key")]
+
+
+def _panels() -> dict[str, list[str]]:
+    """Return the names of the options in each group of the help and the documentation, by its title."""
+    title, panels = "", dict[str, list[str]]()
+    for name in Config.model_fields:
+        title = GROUPS.get(name, title)
+        panels.setdefault(title, []).append(name)
+    for choice in ("algorithm", "topology", "closing", "partition"):
+        names = [name for name, own in CHOICE_OPTIONS.items() if own.choice == choice]
+        panels[f"Options that depend on {flag(choice)}"] = names
+    return panels
+
+
+PANELS = _panels()
+
+
+def with_options(names: Collection[str], **always: object) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    """Return a decorator for the function `f(config, ...)` of a command. The command then accepts the options `names`, --config FILE and
+    --help-all, and `f` gets their values in `config`. always: values of options that the user can't set."""
+
+    def decorate(command: Callable[..., None]) -> Callable[..., None]:
+        own = [p for p in inspect.signature(command, eval_str=True).parameters.values() if p.name != "config"]
+        switches = [name for name in names if declared(name).annotation is bool]
+
+        @functools.wraps(command)
+        def run(**arguments: Any) -> None:
+            file: Path | None = arguments.pop("config", None)
+            arguments.pop("help_all")
+            given = {name: arguments.pop(name) for name in (*names, *REMOVED_OPTIONS)}
+            chosen = {name: value for name, value in given.items() if value is not None and value != []}
+            chosen |= {name: False for name in switches if arguments.pop(NO + name)}
+            chosen |= always
+            # Set the log format before the config file is read, so that errors in the file are also reported in this format.
+            _set_error_format({"log_format": os.environ.get(ENV_PREFIX + "LOG_FORMAT"), **chosen})
+            command(config=load(chosen, os.environ, file, _defaults_of, _set_error_format), **arguments)
+
+        parameters = [*own, *_common(), *(made for name in names for made in _parameters(name))]
+        run.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
+        run.__annotations__ = {p.name: p.annotation for p in parameters}
+        return run
+
+    return decorate
+
+
+def _defaults_of(task: str) -> Mapping[str, object]:
+    """Return the defaults that a task sets. Raise Fatal if the task can't be loaded."""
+    if task in (Config.model_fields["task"].default, TIMING):
+        return {}  # these tasks have the defaults of the config; this avoids the import of torch
+    from grapevine.training.task import TaskError, load_task
+
+    try:
+        return load_task(task, check=False).defaults
+    except TaskError as error:
+        raise Fatal(ExitCode.CONFIG, str(error)) from None
+
+
+def _set_error_format(given: Mapping[str, object]) -> None:
+    """From now on, report errors in the log format that the user chose. given: the options that the user set."""
+    if given.get("log_format") == "json":
+        configure_logs("json", "warning")
+
+
+def all_but(*names: str) -> list[str]:
+    return [name for name in OPTIONS if name not in names]
+
+
+#: The options of `grapevine join`. The new machine gets all other options from the cluster.
+JOIN_OPTIONS = [name for name in OPTIONS if name in MACHINE_OPTIONS - {"peer", "addresses", "min_peers", "resume"}]
+
+
+class JoinCommand(TyperCommand):
+    """The command `grapevine join`. If the user sets an option that must be the same on all machines, the error says why that is
+    impossible."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        of_run = {flag(name) for name in OPTIONS} - {option for parameter in self.params for option in parameter.opts}
+        for word in args:
+            if (option := word.partition("=")[0]) in of_run:
+                raise ConfigError(f"{option}: the cluster sets this option; leave it out")
+        return super().parse_args(ctx, args)
+
+
+def check_allowed(task: str, allowed: str | None) -> None:
+    """Raise ConfigError if a task is not built in, and the user has not allowed its code to run on this machine. allowed: the name of the
+    allowed task."""
+    if task != allowed and (":" in task or allowed is not None):
+        raise ConfigError(f"the run has the task {task}; if its code may run here, add --task {shlex.quote(task)}")
+
+
+def _common() -> list[inspect.Parameter]:
+    """Return the parameters of every command with options of the config: --config, --help-all, and the options that were removed."""
+    file = typer.Option(
+        "--config", "-c", help="Config file; `grapevine init` writes one with comments", show_default=False
+    )
+    more = typer.Option(
+        "--help-all", metavar="", is_eager=True, callback=_show_all, help="Show every option", show_default=False
+    )
+    removed: dict[str, Any] = dict.fromkeys(REMOVED_OPTIONS, str) | {"reflection": bool}
+    return [
+        _keyword("config", Annotated[Path | None, file]),
+        _keyword("help_all", Annotated[bool, more], default=False),
+        *(_keyword(name, Annotated[kind | None, typer.Option(hidden=True)]) for name, kind in removed.items()),
+    ]
+
+
+def _show_all(context: typer.Context, wanted: bool) -> None:
+    if wanted:
+        for parameter in context.command.params:
+            if not _changes_nothing(parameter.name or ""):
+                parameter.hidden = False  # type: ignore[attr-defined]
+        typer.echo(context.get_help())
+        raise typer.Exit
+
+
+def described(name: str) -> str:
+    """Return the description of an option, with its possible values. If only some algorithms or topologies have the option, it names
+    them."""
+    text = DEFAULT.sub("", declared(name).description or "").removesuffix(ALIKE)
+    names = choices(name)
+    if not all(choice in text for choice in names):
+        text += f": {', '.join(names)}"
+    if name in CHOICE_OPTIONS and len(CHOICES[CHOICE_OPTIONS[name].choice]) > 1:
+        text += f". For {joined(CHOICE_OPTIONS[name].fields)}"
+    return text
+
+
+def default_of(name: str) -> str:
+    """Return the default of an option as text, as in "0.7; 0.9 for diloco". Return "" if there is none."""
+    fields = CHOICE_OPTIONS[name].fields if name in CHOICE_OPTIONS else {"": declared(name)}
+    by_default: dict[str, list[str]] = {}
+    for value, field in fields.items():
+        if field.default is not None and field.default is not False and field.default != ():
+            by_default.setdefault(_text(field.default), []).append(value)
+    if stated := DEFAULT.search(declared(name).description or ""):
+        return stated[1]
+    if not by_default:
+        return ""
+    most_common, *others = sorted(by_default, key=lambda default: -len(by_default[default]))
+    return "; ".join([most_common, *(f"{default} for {joined(by_default[default])}" for default in others)])
+
+
+def _text(default: object) -> str:
+    return f"{default:g}" if isinstance(default, float) else str(default).lower()
+
+
+def _changes_nothing(name: str) -> bool:
+    """Return whether a parameter was removed, or sets a boolean option to the value that it has anyway. The help does not show it."""
+    if name.startswith(NO):
+        return declared(name.removeprefix(NO)).default is False
+    return name in REMOVED_OPTIONS or (name in OPTIONS and declared(name).default is True)
+
+
+def _parameters(name: str) -> list[inspect.Parameter]:
+    """Return the command-line parameters of a config option. There is one, or for a boolean option two: `--x` and `--no-x`."""
+    spelled, field, default = flag(name), declared(name), default_of(name)
+    text = described(name) + (f" [default: {default}]" if default else "")
+    shown: dict[str, Any] = {
+        "help": escape(text),  # rich would read text in brackets as a style
+        "rich_help_panel": next(title for title, members in PANELS.items() if name in members),
+        "show_default": False,
+    }
+    if field.annotation is not bool:
+        option = typer.Option(spelled, hidden=name not in MAIN, **shown)
+        return [_keyword(name, Annotated[_plain_type(field.annotation) | None, option])]
+    on = typer.Option(spelled, hidden=True, metavar="", **shown)
+    off = typer.Option(f"--no-{spelled.removeprefix('--')}", hidden=True, metavar="", **shown)
+    return [_keyword(name, Annotated[bool | None, on]), _keyword(NO + name, Annotated[bool, off], default=False)]
+
+
+def _keyword(name: str, annotation: Any, default: object = None) -> inspect.Parameter:
+    return inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=annotation)
+
+
+def _plain_type(annotation: Any) -> Any:
+    """Return the type that typer must parse for this type of a config option. A choice between names is parsed as text, so that the error
+    message of the config suggests a valid one."""
+    origin = typing.get_origin(annotation)
+    if origin is Literal:
+        return str
+    if origin is tuple:
+        return list[str]
+    if origin in (types.UnionType, typing.Union):
+        return _plain_type(next(arg for arg in typing.get_args(annotation) if arg is not type(None)))
+    return annotation

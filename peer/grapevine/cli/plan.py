@@ -1,0 +1,107 @@
+"""`grapevine plan`: print a topology and its schedule (which peers exchange in which round), as text or as JSON."""
+
+from __future__ import annotations
+
+import itertools
+import json
+from collections.abc import Callable
+
+from rich.console import Console
+from rich.table import Table
+from rich.text import Text
+
+from grapevine.options.config import CHOICE_OPTIONS, Config
+from grapevine.options.methods import MatchaOptions
+from grapevine.system.exit_codes import ConfigError
+from grapevine.terminal.console import ProgressLine
+from grapevine_topology import (
+    TOPOLOGIES,
+    VARYING,
+    MatchaSchedule,
+    build,
+    build_varying,
+    describe,
+    describe_varying,
+    draw_rounds,
+    draw_schedule,
+    reuse_solutions,
+)
+from grapevine_topology.matcha import STEPS, compute
+
+
+def show_plan(config: Config, console: Console, *, as_json: bool, rounds: int) -> None:
+    """Print the topology, and which peers exchange in the first rounds. Raise TopologyError if the topology is impossible, and ConfigError
+    if an option has no effect."""
+    for name, sentence in config.misplaced().items():
+        if CHOICE_OPTIONS[name].choice == "topology":
+            raise ConfigError(sentence)
+    if config.topology in VARYING:
+        _show_varying(config, console, as_json=as_json, rounds=rounds)
+        return
+    assert isinstance(config.method, MatchaOptions)
+    budget = config.method.budget
+    topology = build(config.topology, _peers(config), seed=config.seed, **config.options_of("topology"))
+    reuse_solutions({topology.digest(): compute(topology, budget, _progress())})
+    facts = describe(topology, budget)
+    if as_json:
+        print(json.dumps(facts))  # noqa: T201
+        return
+    rows = {
+        "topology": f"{topology.name}, {facts['num_peers']} peers, {facts['num_edges']} edges, max degree {topology.max_degree}",
+        "spectral gap": f"{facts['spectral_gap']:.6f}  of the Metropolis weights (D-PSGD)",
+        "budget": f"{budget:g}  on average {facts['expected_matchings_per_round']:.3f} of {len(facts['matchings'])} matchings per round",
+        "lambda2": f"{facts['lambda2']:.6f}  of the expected Laplacian",
+        "alpha": f"{facts['alpha']:.6f}  mixing parameter",
+        "rho": f"{facts['rho']:.6f}  contraction per round; smaller is faster",
+    }
+    _print(console, rows, draw_schedule(MatchaSchedule(topology, budget, config.seed), rounds=rounds))
+
+
+def _progress() -> Callable[[], None]:
+    """Return a function that counts the steps of a long computation, and prints their number to standard error."""
+    line, steps = ProgressLine(Console(stderr=True)), itertools.count(1)
+
+    def progress() -> None:
+        step = next(steps)
+        line.show(f"computing the weights of MATCHA: step {step} of about {max(step, STEPS)}")
+
+    return progress
+
+
+def _show_varying(config: Config, console: Console, *, as_json: bool, rounds: int) -> None:
+    """Print a topology whose graph changes in every round."""
+    schedule = build_varying(
+        config.topology, config.peers, seed=config.seed, k=config.options_of("topology").get("base_k")
+    )
+    facts = describe_varying(schedule, rounds if schedule.period is None else schedule.period)
+    if as_json:
+        print(json.dumps(facts))  # noqa: T201
+        return
+    rows = {
+        "topology": f"{config.topology}, {facts['num_peers']} peers, max degree {facts['max_degree_in_a_round']} in a round",
+        "links": f"{facts['num_edges']} edges in all rounds together, max degree {facts['max_degree']}",
+    }
+    if schedule.contraction is None:
+        rows["consensus"] = f"exact after {schedule.period} rounds; then the schedule repeats"
+    else:
+        rows["contraction"] = (
+            f"{schedule.contraction:.6f}  expected factor per round for the squared distance from the mean, in the worst case"
+        )
+    _print(console, rows, draw_rounds(facts))
+
+
+def _print(console: Console, rows: dict[str, str], drawing: str) -> None:
+    table = Table(box=None, show_header=False, padding=(0, 1))
+    table.add_column(style="dim")
+    table.add_column()
+    for name, value in rows.items():
+        table.add_row(name, value)
+    console.print(table)
+    console.print()
+    console.print(Text(drawing), soft_wrap=True)
+
+
+def _peers(config: Config) -> int | None:
+    """Return the number of peers. Return None if --topology is a file, which then determines the number of peers."""
+    named = config.topology in TOPOLOGIES
+    return config.peers if named or "peers" in config.model_fields_set else None

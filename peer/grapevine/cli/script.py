@@ -1,0 +1,138 @@
+"""`grapevine run`: its options, and their checks."""
+
+from __future__ import annotations
+
+import os
+import secrets
+from enum import Enum
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from grapevine.cli.options import Certificates, SecretFile, switch
+from grapevine.launch.addresses import check_address, check_page_ports, free_address
+from grapevine.launch.copies import launch
+from grapevine.launch.door import MIN_SHARED_SECONDS, SLOTS, ClusterRequest
+from grapevine.security.keyring import find_keyring
+from grapevine.system.event_loop import run_loop
+from grapevine.system.exit_codes import ConfigError
+
+PresetName = Enum("PresetName", {"local": "local", "lan": "lan", "wan": "wan"}, type=str)
+Preset = Annotated[
+    PresetName | None,
+    typer.Option(
+        "--preset",
+        help="Time-outs for links: local, lan, or wan for machines far apart (default: local on one machine, else lan)",
+    ),
+]
+Listen = Annotated[
+    str | None,
+    typer.Option(
+        "--listen",
+        metavar="HOST:PORT",
+        help="Only for the first machine, if a router or a container passes connections on to it: where they arrive on this machine",
+    ),
+]
+
+
+def run(
+    script: Annotated[str, typer.Argument(metavar="SCRIPT", help="A PyTorch script, unchanged")],
+    arguments: Annotated[list[str] | None, typer.Argument(metavar="ARGS...", help="Arguments of the script")] = None,
+    local: Annotated[int | None, typer.Option("--local", min=1, help="Number of processes on this machine")] = None,
+    join: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--join",
+            metavar="HOST:PORT",
+            help="Address of a machine of the cluster; may be repeated. The first machine begins the run",
+        ),
+    ] = None,
+    listen: Listen = None,
+    min_peers: Annotated[
+        int | None,
+        typer.Option(
+            "--min-peers",
+            min=1,
+            help="Training begins when so many peers are connected (default: the number of --local, or else 1)",
+        ),
+    ] = None,
+    module: Annotated[bool, switch("-m", "SCRIPT is a module, as in python -m")] = False,
+    log_dir: Annotated[
+        Path | None,
+        typer.Option("--log-dir", help="With --local, write what each process prints to a file in this folder"),
+    ] = None,
+    metrics_port: Annotated[
+        int,
+        typer.Option(
+            "--metrics-port",
+            min=-1,
+            max=65535,
+            help="Port of the web page and of /metrics. With --local, the first process has this port, and the others have the next ones. "
+            "0: any free port, -1: none",
+        ),
+    ] = 0,
+    preset: Preset = None,
+    whole_batches: Annotated[
+        bool,
+        switch(
+            "--whole-batches",
+            "Each machine computes whole batches instead of its part: the steps get better, not shorter",
+        ),
+    ] = False,
+    local_steps: Annotated[
+        int,
+        typer.Option(
+            "--local-steps",
+            min=1,
+            help="For slow links: each machine makes so many steps before it exchanges its model",
+        ),
+    ] = 1,
+    secret_file: SecretFile = None,
+    certificates: Certificates = None,
+) -> None:
+    """Run an unmodified PyTorch script, which trains its model together with the same script on other machines."""
+    if log_dir is not None and local is None:
+        raise ConfigError("--log-dir: this option needs --local; a single process prints to the terminal")
+    if listen is not None and not join:
+        raise ConfigError("--listen: this option needs --join, with the address that the other machines use")
+    request = ClusterRequest(
+        join or [free_address()],
+        num_loops=local or 1,
+        min_peers=min_peers or (local if local is not None and join is None else 1),
+        secret_file=None if secret_file is None else str(secret_file),
+        certificates=None if certificates is None else str(certificates),
+        metrics_port=metrics_port,
+        preset=None if preset is None else preset.value,
+        whole_batches=whole_batches,
+        local_steps=local_steps,
+        listen=listen,
+        seed=None if join else secrets.randbits(32),
+        short_seconds=0.0 if min_peers or local_steps > 1 else MIN_SHARED_SECONDS,
+    )
+    _check_cluster(request)
+    find_keyring(certificates, secret_file, os.environ)  # the daemon would report an error only at the first step
+    _check_script(script, is_module=module)
+    raise typer.Exit(run_loop(launch(request, [script, *(arguments or [])], is_module=module, log_dir=log_dir)))
+
+
+def _check_cluster(request: ClusterRequest) -> None:
+    if request.num_loops > SLOTS:
+        raise ConfigError(f"--local: a cluster has at most {SLOTS} machines, not {request.num_loops}")
+    for address in request.addresses:
+        check_address(address)
+    if request.listen is not None:
+        check_address(request.listen)
+    if (file := request.secret_file) is not None and not Path(file).is_file():
+        raise ConfigError(f"--secret-file: there is no file {file}; `grapevine secret {file}` creates one")
+    check_page_ports(request.metrics_port, request.num_loops)
+
+
+def _check_script(script: str, *, is_module: bool) -> None:
+    if script.startswith("-"):
+        raise ConfigError(f"there is no option {script}; write the options of the script after its name")
+    if not is_module and not Path(script).exists():
+        advice = "; write only the script and its arguments" if Path(script).name.startswith("python") else ""
+        raise ConfigError(f"there is no script {script}{advice}")
+    if not is_module and Path(script).is_dir():
+        raise ConfigError(f"{script} is a folder, not a script")

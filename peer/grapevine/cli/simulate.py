@@ -1,0 +1,64 @@
+"""`grapevine simulate`: simulate a run in virtual time, and print the summary."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from rich.console import Console
+
+from grapevine.launch.results import Results
+from grapevine.options.config import TIMING, Config
+from grapevine.sim.simulate import simulate
+from grapevine.sim.simulator import Simulation
+from grapevine.system.exit_codes import ExitCode, Fatal
+from grapevine.terminal.console import ProgressLine, Reporter, mention_default
+from grapevine.terminal.live import describe, summary
+
+#: With more peers that share their batches, a simulation takes minutes.
+MANY_PEERS = 100
+
+
+def run_simulation(config: Config, console: Console, *, exact: bool, num_parameters: int) -> None:
+    """Simulate a run, write its report, and print its summary. The arguments are the options of the command. Raise Fatal or ConfigError."""
+
+    def on_start() -> None:
+        mention_default(config)
+        console.print(describe(config) + ", simulated", style="dim", soft_wrap=True)
+        if config.method.shares_batches and config.peers > MANY_PEERS:
+            console.print("all peers are connected, so this simulation is slow; with --algorithm dpsgd it is fast")
+
+    line = ProgressLine(console)
+
+    def on_progress(simulation: Simulation) -> None:
+        if simulation.curve:
+            seen = simulation.curve[-1]
+            line.show(f"{seen.seconds:9.1f} virtual s  round {seen.rounds:6.0f}  loss {seen.loss:7.4f}")
+
+    with Results(config.model_copy(update={"save": Path("none")}), Reporter(console)) as results:
+        report = simulate(config, exact=exact, num_parameters=num_parameters, on_start=on_start, progress=on_progress)
+        results.write_report(report)
+    if config.task == TIMING:
+        console.print(_timing_summary(report))
+    else:
+        console.print(summary(report, config.target_loss))
+    simulated = report["simulation"]
+    console.print(
+        f"simulated {report['wall_seconds']:.1f} s in {simulated['seconds']:.1f} s ({simulated['events']:,} events)",
+        style="dim",
+    )
+    results.announce()
+    if report["error"] is not None:
+        raise Fatal(ExitCode(simulated["exit_code"]), report["error"])
+
+
+def _timing_summary(report: dict[str, Any]) -> str:
+    """Return the summary of a run with the task `timing`, which simulates only times and trains no model."""
+    wasted = f", {report['wasted_fraction']:.1%} of all gradients dropped" if report["wasted_fraction"] else ""
+    share = report["least_share"]
+    least = "" if share is None else f", least share {share:.0%} (peer {report['least_share_peer']})"
+    return (
+        f"{report['rounds']} rounds, {report['samples']:,} samples in {report['wall_seconds']:.2f} virtual s "
+        f"({report['samples'] / report['wall_seconds'] if report['wall_seconds'] else 0:,.0f} samples/s), "
+        f"idle {report['idle_fraction']:.0%}, {report['finished_fraction']:.0%} of all chunks finished{wasted}{least}"
+    )

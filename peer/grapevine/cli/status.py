@@ -1,0 +1,81 @@
+"""`grapevine status`: print the state of one running peer."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Sequence
+
+from google.protobuf.json_format import MessageToDict
+from rich.console import Console
+from rich.table import Table
+
+from grapevine.members.digest import ALONE_ROUNDS
+from grapevine.options.config import SCRIPT
+from grapevine.security.keyring import Keyring
+from grapevine.terminal.table import by_reason, format_bytes, shares_batches, what_trains
+from grapevine.transport.client import connect
+from grapevine.transport.records import state_name
+from grapevine.wire.gossip_pb2 import StatusReply
+
+
+async def show_status(
+    address: str, keyrings: Sequence[Keyring], console: Console, *, as_json: bool, timeout: float
+) -> None:
+    """Print the status of the peer at this address. Raise PeerUnreachable."""
+    client, reply = await connect(address, keyrings, timeout)
+    await client.close()
+    if as_json:
+        print(to_json(reply))  # noqa: T201
+        return
+    console.print(*tables(reply))
+
+
+def to_json(reply: StatusReply) -> str:
+    figures = MessageToDict(reply, preserving_proto_field_name=True, always_print_fields_with_no_presence=True)
+    return json.dumps(figures.pop("further") | figures, indent=2)
+
+
+def tables(reply: StatusReply) -> tuple[Table, Table]:
+    return _facts(reply), _neighbors(reply)
+
+
+def _facts(reply: StatusReply) -> Table:
+    table = Table(box=None, show_header=False, padding=(0, 1))
+    table.add_column(style="dim")
+    table.add_column()
+    shared = shares_batches(reply)
+    num_peers = len(reply.neighbors) + 1 if reply.task == SCRIPT else reply.num_peers
+    table.add_row("peer", f"{reply.peer} of {num_peers}, run {reply.run!r}, {state_name(reply.state)}")
+    how = "the peers share each batch" if shared else f"{reply.algorithm} on {reply.topology}"
+    model = "" if reply.task == SCRIPT else f", model {reply.fingerprint[:12]}"
+    table.add_row("training", f"{how}, {what_trains(reply)}{model}")
+    if reply.trainer and reply.task != SCRIPT:
+        table.add_row("trainer", f"in a separate {reply.trainer}")
+    reasons = "" if shared or reply.rounds_by_reason.keys() <= {"quota"} else by_reason(reply.rounds_by_reason)
+    table.add_row("step" if shared else "round", f"{reply.round}{reasons and f', closed: {reasons}'}")
+    redone = "" if shared else f", {reply.samples_redone:,} redone"
+    table.add_row("samples", f"{reply.samples:,} in updates{redone}, {reply.samples_nonfinite:,} non-finite")
+    if not math.isnan(reply.train_loss):
+        table.add_row("batch loss", f"{reply.train_loss:.4f}")
+    age = "" if shared else f"; gradient age at most {reply.max_staleness} updates"
+    table.add_row("idle", f"{reply.idle_fraction:.1%} of {reply.seconds:.1f} s{age}")
+    table.add_row("bytes", f"{format_bytes(reply.bytes_sent)} sent, {format_bytes(reply.bytes_received)} received")
+    if reply.rounds_alone >= ALONE_ROUNDS:
+        table.add_row(
+            "warning",
+            f"[red]all exchanges of the last {reply.rounds_alone} rounds were dropped; this peer trains alone",
+        )
+    if reply.metrics_port:
+        table.add_row("metrics", f"port {reply.metrics_port}: /metrics, and the web page at /")
+    return table
+
+
+def _neighbors(reply: StatusReply) -> Table:
+    columns = ["neighbour", "address", "state", "transport", "sent", "received"]
+    exchanges = [] if shares_batches(reply) else ["dropped exchanges"]
+    table = Table(*columns, *exchanges, box=None, padding=(0, 1), header_style="dim")
+    for j in reply.neighbors:
+        moved = format_bytes(j.bytes_sent), format_bytes(j.bytes_received)
+        table.add_row(str(j.peer), j.address, j.state, j.data_plane, *moved, *(str(j.missed) for _ in exchanges))
+    return table

@@ -1,0 +1,61 @@
+"""`grapevine init`: write a config file with all options and their descriptions."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import textwrap
+from pathlib import Path
+
+from grapevine.cli.options import ALIKE, PANELS, described
+from grapevine.options.config import CHOICE_OPTIONS, declared, is_alike
+from grapevine.options.methods import METHODS
+from grapevine.system.exit_codes import ConfigError
+
+#: Options for which a task or an algorithm may have other defaults. The template does not set them.
+VARIABLE_DEFAULTS = {
+    *("batch_size", "chunks", "lr", "optimizer", "listen"),
+    *itertools.chain(*(kind.shared_defaults({"backup_workers": 1}) for kind in METHODS.values())),
+}
+COLUMNS = 80
+
+FILE_HEADER = """\
+# Configuration of grapevine, for `grapevine up --config FILE` and `grapevine
+# peer --config FILE`. To set an option that begins with #, remove the #. These
+# options have no default, or a default that depends on the task or algorithm,
+# or exist only with some algorithms, topologies and so on. The command line and
+# GRAPEVINE_* variables have precedence over this file. Options with the mark
+# [alike] must be equal on all peers.
+"""
+
+
+def template() -> str:
+    lines = [FILE_HEADER]
+    for title, names in PANELS.items():
+        lines.append(f"# --- {title.lower()} ---\n")
+        for name in names:
+            default = declared(name).default
+            text = described(name) + (ALIKE if is_alike(name) else "")
+            lines += textwrap.wrap(text, COLUMNS, initial_indent="# ", subsequent_indent="# ", break_on_hyphens=False)
+            off = "# " if default is None or name in VARIABLE_DEFAULTS or name in CHOICE_OPTIONS else ""
+            lines.append(f"{off}{name} = {'...' if default is None else _toml(default)}\n")
+    return "\n".join(lines)
+
+
+def write_template(path: Path, *, force: bool) -> None:
+    """Write the config file. force: overwrite an existing file. Raise ConfigError if the file exists already or can't be written."""
+    try:
+        with path.open("w" if force else "x") as file:
+            file.write(template())
+    except FileExistsError:
+        raise ConfigError(f"{path} exists already; --force overwrites it") from None
+    except OSError as error:
+        raise ConfigError(f"{path}: {error.strerror}") from None
+
+
+def _toml(value: object) -> str:
+    if isinstance(value, tuple):
+        return "[" + ", ".join(map(json.dumps, value)) + "]"
+    if isinstance(value, bool | str):
+        return json.dumps(value)
+    return str(value)

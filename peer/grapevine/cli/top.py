@@ -1,0 +1,117 @@
+"""`grapevine top`: show the table of the peers of any running cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import signal
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+from rich.console import Console
+from rich.live import Live
+from rich.text import Text
+
+from grapevine.options.config import SCRIPT
+from grapevine.security.keyring import Keyring
+from grapevine.system.event_loop import Interrupted, add_signal_handler, unless_stopped
+from grapevine.terminal.crawl import Crawl
+from grapevine.terminal.table import RECENT, Screen, format_loss, on_topology, shares_batches, what_trains
+
+#: The command ends when no peer has answered for so many seconds.
+SILENT_SECONDS = 10.0
+#: The width of a table that is written to a file or a pipe.
+PLAIN_WIDTH = 140
+
+
+async def show_top(
+    address: str, keyrings: Sequence[Keyring], console: Console, *, once: bool, every: float, timeout: float
+) -> None:
+    """Show the table until ctrl-C, or until no peer answers any more. Raise PeerUnreachable if no peer answers at the start."""
+    stop = asyncio.Event()
+    for sign in (signal.SIGINT, signal.SIGTERM):
+        add_signal_handler(sign, stop.set)
+    crawl = Crawl(address, keyrings, timeout)
+    try:
+        with suppress(Interrupted):
+            await unless_stopped(stop, crawl.refresh())
+            if once:
+                # Rates of the last seconds need two statuses of each peer, but there is only one.
+                _print(crawl, console, span="since the start")
+                return
+            await unless_stopped(stop, _watch(crawl, console, every))
+            ended = f"no peer has answered for {SILENT_SECONDS:g} s: the run has ended, or the network is broken"
+            console.print(ended, soft_wrap=True)
+    finally:
+        await crawl.close()
+
+
+async def _watch(crawl: Crawl, console: Console, every: float) -> None:
+    """Show the table on the alternate screen of the terminal, and at the end on the normal one. A file or a pipe gets only the totals."""
+    if not console.is_interactive:
+        await _repeat(crawl, every, lambda: console.print(_totals(crawl), soft_wrap=True))
+        return
+    try:
+        with Live(console=console, screen=True, refresh_per_second=4) as live:
+            await _repeat(crawl, every, lambda: live.update(Screen(_header(crawl), crawl.rows.values()), refresh=True))
+    finally:
+        _print(crawl, console)
+
+
+async def _repeat(crawl: Crawl, every: float, show: Callable[[], None]) -> None:
+    """Call `show` after each request for the statuses, until no peer has answered for SILENT_SECONDS."""
+    answered_at = time.monotonic()
+    while time.monotonic() - answered_at < SILENT_SECONDS:
+        show()
+        await asyncio.sleep(every)
+        await crawl.refresh()
+        if crawl.answering:
+            answered_at = time.monotonic()
+
+
+def _print(crawl: Crawl, console: Console, span: str = RECENT) -> None:
+    """Print the current table with all peers."""
+    screen = Screen(_header(crawl), crawl.rows.values(), spare=None, span=span)
+    console.print(screen, width=None if console.is_terminal else PLAIN_WIDTH, crop=console.is_terminal)
+
+
+def _header(crawl: Crawl) -> Text:
+    """Return a line with the options of the run, and a line with its totals."""
+    first = crawl.first
+    run, algorithm, topology, what = map(printable, (first.run, first.algorithm, first.topology, what_trains(first)))
+    how = " share each batch" if shares_batches(first) else f", {algorithm} {on_topology(topology)}"
+    text = Text(f"run {run!r}: {_num_peers(crawl)} peers{how}, {what}\n", style="dim")
+    return text.append_text(_totals(crawl))
+
+
+def _totals(crawl: Crawl) -> Text:
+    """Return a line about the whole cluster: time, rounds, mean loss, samples per second, and how many peers answer."""
+    answering = crawl.answering
+    text = Text(style="not dim")
+    if answering:
+        rounds = [status.round for status in answering]
+        losses = [status.train_loss for status in answering if math.isfinite(status.train_loss)]
+        samples = sum(row.rates.samples for row in crawl.rows.values() if row.answers)
+        of_server = [
+            row.status.round for row in crawl.rows.values() if row.answers and row.is_parameter_server and row.status
+        ]
+        rounds = of_server or rounds  # only the rounds of the parameter server are steps of the model
+        between = str(rounds[0]) if len(set(rounds)) == 1 else f"{min(rounds)} to {max(rounds)}"
+        text.append(f"{max(status.seconds for status in answering):.1f} s  ", style="bold")
+        text.append(f"{'step' if shares_batches(crawl.first) else 'round'} {between}  ")
+        if losses:
+            text.append(f"batch loss {format_loss(sum(losses) / len(losses))}  ")
+        text.append(f"{samples:.0f} samples/s  ")
+    all_answer = len(answering) == _num_peers(crawl)
+    return text.append(f"{len(answering)} of {_num_peers(crawl)} peers answer", style="" if all_answer else "red")
+
+
+def _num_peers(crawl: Crawl) -> int:
+    """Return the planned number of peers. Any number of machines can join a run of scripts, so there it is the number of found ones."""
+    return len(crawl.rows) if crawl.first.task == SCRIPT else crawl.first.num_peers
+
+
+def printable(text: str) -> str:
+    """Return text from a peer without control characters, at most 64 characters."""
+    return "".join(c if c.isprintable() else "?" for c in text[:64])

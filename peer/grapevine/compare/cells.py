@@ -1,0 +1,76 @@
+"""The runs of a comparison, and the files with their results."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+from grapevine.gossip.algorithms import ALGORITHMS
+from grapevine.system.output import write_whole
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class Cell:
+    """Identifies one run of a comparison."""
+
+    scenario: str
+    algorithm: str
+    closing: str
+    seed: int
+
+    @property
+    def key(self) -> str:
+        """The name of the run in file names and messages. It is unique, even if scenario files in two folders have the same name."""
+        path = Path(self.scenario)
+        digest = hashlib.sha256(self.scenario.encode()).hexdigest()[:8]
+        name = path.stem if path.name == self.scenario and not path.suffix else f"{path.stem}-{digest}"
+        return f"{name}-{self.algorithm}-{self.closing}-{self.seed}"
+
+    @property
+    def label(self) -> str:
+        """The name of the method in tables and plots."""
+        return f"{self.algorithm} {self.closing}"
+
+
+@dataclass(frozen=True, slots=True)
+class CellResult:
+    """report: see docs/reference/report.md. theory: the speed that the run should have, see theory.py."""
+
+    cell: Cell
+    report: Mapping[str, Any]
+    theory: Mapping[str, Any]
+
+
+def matrix(scenarios: Iterable[str], algorithms: Sequence[str], closings: Sequence[str], seeds: int) -> list[Cell]:
+    """Return all runs in their order. All methods of a scenario and seed run one after the other, so a machine that becomes slower affects
+    them equally. Algorithms without common rounds have no closing policy."""
+    return [
+        Cell(scenario, algorithm, closing, seed)
+        for scenario in scenarios
+        for seed in range(seeds)
+        for algorithm in algorithms
+        for closing in (closings if ALGORITHMS[algorithm].has_rounds else ("none",))
+    ]
+
+
+def save(result: CellResult, folder: Path) -> None:
+    """Write the result of a run to the folder of the comparison. Raise OSError."""
+    path = folder / "cells" / f"{result.cell.key}.json"
+    path.parent.mkdir(parents=True, exist_ok=True)
+    content = {"cell": asdict(result.cell), "report": result.report, "theory": result.theory}
+    write_whole(path, path.with_suffix(".partial"), memoryview(json.dumps(content).encode()))
+
+
+def load(cell: Cell, folder: Path) -> CellResult | None:
+    """Return the result that an earlier, interrupted comparison has saved for this run. Return None if there is no valid file."""
+    path = folder / "cells" / f"{cell.key}.json"
+    try:
+        content = json.loads(path.read_text())
+        found = Cell(**content["cell"])
+        return CellResult(found, content["report"], content["theory"]) if found == cell else None
+    except (OSError, ValueError, KeyError, TypeError):
+        return None

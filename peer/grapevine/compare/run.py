@@ -1,0 +1,232 @@
+"""Carry out the runs of a comparison: one after the other as real processes, or several at the same time in virtual time."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import signal
+import subprocess
+import tempfile
+from collections.abc import Callable, Collection, Generator, Mapping, Sequence
+from concurrent.futures import ProcessPoolExecutor, as_completed
+from concurrent.futures.process import BrokenProcessPool
+from contextlib import closing
+from dataclasses import asdict
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from grapevine.assembly.parts import check_method, make_scenario, make_stragglers, make_wire
+from grapevine.compare.cells import Cell, CellResult, load, save
+from grapevine.compare.theory import theory
+from grapevine.gossip.algorithms import ALGORITHMS
+from grapevine.launch.forkserver import context
+from grapevine.options.config import Config, flag, validated
+from grapevine.options.scenario import files_of
+from grapevine.options.sources import ENV_ALIASES, ENV_PREFIX
+from grapevine.sim.simulate import simulate
+from grapevine.sim.simulator import CHUNK_SECONDS
+from grapevine.system import own_process
+from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
+
+#: Options that the comparison itself sets for each run, so it ignores the values of the user.
+_SET_HERE = {"report", "save", "peer", "listen", "addresses", "log_format"}
+#: Options that do not change the results. They may differ if a comparison is continued.
+_IRRELEVANT = {*_SET_HERE, "tracing"}
+
+
+def config_of(cell: Cell, base: Config) -> Config:
+    """Return the config of one run, without options that have no effect in it. base: the options of the user. Raise ConfigError."""
+    values = _values(cell, base)
+    misplaced = validated(values).misplaced()
+    return validated({name: value for name, value in values.items() if name not in misplaced})
+
+
+def check_cells(cells: Sequence[Cell], base: Config) -> None:
+    """Raise ConfigError if a run of the comparison has invalid options, or if an option has no effect in any run."""
+    for cell in cells:
+        config = config_of(cell, base)
+        check_method(config)
+        make_wire(config)
+    misplaced = [validated(_values(cell, base)).misplaced() for cell in cells]
+    for name, sentence in misplaced[0].items():
+        if all(name in others for others in misplaced):
+            raise ConfigError(sentence)
+
+
+def _values(cell: Cell, base: Config) -> dict[str, Any]:
+    given = base.model_dump(exclude_unset=True)
+    if ALGORITHMS[cell.algorithm].shares_batches:
+        given.pop("topology", None)
+    return {**given, **asdict(cell), "seed": base.seed + cell.seed, "report": None}
+
+
+def command_line(config: Config) -> list[str]:
+    """Return the options that the user set, as arguments of a command line."""
+    arguments: list[str] = []
+    for name, value in config.model_dump(exclude_unset=True).items():
+        if name in _SET_HERE or value is None:
+            continue
+        spelled = flag(name)
+        if isinstance(value, bool):
+            arguments.append(spelled if value else f"--no-{spelled.removeprefix('--')}")
+            continue
+        for entry in value if isinstance(value, tuple) else (value,):
+            arguments += [spelled, str(entry)]
+    return arguments
+
+
+def run_processes(config: Config, on_log: Callable[[Mapping[str, Any]], None] = lambda entry: None) -> dict[str, Any]:
+    """Run `grapevine up`, and return its report, which contains the error of a failed training. Raise Fatal if it fails before that.
+
+    on_log: called with each log entry of the run."""
+    with tempfile.TemporaryDirectory(prefix="grapevine-compare-") as folder:
+        report = Path(folder) / "report.json"
+        outputs = ["--log-format", "json", "--report", str(report), "--save", "none"]
+        command = own_process.command("grapevine", "up", *command_line(config), *outputs)
+        code, error = _run_command(command, on_log)
+        if code == ExitCode.INTERRUPTED:
+            raise KeyboardInterrupt
+        if not report.exists():
+            raise Fatal(ExitCode(code) if code in set(ExitCode) else ExitCode.BUG, error)
+        content: dict[str, Any] = json.loads(report.read_text())
+        return content
+
+
+def _run_command(command: Sequence[str], on_log: Callable[[Mapping[str, Any]], None]) -> tuple[int, str]:
+    """Run `grapevine up` with a log in JSON. Return the exit code, and the last error message from the log."""
+    last = "the run ended before training began"
+    # The run gets all options on its command line, and none from the environment.
+    env = {k: v for k, v in os.environ.items() if not k.startswith(ENV_PREFIX) and k not in ENV_ALIASES.values()}
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True, env=env) as process:
+        assert process.stderr is not None
+        try:
+            for line in process.stderr:
+                entry = _parse(line)
+                if entry is None:
+                    last = line.strip() or last
+                    continue
+                on_log(entry)
+                if entry["event"] == "failed":
+                    last = entry["message"]
+        except BaseException:
+            process.kill()  # its peers detect this, and stop
+            raise
+    return process.returncode, last
+
+
+def _parse(line: str) -> dict[str, Any] | None:
+    """Return the log entry in a line of standard error. Return None if the line is not from Grapevine."""
+    try:
+        entry = json.loads(line)
+    except ValueError:
+        return None
+    return entry if isinstance(entry, dict) and "event" in entry else None
+
+
+def run_cells(
+    cells: Sequence[Cell],
+    base: Config,
+    folder: Path,
+    *,
+    simulated: bool,
+    on_result: Callable[[CellResult], None],
+    on_log: Callable[[Cell, Mapping[str, Any]], None] = lambda cell, entry: None,
+) -> list[CellResult]:
+    """Carry out the runs whose results are not in the folder yet, and write each result to it at once. Return the results of all runs, in
+    the order of `cells`. Raise Fatal if a run fails before training.
+
+    on_result: called with each result, first with those that were already in the folder. on_log: called with each log entry of real
+    runs."""
+    results: dict[Cell, CellResult] = {}
+    for cell in cells:
+        if (kept := load(cell, folder)) is not None:
+            results[cell] = kept
+            on_result(kept)
+    missing = [cell for cell in cells if cell not in results]
+    # Real runs would slow each other down, so they run one after the other.
+    real = ((cell, run_processes(config_of(cell, base), partial(on_log, cell))) for cell in missing)
+    reports = _virtual(missing, base) if simulated else real
+    # If a signal interrupts this loop, the traceback still refers to the generator `reports`, so Python does not close it. Close it
+    # explicitly, which ends its processes.
+    with closing(reports):
+        for cell, report in reports:
+            expected = theory(config_of(cell, base), report, CHUNK_SECONDS if simulated else 0.0)
+            result = results[cell] = CellResult(cell, report, expected)
+            save(result, folder)
+            on_result(result)
+    return [results[cell] for cell in cells]
+
+
+def _virtual(cells: Sequence[Cell], base: Config) -> Generator[tuple[Cell, dict[str, Any]], None, None]:
+    """Simulate as many runs at the same time as there are processors, and yield their reports. Virtual time does not depend on the load."""
+    if not cells:
+        return
+    # The terminal sends Ctrl-C to all processes. Only this one handles it, and then ends the others.
+    ignore_interrupts = partial(signal.signal, signal.SIGINT, signal.SIG_IGN)
+    pool = ProcessPoolExecutor(min(os.cpu_count() or 1, len(cells)), context(base), initializer=ignore_interrupts)
+    try:
+        running = {pool.submit(simulate, config_of(cell, base)): cell for cell in cells}
+        for finished in as_completed(running):
+            yield running[finished], finished.result()
+    except BrokenProcessPool:
+        raise Fatal(
+            ExitCode.BUG, "the process of a simulation was killed, perhaps because the memory was full"
+        ) from None
+    finally:
+        for process in list(pool._processes.values()):  # otherwise unfinished simulations would continue for minutes
+            process.terminate()
+        if pool._result_queue is not None:  # otherwise the pool could wait forever for the rest of an incomplete report
+            pool._result_queue._writer.close()  # type: ignore[attr-defined]
+        pool.shutdown(cancel_futures=True)
+
+
+def _fingerprint(scenario: str, base: Config) -> str:
+    """Return a hash of the contents of all files that belong to a scenario. With it, `open_folder` detects that a scenario has changed."""
+    config = validated({**base.model_dump(), "scenario": scenario})
+    loaded = make_scenario(config)
+    traces = {slow.trace.file for slow in make_stragglers(config, loaded) if slow.trace is not None}
+    digest = hashlib.sha256()
+    for file in [*files_of(scenario, loaded), *map(Path, sorted(traces))]:
+        digest.update(file.read_bytes())
+    return digest.hexdigest()[:16]
+
+
+def open_folder(
+    folder: Path, base: Config, *, simulated: bool, resume: bool, scenarios: Collection[str] = ("none",)
+) -> None:
+    """Create the folder for the results of a comparison. Raise ConfigError if it already has results, except with `resume`, or if it can't
+    be written.
+
+    resume: continue an interrupted comparison, whose results are in the folder. The options and the files of the scenarios must be the same
+    as before; otherwise this raises ConfigError too."""
+    settings = {**base.model_dump(mode="json", exclude=_IRRELEVANT), "simulated": simulated}
+    files = {name: _fingerprint(name, base) for name in scenarios}
+    path = folder / "settings.json"
+    if any((folder / "cells").glob("*.json")):
+        if not resume:
+            raise ConfigError(
+                f"--out: {folder} already has finished runs; continue with --resume, or choose another folder"
+            )
+        try:
+            before = json.loads(path.read_text())
+        except (OSError, ValueError):
+            raise ConfigError(
+                f"--resume: can't read {path}, which has the options of the earlier runs; choose another --out"
+            ) from None
+        for name, value in settings.items():
+            if before.get(name) != value:
+                difference = f"the runs in {folder} have {flag(name)} {before.get(name)}, not {value}"
+                raise ConfigError(f"--resume: {difference}; use the same options or choose another --out")
+        for name, fingerprint in files.items():
+            if before.get("files", {}).get(name, fingerprint) != fingerprint:
+                raise ConfigError(
+                    f"--resume: scenario {name} has changed since the runs in {folder}; choose another --out"
+                )
+        files = {**before.get("files", {}), **files}
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        path.write_text(json.dumps({**settings, "files": files}, indent=1) + "\n")
+    except OSError as error:
+        raise ConfigError(f"--out: can't write to {folder}: {error.strerror}") from None

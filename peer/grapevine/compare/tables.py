@@ -1,0 +1,427 @@
+"""Compute the tables of a comparison: one row for each run, and one summary for each method, over its runs with different seeds."""
+
+from __future__ import annotations
+
+import csv
+import json
+import math
+import statistics
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from rich.table import Table
+from rich.text import Text
+
+from grapevine.compare.cells import CellResult
+from grapevine.gossip.algorithms import ALGORITHMS
+from grapevine.system.logs import plain
+
+REFERENCE = "barrier"
+#: Two times count as equal if one is less than this factor times the other.
+TIE = 1.05
+#: Algorithms in which a parameter server applies the gradient of each single peer at once. With them, a round is one such update, and so
+#: much less work than a round of other algorithms.
+COUNT_UPDATES = {name for name, kind in ALGORITHMS.items() if kind.has_parameter_server and not kind.has_rounds}
+_CELL = ("scenario", "algorithm", "closing", "seed")
+_OF_REPORT = (
+    "seconds_to_target",
+    "wall_seconds",
+    "rounds",
+    "samples",
+    "train_loss",
+    "test_accuracy",
+    "worst_peer_test_accuracy",
+    "consensus_distance",
+    "idle_fraction",
+    "finished_fraction",
+    "max_staleness",
+    "wasted_fraction",
+    "sample_skew",
+    "least_share",
+    "bytes_sent",
+    "error",
+)
+_OF_THEORY = ("ceiling_samples_per_second", "reached_samples_per_second", "share_of_ceiling", "expected_speed_up")
+COLUMNS = (*_CELL, "simulated", *_OF_REPORT, *_OF_THEORY)
+
+
+@dataclass(frozen=True, slots=True)
+class Summary:
+    """The results of one method in one scenario: the medians over its runs, which have different seeds. Unknown values are None.
+
+    Below, "barrier" means the same algorithm with the closing policy `barrier`, with which the method is compared.
+
+    - reached, failed: how many runs reached the target loss, and how many ended with an error.
+    - seconds, least, most: the median, shortest and longest time to the target. A run that missed the target counts as infinitely long;
+      infinity is None.
+    - speed_up: the median time of barrier / seconds. If barrier missed the target, the length of its runs is used instead. Then the value
+      is a lower bound, and at_least is True.
+    - rate: samples per second. rate_gain: rate / rate of barrier. expected_speed_up: the rate_gain that theory predicts (theory.py).
+    - samples_needed: samples until the target / samples until the target with barrier. It shows the cost of outdated gradients and skipped
+      work: speed_up = rate_gain / samples_needed. It is None if the method or barrier missed the target.
+    - computing_fraction, waiting_fraction, exchanging_fraction: the shares of the training time in which the peers compute gradients, wait,
+      and exchange data. Their sum is 1.
+    """
+
+    scenario: str
+    algorithm: str
+    closing: str
+    seeds: int
+    reached: int
+    failed: int
+    seconds: float | None
+    least: float | None
+    most: float | None
+    speed_up: float | None
+    at_least: bool
+    rate: float | None
+    rate_gain: float | None
+    expected_speed_up: float | None
+    test_accuracy: float | None
+    metrics: Mapping[str, float]
+    worst_peer_test_accuracy: float | None
+    idle_fraction: float | None
+    share_of_ceiling: float | None
+    ceiling: float | None
+    samples: float | None
+    samples_needed: float | None
+    computing_fraction: float | None
+    waiting_fraction: float | None
+    exchanging_fraction: float | None
+    bytes_sent: float | None
+    wasted_fraction: float | None
+    sample_skew: float | None
+    least_share: float | None
+
+    @property
+    def label(self) -> str:
+        return f"{self.algorithm} {self.closing}"
+
+
+def row(result: CellResult) -> dict[str, Any]:
+    """Return the row of a run in the table of all runs, by column. The last columns are metrics that the task defines."""
+    values = {**asdict(result.cell), "simulated": "simulation" in result.report}
+    values |= {name: result.report.get(name) for name in _OF_REPORT}
+    values |= {name: result.theory.get(name) for name in _OF_THEORY}
+    values |= {f"metric {name}": value for name, value in result.report.get("metrics", {}).items()}
+    return dict(plain(values))
+
+
+def write_csv(rows: Sequence[Mapping[str, Any]], path: Path) -> None:
+    """Write the table of all runs to a CSV file. Unknown values are empty."""
+    with path.open("w", newline="", encoding="utf-8", errors="replace") as file:
+        columns = dict.fromkeys([*COLUMNS, *(name for row in rows for name in row)])
+        writer = csv.DictWriter(file, list(columns), lineterminator="\n")
+        writer.writeheader()
+        writer.writerows(rows)
+
+
+def write_json(rows: Sequence[Mapping[str, Any]], summaries: Sequence[Summary], path: Path) -> None:
+    """Write the table of all runs, and the summaries of the methods, to a JSON file."""
+    content = {"schema": 1, "rows": list(rows), "summaries": [asdict(entry) for entry in summaries]}
+    path.write_text(json.dumps(content, indent=1, allow_nan=False) + "\n")
+
+
+def grouped(results: Iterable[CellResult]) -> dict[str, dict[tuple[str, str], list[CellResult]]]:
+    """Return the results grouped by scenario, and then by (algorithm, closing policy). The order of the first appearance is kept."""
+    groups: dict[str, dict[tuple[str, str], list[CellResult]]] = {}
+    for result in results:
+        methods = groups.setdefault(result.cell.scenario, {})
+        methods.setdefault((result.cell.algorithm, result.cell.closing), []).append(result)
+    return groups
+
+
+def summarise(results: Sequence[CellResult]) -> list[Summary]:
+    """Return a summary for each method in each scenario, in the order in which they first appear in `results`."""
+    return [
+        _summary(runs, methods.get((algorithm, REFERENCE), []))
+        for methods in grouped(results).values()
+        for (algorithm, _), runs in methods.items()
+    ]
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """The fastest methods of one scenario.
+
+    - seconds: the shortest median time to the target.
+    - winners: the methods that need at most TIE times this time, the fastest first. others: the number of the other methods.
+    - reference: the fastest method with the closing policy `barrier`, None if the comparison has none.
+    - factor: the time of the reference / seconds. If no method with `barrier` reached the target, the length of their shortest run is used
+      instead. Then factor is a lower bound, and at_least is True.
+    """
+
+    scenario: str
+    winners: tuple[str, ...]
+    others: int
+    seconds: float
+    reference: str | None
+    factor: float
+    at_least: bool
+
+
+def finding(scenario: str, methods: Mapping[tuple[str, str], Sequence[CellResult]]) -> Finding | None:
+    """Return the fastest methods of a scenario, None if no method reached the target. methods: an entry of `grouped`."""
+    medians = {method: median_seconds(runs) for method, runs in methods.items()}
+    soonest = min(medians.values())
+    if not math.isfinite(soonest):
+        return None
+    winners = [method for method in sorted(medians, key=medians.__getitem__) if medians[method] <= TIE * soonest]
+    references = {method: seconds for method, seconds in medians.items() if method[1] == REFERENCE}
+    at_least = bool(references) and not any(map(math.isfinite, references.values()))
+    if at_least:
+        references = {method: min(map(_duration, methods[method])) for method in references}
+    reference = min(references, key=references.__getitem__, default=None)
+    return Finding(
+        scenario=scenario,
+        winners=tuple(" ".join(method) for method in winners),
+        others=len(methods) - len(winners),
+        seconds=soonest,
+        reference=None if reference is None else " ".join(reference),
+        factor=1.0 if reference is None or not soonest else references[reference] / soonest,
+        at_least=at_least,
+    )
+
+
+def seconds_to_target(result: CellResult) -> float:
+    """Return how many seconds of training a run needed to reach the target loss. Return infinity if it missed the target."""
+    seconds = result.report.get("seconds_to_target")
+    return math.inf if seconds is None else float(seconds)
+
+
+def median_seconds(runs: Sequence[CellResult]) -> float:
+    """Return the median time to the target loss. A run that missed the target counts as infinitely long."""
+    return statistics.median(map(seconds_to_target, runs))
+
+
+def _duration(result: CellResult) -> float:
+    """Return how many seconds a run needed to reach the target loss. If the run missed the target, return how long it lasted."""
+    return min(seconds_to_target(result), result.report.get("wall_seconds") or 0.0)
+
+
+def median_run(runs: Sequence[CellResult]) -> CellResult:
+    """Return the run with the median time to the target, then by final loss; of two in the middle, the better one."""
+
+    def order(result: CellResult) -> tuple[float, float]:
+        loss = result.report.get("train_loss")
+        return seconds_to_target(result), math.inf if loss is None else float(loss)
+
+    return sorted(runs, key=order)[(len(runs) - 1) // 2]
+
+
+def _summary(runs: Sequence[CellResult], barrier: Sequence[CellResult]) -> Summary:
+    cell = runs[0].cell
+    times = [seconds_to_target(result) for result in runs]
+    speed_up, at_least = _speed_up(runs, barrier)
+    rate, barrier_rate = (_median(group, "reached_samples_per_second") for group in (runs, barrier))
+    return Summary(
+        scenario=cell.scenario,
+        algorithm=cell.algorithm,
+        closing=cell.closing,
+        seeds=len(runs),
+        reached=sum(map(math.isfinite, times)),
+        failed=sum(result.report.get("error") is not None for result in runs),
+        seconds=plain(statistics.median(times)),
+        least=plain(min(times)),
+        most=plain(max(times)),
+        speed_up=speed_up,
+        at_least=at_least,
+        rate=rate,
+        rate_gain=rate / barrier_rate if rate is not None and barrier_rate else None,
+        metrics=_metrics(runs),
+        ceiling=_median(runs, "ceiling_samples_per_second"),
+        samples_needed=_samples_needed(runs, barrier),
+        **_shares_of_time(runs),
+        **{name: _median(runs, name) for name in (*_OF_REPORT, *_OF_THEORY) if name in Summary.__dataclass_fields__},
+    )
+
+
+def _speed_up(runs: Sequence[CellResult], barrier: Sequence[CellResult]) -> tuple[float | None, bool]:
+    """Return `speed_up` and `at_least` of a `Summary`."""
+    if not barrier:
+        return None, False
+    mine, theirs = median_seconds(runs), median_seconds(barrier)
+    if not math.isfinite(mine) or mine <= 0:
+        return None, False
+    if math.isfinite(theirs):
+        return theirs / mine, False
+    bound = statistics.median(map(_duration, barrier)) / mine
+    return (bound, True) if bound > 1 else (None, False)
+
+
+def _samples_needed(runs: Sequence[CellResult], barrier: Sequence[CellResult]) -> float | None:
+    if not barrier or not all(math.isfinite(seconds_to_target(result)) for result in (*runs, *barrier)):
+        return None
+    mine, theirs = _median(runs, "samples"), _median(barrier, "samples")
+    return mine / theirs if mine and theirs else None
+
+
+def _shares_of_time(runs: Sequence[CellResult]) -> dict[str, float | None]:
+    """Return the shares of the training time in which the peers computed, waited and exchanged data, over all runs."""
+    peers = [peer for result in runs for peer in result.report.get("peers") or []]
+    computing, idle, exchanging = (
+        sum(peer.get(name) or 0.0 for peer in peers)
+        for name in ("seconds_computing", "seconds_idle", "seconds_exchanging")
+    )
+    names = ("computing_fraction", "waiting_fraction", "exchanging_fraction")
+    if not (total := computing + idle):
+        return dict.fromkeys(names)
+    exchanging = min(exchanging, idle)  # a trainer can compute during an exchange
+    return dict(zip(names, (computing / total, (idle - exchanging) / total, exchanging / total), strict=True))
+
+
+def _median(runs: Sequence[CellResult], name: str) -> float | None:
+    """Return the median of a column over these runs. Runs without a finite value are ignored."""
+    found = [result.theory.get(name, result.report.get(name)) for result in runs]
+    known = [float(value) for value in found if value is not None and math.isfinite(value)]
+    return statistics.median(known) if known else None
+
+
+def _metrics(runs: Sequence[CellResult]) -> dict[str, float]:
+    """Return, for each metric that the task defines, its median over these runs."""
+    found: dict[str, list[float]] = {}
+    for result in runs:
+        for name, value in result.report.get("metrics", {}).items():
+            found.setdefault(name, []).append(math.nan if value is None else value)
+    return {name: statistics.median(values) for name, values in found.items()}
+
+
+def seconds_text(seconds: float | None) -> str:
+    """Return the time until the target loss was reached, as text with a unit. seconds: None if the target was not reached."""
+    return "not reached" if seconds is None else f"{format_number(seconds)} s"
+
+
+def failures(results: Sequence[CellResult]) -> list[str]:
+    """Return a sentence for each run that failed."""
+    return [f"{result.cell.key}: failed: {error}" for result in results if (error := result.report.get("error"))]
+
+
+def remarks(results: Sequence[CellResult], summaries: Sequence[Summary]) -> list[str]:
+    """Return sentences for the user that explain values in the tables which could mislead."""
+    sentences = []
+    limits = {result.report["config"].get("max_rounds") for result in results} - {None}
+    updates = sorted({entry.algorithm for entry in summaries if entry.algorithm in COUNT_UPDATES})
+    if limits and updates and any(entry.algorithm not in COUNT_UPDATES for entry in summaries):
+        sentences.append(
+            f"--max-rounds {limits.pop()} is not the same amount of work for all algorithms. With {', '.join(updates)}, a round is one "
+            "gradient of one peer, with the others one gradient of each peer. Compare the loss over samples or over time."
+        )
+    sentences += [
+        f"{entry.label} in scenario {entry.scenario}: {entry.wasted_fraction:.1%} of all gradients were dropped. The data of a "
+        f"peer has {entry.least_share:.2f} to {entry.sample_skew:.2f} times the weight of an equal share."
+        for entry in summaries
+        if entry.wasted_fraction and entry.sample_skew is not None and entry.least_share is not None
+    ]
+    return sentences
+
+
+def format_number(value: float | None) -> str:
+    """Return a number as text, with about three significant digits and without an exponent; a dash if it is unknown."""
+    if value is None:
+        return "–"
+    return f"{value:,.0f}" if value >= 100 else f"{value:.1f}" if value >= 10 else f"{value:.2f}"
+
+
+def factor_text(factor: float | None, *, at_least: bool = False) -> str:
+    """Return a factor as text, as in "2.5×"; a dash if it is unknown."""
+    return "–" if factor is None else f"{'> ' if at_least else ''}{format_number(factor)}×"
+
+
+def _share_text(share: float | None, digits: int = 1) -> str:
+    return "–" if share is None else f"{share:.{digits}%}"
+
+
+def _spread_text(entry: Summary) -> str:
+    """Return the shortest and the longest time to the target, or how many runs reached it."""
+    if not entry.reached:
+        return f"0 of {entry.seeds} seeds"
+    if entry.reached < entry.seeds:
+        return f"{entry.reached} of {entry.seeds} seeds, from {format_number(entry.least)}"
+    return f"{format_number(entry.least)} – {format_number(entry.most)}" if entry.seeds > 1 else "one seed"
+
+
+class Entry(NamedTuple):
+    """What a table has in one cell. title: that of the column. note: a small text below it, and mark: its class, both only on the page."""
+
+    title: str
+    text: str
+    note: str = ""
+    mark: str = ""
+
+
+#: The styles of marked cells and of a column in the terminal.
+STYLES = {"missed": "yellow", "faster": "bold green", "min – max, s": "dim"}
+
+
+def results_line(entry: Summary, metrics: Iterable[str]) -> list[Entry]:
+    """Return the line of a method in the table with the results."""
+    missed, faster = entry.seconds is None, (entry.speed_up or 0) > TIE
+    worst, expected = entry.worst_peer_test_accuracy, entry.expected_speed_up
+    failed = f"{entry.failed} failed" if entry.failed else ""
+    speed_up = factor_text(entry.speed_up, at_least=entry.at_least)
+    return [
+        Entry("to target", seconds_text(entry.seconds), failed, "missed" if missed else ""),
+        Entry("min – max, s", _spread_text(entry)),
+        Entry("speed-up", speed_up, mark="faster" if faster else ""),
+        Entry("samples/s", format_number(entry.rate)),
+        Entry("vs. barrier", factor_text(entry.rate_gain), f"expected {factor_text(expected)}" if expected else ""),
+        Entry("accuracy", _share_text(entry.test_accuracy), "" if worst is None else f"worst {_share_text(worst)}"),
+        *(Entry(name, f"{entry.metrics[name]:.4g}" if name in entry.metrics else "–") for name in metrics),
+        Entry("idle", _share_text(entry.idle_fraction)),
+        Entry("of ceiling", _share_text(entry.share_of_ceiling)),
+    ]
+
+
+def time_line(entry: Summary) -> list[Entry]:
+    """Return the line of a method in the table that explains its speed."""
+    return [
+        Entry("samples/s", format_number(entry.rate)),
+        Entry("gain", factor_text(entry.rate_gain)),
+        Entry("theory", factor_text(entry.expected_speed_up)),
+        Entry("samples", factor_text(entry.samples_needed)),
+        Entry("compute", _share_text(entry.computing_fraction, 0)),
+        Entry("wait", _share_text(entry.waiting_fraction, 0)),
+        Entry("exchange", _share_text(entry.exchanging_fraction, 0)),
+    ]
+
+
+def metric_names(entries: Sequence[Summary]) -> list[str]:
+    """Return the names of all metrics that the tasks of these methods define."""
+    return list(dict.fromkeys(name for entry in entries for name in entry.metrics))
+
+
+def results_table(results: Sequence[CellResult]) -> Table:
+    """Return the table with the results of a comparison, for a terminal of 80 columns."""
+    entries = summarise(results)
+    left_out = {"samples/s", "vs. barrier", *(() if any(entry.seeds > 1 for entry in entries) else ("min – max, s",))}
+    lines = []
+    for entry in entries:
+        first, *others = results_line(entry, metric_names(entries))
+        text = "failed" if entry.failed == entry.seeds else first.text
+        lines.append([first._replace(text=text), *(each for each in others if each.title not in left_out)])
+    return _table(entries, lines)
+
+
+def time_table(results: Sequence[CellResult]) -> Table:
+    """Return a table for the terminal that explains the speed of each method."""
+    entries = summarise(results)
+    return _table(entries, list(map(time_line, entries)), has_ceiling=True)
+
+
+def _table(entries: Sequence[Summary], lines: Sequence[Sequence[Entry]], *, has_ceiling: bool = False) -> Table:
+    """Return a table with a line for each method. has_ceiling: whether it also has the ceiling of each scenario (theory.py)."""
+    table = Table(box=None, padding=(0, 1, 0, 0), header_style="dim")
+    table.add_column("", no_wrap=True)
+    for title, *_ in lines[0]:
+        table.add_column(title.removesuffix(", s").removeprefix("of "), justify="right", style=STYLES.get(title, ""))
+    before = None
+    for entry, line in zip(entries, lines, strict=True):
+        if entry.scenario != before:
+            table.add_row(Text(entry.scenario, style="bold"))
+            if has_ceiling:
+                table.add_row("  ceiling", format_number(entry.ceiling), style="dim")
+            before = entry.scenario
+        table.add_row(Text(f"  {entry.label}"), *(Text(each.text, style=STYLES.get(each.mark, "")) for each in line))
+    return table

@@ -1,0 +1,294 @@
+"""Keeps the links of a peer, and passes their events to the control protocol (`Coordination`), the log, the metrics and the web page.
+
+All methods run on the event loop and return at once."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from grapevine.daemon.peer_parts import Parts
+from grapevine.daemon.prometheus_metrics import PeerMetrics
+from grapevine.gossip.broadcast import BroadcastLinks, decode, encode
+from grapevine.gossip.coordination import MAY_END_ROUND, Closed, Coordination
+from grapevine.members.records import Member, NewRecord, State
+from grapevine.options.config import Config
+from grapevine.system.logs import event
+from grapevine.transport.base import ExchangeKey, LossReason, Transport
+from grapevine.web.cluster_monitor import ClusterMonitor
+from grapevine_topology import Schedule
+
+if TYPE_CHECKING:
+    from grapevine.daemon.spans import PeerSpans
+    from grapevine.daemon.stepping import Stepping
+
+log = logging.getLogger("grapevine.conversation")
+
+
+class RefusedLink(NamedTuple):
+    """A connection that one of the two peers has refused (`handshake.Refusal`), at a time of the event loop."""
+
+    field: str
+    sentence: str
+    time: float
+
+
+class Change(asyncio.Event):
+    """An event after which waiting tasks check their conditions again."""
+
+    async def next(self, seconds: float = math.inf) -> None:
+        """Wait until the event is set again, but at most so many seconds."""
+        self.clear()
+        timer = asyncio.get_running_loop().call_later(seconds, self.set) if seconds < math.inf else None
+        try:
+            await self.wait()
+        finally:
+            if timer is not None:
+                timer.cancel()
+
+
+class Neighbors:
+    """Chooses the peers to which this peer keeps links (`wanted`), and gives their addresses to the transport.
+
+    addresses: the first ones come from the user. Those in the records replace them, because a restarted peer may have another address."""
+
+    def __init__(self, peer: int, schedule: Schedule, transport: Transport, metrics: PeerMetrics) -> None:
+        self.wanted: set[int] = set()
+        self.addresses: dict[int, str] = {}
+        self._missing: set[int] = set()  # peers without a link at the last call of `bypass_lost_peers`
+        self._peer = peer
+        self._schedule = schedule
+        self._transport = transport
+        self._metrics = metrics
+
+    def add_addresses(self, addresses: Mapping[int, str]) -> None:
+        """Store new addresses, and connect to the wanted peers among them. Empty addresses are ignored."""
+        new = {slot: address for slot, address in addresses.items() if address and self.addresses.get(slot) != address}
+        self.addresses |= new
+        if moved := {slot: new[slot] for slot in self.wanted & new.keys()}:
+            self._transport.connect(moved)
+
+    def connect(self, round: int) -> None:
+        """Connect to the neighbours that this peer has in that round. The links to neighbours of earlier rounds stay open."""
+        self._add_wanted(self._schedule.links(round, self._peer))
+
+    def bypass_lost_peers(self) -> None:
+        """If the link to a peer is lost, connect to the neighbours of that peer, so that the graph of links stays connected.
+
+        Call this every second. A peer counts as lost if there was no link to it at two calls in a row. If one of its neighbours has no
+        known address, no process runs there. So the neighbours of that one are added too. This is only for algorithms that work on any
+        connected graph."""
+        missing = set(self.missing())
+        lost = missing & self._missing
+        self._missing = missing
+        while behind := {j for slot in lost for j in self._schedule.links(0, slot)} - self.wanted - {self._peer}:
+            self._add_wanted(behind)
+            lost = behind - self.addresses.keys()
+
+    def _add_wanted(self, peers: Iterable[int]) -> None:
+        new = set(peers) - self.wanted
+        if new:
+            self.wanted |= new
+            for peer in new:
+                self._metrics.neighbor(peer)
+            self._transport.connect({peer: self.addresses[peer] for peer in sorted(new) if peer in self.addresses})
+
+    def missing(self) -> list[int]:
+        """Return the peers to which there should be a link, but is none."""
+        return sorted(self.wanted - set(self._transport.linked()))
+
+
+class ControlLinks:
+    """The `Listener` of the transport.
+
+    state_changed: is set after a message, a new or lost link, a finished batch, or a request to stop.
+    refusals: the latest refused connection to each peer without a link.
+    broadcast_links, stepping: the protocol that receives the messages of `Transport.send`. An algorithm has at most one of them.
+    on_membership: called when peers have become reachable or unreachable, or propose other members for the next sum.
+    on_rival: called while another process uses the id of this peer. on_broadcast: called after each frame of the broadcast."""
+
+    def __init__(
+        self,
+        config: Config,
+        parts: Parts,
+        transport: Transport,
+        metrics: PeerMetrics,
+        monitor: ClusterMonitor,
+        spans: PeerSpans | None,
+        *,
+        on_membership: Callable[[], None],
+        on_rival: Callable[[], None],
+        on_broadcast: Callable[[], None],
+    ) -> None:
+        algorithm, loop = parts.algorithm, asyncio.get_running_loop()
+        self.peer = parts.identity.peer
+        self.transport = transport
+        self.spans = spans
+        self.state_changed = Change()
+        self.refusals: dict[int, RefusedLink] = {}
+        self.neighbors = Neighbors(self.peer, parts.schedule, transport, metrics)
+        self.broadcast_links: BroadcastLinks | None = None
+        if algorithm.broadcast is not None:
+            self.broadcast_links = BroadcastLinks(
+                algorithm.broadcast, lambda peer, frame: transport.send(peer, encode(frame)), loop.time, loop.call_at
+            )
+        self.stepping: Stepping | None = None
+        self.coordination = Coordination(
+            self.peer,
+            parts.schedule,
+            parts.closing,
+            transport,
+            payload_means_closed=algorithm.sends_after_close,
+            round_timeout=config.round_timeout,
+            idle=algorithm.idle_peers,
+            process=parts.identity.process,
+        )
+        self._required_role = algorithm.required_role
+        self._metrics = metrics
+        self._monitor = monitor
+        self._on_membership = on_membership
+        self._on_rival = on_rival
+        self._on_broadcast = on_broadcast
+        self._is_leaving = False
+        self._seen: set[int] = set()  # peers that had a link, or whose missing link was logged
+        self._now = loop.time
+
+    @property
+    def round(self) -> int:
+        return self.coordination.round
+
+    @round.setter
+    def round(self, round: int) -> None:
+        self.coordination.round = round
+
+    # the state of this peer
+
+    def announce(self, state: State, **changes: Any) -> None:
+        """Publish a new state of this peer. changes: new values of other fields in its record."""
+        self.coordination.announce(state, self._now(), **changes)
+        self._on_membership()
+        self.state_changed.set()
+
+    def announce_exit(self) -> None:
+        """Publish that this peer is about to exit. It closes its links itself, so their end is no longer logged as a failure."""
+        self.announce(State.DRAINING)
+        self._is_leaving = True
+
+    def claim_slot(self) -> None:
+        """Take over the id of this peer from another process. Call this only after that process has ended."""
+        self.coordination.claim_slot(self._now())
+        self.state_changed.set()
+
+    def report_loss(self, peer: int, reason: str, *, is_new_suspect: bool) -> None:
+        """Log a failed exchange if this peer has stopped waiting for the neighbour, or has never had a link to it."""
+        if is_new_suspect:
+            role = self._required_role(peer)
+            effect = f"can't continue without {role}" if role else f"continues without peer {peer}"
+            fields = event("neighbor-silent", neighbor=peer, round=self.round)
+            log.warning("peer %d %s, which does not respond", self.peer, effect, extra=fields)
+        elif reason == LossReason.LINK_DOWN and peer not in self._seen:
+            self._seen.add(peer)
+            log.warning("peer %d has no link to peer %d", self.peer, peer, extra=event("no-link", neighbor=peer))
+
+    # events of the transport (`Listener`)
+
+    def on_closed(self, peer: int, closed: Closed) -> None:
+        kind = self.coordination.receive_closed(peer, closed, time.monotonic())  # the clock of the rounds
+        self._metrics.closed_message(kind)
+        if kind in MAY_END_ROUND:
+            self.state_changed.set()
+
+    def on_members(self, peer: int, members: Sequence[Member]) -> None:
+        changes = self.coordination.receive_members(peer, members, self._now())
+        urgent = [change for change in changes if change.is_urgent]
+        for change in urgent:
+            self._log_change(peer, change)
+        if urgent:
+            self._on_membership()
+        self._monitor.changed(changes)
+        self.neighbors.add_addresses({after.slot: after.address for _, after in changes})
+        is_claimed = self.coordination.members.rival is not None
+        if is_claimed:
+            self._on_rival()
+        if changes or is_claimed:
+            self.state_changed.set()
+
+    def _log_change(self, sender: int, change: NewRecord) -> None:
+        before, after = change
+        slot = after.slot
+        if before is None or before.state is not after.state:
+            state = after.state.name.lower()
+            fields = event("member", member=slot, state=state, round=after.round)
+            log.info("peer %d: peer %d is %s, according to peer %d", self.peer, slot, state, sender, extra=fields)
+        if after.has_left and (before is None or not before.has_left):
+            self._monitor.left(slot)
+        elif (
+            after.state is State.TRAINING and after.incarnation and (before is None or before.state is not after.state)
+        ):
+            back = event("peer-back", origin=slot, round=self.round)
+            log.warning("peer %d: peer %d takes part again after a restart", self.peer, slot, extra=back)
+            self._monitor.restarted(slot)
+
+    def on_link_up(self, peer: int, process: int) -> None:
+        was_missing = peer in self._seen  # otherwise this is the first link to that peer
+        self._seen.add(peer)
+        self.refusals.pop(peer, None)
+        if self.coordination.link_up(peer, process, self._now()) and was_missing:
+            log.warning("peer %d has a link to peer %d again", self.peer, peer, extra=event("link-back", neighbor=peer))
+        if (protocol := self.stepping or self.broadcast_links) is not None:
+            protocol.link_up(peer)
+        self._on_membership()
+        self.state_changed.set()
+
+    def on_link_down(self, peer: int, reason: str) -> None:
+        if (protocol := self.stepping or self.broadcast_links) is not None:
+            protocol.link_down(peer)
+        if not self._is_leaving:
+            # If the peer has left or was silent before, the log already contains a message about it. So this one is less important.
+            level = logging.WARNING if self.coordination.link_down(peer, self._now()) else logging.INFO
+            lost = event("link-lost", neighbor=peer, reason=reason)
+            name = self._required_role(peer) or f"peer {peer}"
+            log.log(level, "peer %d lost its link to %s: %s", self.peer, name, reason, extra=lost)
+            if self.broadcast_links is not None and not self.broadcast_links.broadcast.links:
+                alone = "peer %d trains alone until it can reach a neighbour again"
+                log.log(level, alone, self.peer, extra=event("alone"))
+            self._on_membership()
+        self.state_changed.set()
+
+    def on_message(self, peer: int, data: bytes) -> str:
+        if self.stepping is not None:
+            return self.stepping.receive(peer, data)
+        if self.broadcast_links is None:
+            return "it sent an unexpected message"
+        fault = self.broadcast_links.receive(peer, decode(data))
+        self._on_broadcast()
+        return fault
+
+    def on_refused(self, peer: int | None, field: str, sentence: str) -> None:
+        self._metrics.refused(field)
+        self._monitor.refused(sentence)
+        if peer is not None:
+            before = self.refusals.get(peer)
+            if before is None or before.field != field:
+                refused = event("refused", neighbor=peer, reason=sentence)
+                log.warning("peer %d has no link to peer %d: %s", self.peer, peer, sentence, extra=refused)
+            self.refusals[peer] = RefusedLink(field, sentence, self._now())
+        self.state_changed.set()
+
+    def on_dropped(self, peer: int | None, reason: str) -> None:
+        self._metrics.dropped(reason)
+
+    def on_first_frame(self, peer: int, round: int) -> None:
+        kind = self.coordination.receive_payload(peer, round, time.monotonic())
+        if kind is not None:
+            self._metrics.closed_message(kind)
+        if kind is not None or peer in self.coordination.requests:
+            self.state_changed.set()
+
+    def on_trace(self, peer: int, key: ExchangeKey, traceparent: str) -> None:
+        if self.spans is not None:
+            self.spans.received(peer, key, traceparent)

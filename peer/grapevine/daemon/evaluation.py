@@ -1,0 +1,116 @@
+"""Evaluates the model of a peer on the test set at regular intervals, for the metrics of the peer (`--metrics-eval-every`).
+
+A separate thread evaluates a copy of the parameters, one batch at a time. So the event loop is not blocked, and at the end of the training
+the peer waits for one batch at most. If the task's code raises an exception in an evaluation, the peer logs the error and makes no more
+evaluations. Training continues.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+import time
+from collections.abc import Callable, Coroutine
+from typing import Any, Final
+
+from torch import Tensor
+
+from grapevine.options.config import Config
+from grapevine.training.evaluate import EvaluationResult, Evaluator
+from grapevine.training.task import Task
+
+log = logging.getLogger("grapevine.evaluation")
+
+#: The maximum fraction of one processor core that regular evaluations of a model use.
+SHARE_OF_A_CORE: Final = 0.1
+#: How long an evaluation waits for a copy of the parameters. After that, this evaluation is skipped.
+SNAPSHOT_SECONDS: Final = 30.0
+#: How long a peer waits at the end of the training until the evaluation has finished its batch.
+STOP_SECONDS: Final = 2.0
+
+
+class Evaluation:
+    """Evaluates the model of one peer while it trains. Without `--metrics-eval-every`, it does nothing.
+
+    snapshot: returns (number of finished rounds, copy [d] of the parameters). It runs on the event loop."""
+
+    def __init__(
+        self, task: Task | None, config: Config, snapshot: Callable[[], Coroutine[Any, Any, tuple[int, Tensor]]]
+    ) -> None:
+        self._task = task
+        self._config = config
+        self._every = config.metrics_eval_every
+        self._snapshot = snapshot
+        self._loop = asyncio.get_running_loop()
+        self._evaluator: Evaluator | None = None
+        self._stopping = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="evaluation", daemon=True)
+        self.seconds = (0.0, 0)  # total duration of the evaluations, and their number
+        self.newest: tuple[int, EvaluationResult] | None = None  # (number of finished rounds, result)
+
+    async def prepare(self) -> None:
+        """Create the model for the evaluations. Call this before the training starts.
+
+        The creation of a model seeds the global random generator of torch, which the trainer may use too."""
+        config = self._config
+        try:
+            if self._every and self._task is not None:
+                self._evaluator = await asyncio.to_thread(Evaluator, self._task, config.seed, config.eval_samples)
+        except Exception as error:
+            self._log_failure(error)
+
+    def start(self) -> None:
+        if self._evaluator is not None:
+            self._thread.start()
+
+    async def stop(self) -> None:
+        """Make no more evaluations, and wait a short time until the present one has ended. May be called more than once."""
+        self._stopping.set()
+        if self._thread.is_alive():
+            await self._loop.run_in_executor(None, self._thread.join, STOP_SECONDS)
+
+    def latest(self) -> dict[str, float]:
+        """Return the loss, the accuracy and the task's metrics of the latest evaluation, by name. Empty before the first one."""
+        if self.newest is None:
+            return {}
+        _, result = self.newest
+        common = {"loss": result.loss} | ({} if result.accuracy is None else {"accuracy": result.accuracy})
+        # the common results come first, and a metric of the task with such a name does not replace them
+        return {**common, **result.metrics, **common}
+
+    # on the thread
+
+    def _run(self) -> None:
+        assert self._evaluator is not None, "call prepare before start"
+        try:
+            pause = self._every
+            while not self._stopping.wait(pause):
+                pause = self._evaluate(self._evaluator)
+        except Exception as error:
+            if not self._stopping.is_set():
+                self._log_failure(error)
+
+    def _log_failure(self, error: Exception) -> None:
+        log.error("the model is not evaluated any more: %s: %s", type(error).__name__, error)
+
+    def _evaluate(self, evaluator: Evaluator) -> float:
+        """Evaluate the present model. Return how many seconds to wait before the next evaluation."""
+        request = asyncio.run_coroutine_threadsafe(self._snapshot(), self._loop)
+        try:
+            rounds, model = request.result(SNAPSHOT_SECONDS)
+        except TimeoutError:
+            request.cancel()  # the peer is busy, so try again after the interval
+            return self._every
+        began, cpu_began = time.monotonic(), time.thread_time()
+        self.newest = rounds, evaluator.evaluate(model, self._stopping.is_set)
+        elapsed = time.monotonic() - began
+        self.seconds = self.seconds[0] + elapsed, self.seconds[1] + 1
+        return pause_after(elapsed, time.thread_time() - cpu_began, self._every)
+
+
+def pause_after(seconds: float, cpu_seconds: float, every: float) -> float:
+    """Return how many seconds to wait before the next evaluation, so that evaluations use at most SHARE_OF_A_CORE.
+
+    seconds, cpu_seconds: the duration and the processor time of the last one. every: the wanted time from one evaluation to the next."""
+    return max(every - seconds, cpu_seconds / SHARE_OF_A_CORE - seconds, 0.0)

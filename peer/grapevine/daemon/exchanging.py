@@ -1,0 +1,106 @@
+"""Transfers the vectors of a real peer over its transport, and supplies the memory for the received ones."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+
+from grapevine.daemon.control_links import ControlLinks
+from grapevine.gossip.effects import Exchange
+from grapevine.report.totals import Exchanges
+from grapevine.transport.base import ExchangeHandle, ExchangeKey, LossReason, Outcome
+
+
+@dataclass(slots=True, eq=False)
+class LinkExchange:
+    """An exchange over a link of the transport. It is a `PeerExchange`."""
+
+    peer: int
+    round: int
+    handle: ExchangeHandle
+    vector: Tensor | None = None
+    lost: str = ""
+    ended_at: float = math.inf
+
+    def reply(self, vector: Tensor) -> None:
+        self.handle.reply(vector)
+
+    def cancel(self, reason: str) -> None:
+        self.handle.cancel(LossReason(reason))
+
+
+class LinkCarrier:
+    """Opens the exchanges of one peer. It is the `Carrier` of its host.
+
+    The buffers for received vectors are used again in later rounds, also for other neighbours. So a peer needs only as many buffers as it
+    has neighbours in one round, even if its neighbours change from round to round. Each sender of requests has its own buffer.
+
+    on_change: called when the vector of an exchange has arrived, or the exchange has ended.
+    totals: the statistics of the finished exchanges. inboxes: the buffers for the vectors of an `Exchange`.
+    """
+
+    def __init__(self, control: ControlLinks, on_change: Callable[[LinkExchange], None]) -> None:
+        self.totals = Exchanges()
+        self.inboxes: dict[int, Tensor] = {}
+        self.report_loss = control.report_loss
+        self._transport = control.transport
+        self._spans = control.spans
+        self._on_change = on_change
+        self._requests: dict[int, Tensor] = {}
+
+    def open_exchanges(self, round: int, effect: Exchange, peers: Iterable[int]) -> list[LinkExchange]:
+        exchanges: list[LinkExchange] = []
+        key = ExchangeKey(round, effect.phase)
+        for peer in sorted(peers):
+            inbox = effect.buffers.get(peer)
+            if inbox is None and peer in effect.receive:
+                inbox = _buffer(self.inboxes, len(exchanges), effect.receive[peer], effect.dtype)
+            handle = self._transport.exchange(peer, key, effect.send.get(peer), inbox, atomic=effect.atomic)
+            exchanges.append(self._watch(peer, effect, handle, inbox))
+        return exchanges
+
+    def open_request(self, peer: int, round: int, size: int, *, atomic: bool) -> LinkExchange | None:
+        def on_received() -> None:
+            request.vector = inbox
+            self._on_change(request)
+
+        inbox, key = _buffer(self._requests, peer, size, torch.float32), ExchangeKey(round, 0)
+        try:
+            handle = self._transport.exchange(peer, key, None, inbox, atomic=atomic, on_received=on_received)
+        except ValueError:  # the round of the request is not newer than that of the peer's previous request
+            return None
+        request = self._watch(peer, Exchange(0, {}, {peer: size}, atomic), handle, inbox)
+        return request
+
+    def _watch(self, peer: int, effect: Exchange, handle: ExchangeHandle, inbox: Tensor | None) -> LinkExchange:
+        """Return the exchange for a new handle. It gets its result when the handle has ended."""
+        exchange, opened_at = LinkExchange(peer, handle.key.round, handle), time.monotonic()
+
+        def on_outcome(future: asyncio.Future[Outcome]) -> None:
+            outcome = future.result()
+            exchange.ended_at = opened_at + outcome.seconds
+            if outcome.lost is None:
+                exchange.vector = inbox
+                self.totals.add(peer, outcome.seconds)
+            else:
+                exchange.lost = str(outcome.lost)
+            self._on_change(exchange)
+
+        handle.outcome.add_done_callback(on_outcome)
+        if self._spans is not None and (traceparent := self._spans.exchange(peer, effect, handle)):
+            self._transport.send_trace(peer, handle.key, traceparent)
+        return exchange
+
+
+def _buffer(buffers: dict[int, Tensor], slot: int, num_elements: int, dtype: torch.dtype) -> Tensor:
+    """Return memory [num_elements] from one of the buffers. Replace the buffer if it is too small or has another type."""
+    buffer = buffers.get(slot)
+    if buffer is None or buffer.numel() < num_elements or buffer.dtype != dtype:
+        buffer = buffers[slot] = torch.empty(num_elements, dtype=dtype)
+    return buffer[:num_elements]

@@ -1,0 +1,322 @@
+"""Brings a peer from its start to its first round: it connects to the other peers, and gets the state with which it starts to train.
+
+If the other peers train already, the peer copies the state of one of them. Otherwise all start together, with a new model or from their
+checkpoints (`choose_start`), as soon as enough peers are ready with the same state."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from typing import Final
+
+from grapevine.assembly.parts import parameter_server_of
+from grapevine.daemon.checkpointing import Checkpointing
+from grapevine.daemon.control_links import ControlLinks
+from grapevine.daemon.peer_parts import Parts
+from grapevine.daemon.snapshots import Snapshots
+from grapevine.members.records import MAX_CHECKPOINTS, Checkpoint, Member, State, choose_start
+from grapevine.options.config import Config
+from grapevine.state.snapshot import BadSnapshot, Snapshot
+from grapevine.system.exit_codes import ExitCode, Fatal, SlotTaken
+from grapevine.system.logs import event
+from grapevine.transport.client import PeerUnreachable
+
+log = logging.getLogger("grapevine.peer")
+
+#: How long a peer waits for links to all neighbours after its first link. Then it continues with the links that it has.
+LINK_SECONDS: Final = 1.0
+#: The pause between two checks whether the peer can start to train, and between two attempts to copy a state.
+RETRY_SECONDS: Final = 0.2
+#: A peer without links regularly sends its record to others, so that they get its address: the pause, and the number of receivers.
+INTRODUCE_SECONDS: Final = 1.0
+INTRODUCE_TO: Final = 4
+#: How long a new process waits after its start for the exit of an earlier process with the same id.
+LEAVE_SECONDS: Final = 10.0
+#: How long the refusal of a connection counts. A neighbour that still refuses the connection repeats its refusal sooner.
+REFUSAL_SECONDS: Final = 3.0
+#: If a connection was refused for one of these reasons, it may succeed later without a change of this peer's options.
+TEMPORARY: Final = ("secret", "duplicate", "peer", "data")
+
+
+class Joining:
+    """Lets one peer join the run, from its start until its training begins.
+
+    begins: whether the peer may start a new run together with others. resumed: a text with the round and the model with which the peer
+    continues; "" for a new run. is_late: whether the other peers already trained when this peer joined."""
+
+    def __init__(
+        self,
+        config: Config,
+        parts: Parts,
+        control: ControlLinks,
+        checkpoints: Checkpointing,
+        snapshots: Snapshots,
+        *,
+        begins: bool,
+    ) -> None:
+        self.resumed = ""
+        self.is_late = False
+        self._config = config
+        self._algorithm = parts.algorithm
+        self._control = control
+        self._coordination = control.coordination
+        self._transport = control.transport
+        self._neighbors = control.neighbors
+        self._checkpoints = checkpoints
+        self._snapshots = snapshots
+        self._begins = begins
+        self._peer = control.peer
+        self._loop = asyncio.get_running_loop()
+        self._started_at = 0.0
+        self._linked_at: float | None = None
+        self._refusal = ""  # why the latest attempt to copy the state of a neighbour failed
+        self._state_lost = False
+        self._own_state = Checkpoint(0, 0)  # identifies the present state of this peer
+        self._is_alone = False  # whether no neighbour responds at any known address
+
+    async def run(self) -> None:
+        """Connect to the other peers and get the start state. Return when the training of this peer can start. Raises Fatal."""
+        self._started_at = self._loop.time()
+        while not await self._may_begin():
+            with suppress(TimeoutError):
+                async with asyncio.timeout(RETRY_SECONDS):
+                    await self._control.state_changed.wait()
+        if self._state_lost and not self.resumed:
+            message = "peer %d starts again at round 0: all peers have restarted, and none has the model"
+            log.error(message, self._peer, extra=event("state-lost"))
+
+    async def _may_begin(self) -> bool:
+        """Take the next steps that are possible towards the first round. Return whether the training can start now."""
+        coordination, own = self._coordination, self._coordination.members.own
+        self._control.state_changed.clear()
+        self._check_refusals()
+        if self._is_alone and not self._begins:
+            raise Fatal(ExitCode.ABSENT, f"peer {self._peer}: all members of the run left before this peer could join")
+        if (earlier := coordination.members.rival) is not None:
+            self._state_lost |= earlier.state >= State.TRAINING
+            await self.resolve_slot_conflict()
+            if coordination.members.rival is not None:
+                self._check_time()
+                return False
+        if coordination.is_late:
+            if own.state is State.READY:
+                # The others must not wait for this peer until it has their state.
+                self._control.announce(State.STARTING)
+            if self._has_records() and await self._catch_up():
+                return True
+        elif self._begins and self._has_records() and not self._can_begin():
+            await self._agree()
+        self._check_time()
+        return self._can_begin()
+
+    def _can_begin(self) -> bool:
+        """Return whether the training can start: this peer is ready, and enough other peers are ready with the same state."""
+        coordination = self._coordination
+        is_ready = coordination.members.own.state is State.READY and not coordination.is_late
+        return is_ready and (coordination.has_begun or self._is_enough(coordination.ready()))
+
+    # the other members
+
+    @property
+    def _deadline(self) -> float:
+        return self._started_at + self._config.start_timeout
+
+    def _has_records(self) -> bool:
+        """Return whether this peer has probably received the records of all running peers.
+
+        Over its first link, it receives the records of all peers that are connected with each other. But there can be a second group of
+        peers. So the peer waits up to LINK_SECONDS for its other links; one that can't begin a run only for those whose addresses it has.
+        With `--min-peers 1`, it may also start without any link."""
+        wanted = [j for j in self._neighbors.wanted if self._begins or j in self._neighbors.addresses]
+        linked = [j for j in wanted if self._coordination.is_linked(j)]
+        if linked and self._linked_at is None:
+            self._linked_at = self._loop.time()
+        if len(linked) == len(wanted):
+            return True
+        if not linked and self._config.min_peers == 1:
+            return self._is_alone or self._loop.time() >= self._deadline
+        return self._linked_at is not None and self._loop.time() >= self._linked_at + LINK_SECONDS
+
+    def _is_enough(self, members: list[int]) -> bool:
+        """Return whether the training can start if only these peers take part."""
+        config = self._config
+        if any(self._algorithm.required_role(j) and j not in members for j in range(config.peers) if j != self._peer):
+            return False
+        least = config.peers if self._loop.time() < self._deadline else config.peers // 2 + 1
+        return len(members) >= (least if config.min_peers is None else min(config.min_peers, config.peers))
+
+    def _present(self) -> list[int]:
+        """Return the ids of all running peers, including this one."""
+        coordination = self._coordination
+        return [j for j in range(self._config.peers) if j == self._peer or coordination.is_alive(j)]
+
+    def _check_time(self) -> None:
+        """Raise Fatal if the training has not started within `--start-timeout`, or within twice this time if enough peers are present."""
+        now = self._loop.time()
+        if now < self._deadline or (
+            self._is_enough(self._present()) and now < self._deadline + self._config.start_timeout
+        ):
+            return
+        waited = f"{self._config.start_timeout:g} s"
+        if self._refusal:
+            message = f"the other peers train, but no neighbour sent its model within {waited}: {self._refusal}"
+            raise Fatal(ExitCode.ABSENT, f"peer {self._peer}: {message}")
+        addresses, present = self._neighbors.addresses, self._present()
+        absent = self._neighbors.missing() or [j for j in range(self._config.peers) if j not in present]
+        refused = next((self._control.refusals[j] for j in absent if j in self._control.refusals), None)
+        if refused is not None:
+            raise Fatal(ExitCode.ABSENT, f"peer {self._peer}: {refused.sentence}")
+        names = ", ".join(f"peer {j} ({addresses.get(j, 'no known address')})" for j in absent[:5])
+        others = " and others" if len(absent) > 5 else ""
+        raise Fatal(ExitCode.ABSENT, f"peer {self._peer}: {names}{others} did not appear within {waited}")
+
+    def _check_refusals(self) -> None:
+        """Raise Fatal if all neighbours refuse the options of this peer. If only some do, their own options may be wrong."""
+        refusals, wanted = self._control.refusals, self._neighbors.wanted
+        reasons = [refusals[j] for j in sorted(wanted) if j in refusals and refusals[j].field not in TEMPORARY]
+        if reasons and len(reasons) == len(wanted):
+            raise Fatal(ExitCode.REFUSED, f"peer {self._peer}: {reasons[0].sentence}")
+
+    async def keep_introducing(self) -> None:
+        """Regularly send the record of this peer to peers without a link to it, because they may not have its address. Never returns.
+
+        During the training, a peer does this only if it has lost all links, because another process may have taken over its id. If the
+        algorithm uses a broadcast, this method also replaces links to lost peers."""
+        while True:
+            await asyncio.sleep(INTRODUCE_SECONDS)
+            if self._control.broadcast_links is not None:
+                self._neighbors.bypass_lost_peers()
+            has_links = bool(self._transport.linked())
+            is_training = self._coordination.members.own.state >= State.TRAINING
+            if has_links and is_training:
+                continue
+            addresses = dict(self._neighbors.addresses)
+            missing = self._neighbors.missing()
+            if missing and not has_links:  # any peer may have the new addresses of the missing ones
+                missing += [j for j in addresses if j not in missing and j != self._peer]
+            if has_links or is_training or self._config.min_peers != 1:
+                missing = missing[:INTRODUCE_TO]
+            answers = await asyncio.gather(*(self._introduce_to(j) for j in missing))
+            self._is_alone = not has_links and not any(answers) and addresses == self._neighbors.addresses
+
+    async def _introduce_to(self, slot: int) -> bool:
+        """Send the record of this peer to the address of another one. Return whether a running neighbour answers there."""
+        if slot not in self._neighbors.addresses:
+            return False
+        try:
+            async with self._transport.donor(self._neighbors.addresses[slot]) as donor:
+                members = await donor.introduce(self._transport.identity, self._coordination.members.own)
+        except PeerUnreachable:
+            return False
+        self._control.on_members(slot, members)
+        return any(member.slot in self._neighbors.wanted and member.state < State.DRAINING for member in members[:1])
+
+    # the slot
+
+    async def resolve_slot_conflict(self) -> None:
+        """If another process has the same peer id, decide which of the two processes keeps it.
+
+        If the other process has stopped, this process keeps the id. If it runs, raise SlotTaken. If it may be about to exit, do nothing.
+        The caller must then try again later, as long as `Members.rival` is set."""
+        members = self._coordination.members
+        rival = members.rival
+        if rival is None:
+            return
+        state = await self._state_of(rival)
+        if state is None and not self._is_linked_elsewhere():
+            self._control.claim_slot()
+            return
+        is_new = members.own.state < State.TRAINING and self._loop.time() < self._started_at + LEAVE_SECONDS
+        if is_new and state in (None, State.DRAINING):
+            return
+        raise SlotTaken(
+            ExitCode.REFUSED,
+            f"peer {self._peer}: another process has this id and is at {rival.address}; start this one with another --peer, or with "
+            f"`grapevine join {rival.address}`",
+        )
+
+    def _is_linked_elsewhere(self) -> bool:
+        """Return whether another process with the same peer id still has a link to a neighbour, which therefore refuses this new process.
+        The other process may be impossible to reach at its own address, for instance behind NAT."""
+        is_new = self._coordination.members.own.state < State.TRAINING
+        since = self._loop.time() - REFUSAL_SECONDS
+        return is_new and any(
+            refused.field == "duplicate" and refused.time > since for refused in self._control.refusals.values()
+        )
+
+    async def _state_of(self, rival: Member) -> int | None:
+        """Return the state of another process that has the same peer id. Return None if it does not answer."""
+        try:
+            async with self._transport.donor(rival.address) as donor:
+                status = await donor.status()
+        except PeerUnreachable:
+            return None
+        is_rival = status.peer == self._peer and status.process == rival.process
+        return status.state if is_rival else None
+
+    # the state
+
+    async def _agree(self) -> None:
+        """Get the state with which all peers start, and publish that this peer is ready.
+
+        The peers choose this state from the list of all their checkpoints. A missing peer may have the newest one, so the others wait for
+        it, at most `--start-timeout`."""
+        coordination = self._coordination
+        own, present = coordination.members.own, self._present()
+        if self._checkpoints.are_used and self._loop.time() < self._deadline and len(present) < self._config.peers:
+            return
+        records = {j: coordination.members.get(j) for j in present}
+        offers = {j: record.checkpoints for j, record in records.items() if record is not None}
+        is_exact = self._algorithm.has_rounds and self._config.closing == "barrier"
+        start = choose_start(offers, common=is_exact, parameter_server=parameter_server_of(self._config))
+        if own.state is State.READY and own.start_clock == start.samples_clock:
+            return
+        if start[:2] != self._own_state:
+            has_own = self._algorithm.has_rounds and Checkpoint(*start[:2]) in self._checkpoints.found
+            owner = None if has_own or start.owner == self._peer else start.owner
+            try:
+                snapshot = await (self._checkpoints.read(start.round) if owner is None else self._receive(owner))
+                if snapshot is None or (owner is not None and snapshot.round != start.round):
+                    return  # the owner has not loaded it yet
+                await self._snapshots.restore(snapshot)
+            except BadSnapshot as error:
+                message = f"peer {self._peer}: the checkpoint of round {start.round} {error}"
+                raise Fatal(ExitCode.CONFIG, message) from None
+            self._own_state = Checkpoint(*start[:2])
+            message = "its own checkpoint" if owner is None else f"the checkpoint of peer {owner}"
+            self.resumed = f"round {start.round}, from {message}"
+            if (before := snapshot.settings.get("algorithm")) != self._config.algorithm:
+                self.resumed += f"; {before} has trained it, and {self._config.algorithm} continues"
+            log.info("peer %d continues in %s", self._peer, self.resumed, extra=event("resumed", round=start.round))
+        offer = tuple(dict.fromkeys((*self._checkpoints.found, self._own_state))) if self.resumed else ()
+        self._control.announce(State.READY, start_clock=start.samples_clock, checkpoints=offer[-MAX_CHECKPOINTS:])
+
+    async def _receive(self, peer: int) -> Snapshot | None:
+        """Copy the training state of another peer and return it. Return None if it sends none. Raises BadSnapshot if it is invalid."""
+        try:
+            return await self._snapshots.fetch(peer)
+        except PeerUnreachable as missing:
+            self._refusal = f"peer {peer} did not send its model: {missing}"
+            return None
+
+    async def _catch_up(self) -> bool:
+        """Copy the state of a peer that already trains. Return whether that succeeded."""
+        # Sorted by the distance from this peer, so that joining peers copy from different ones.
+        for j in sorted(self._coordination.sources(), key=lambda j: (j - self._peer) % self._config.peers):
+            record = self._coordination.members.get(j)
+            try:
+                snapshot = await self._receive(j)
+                if snapshot is None or record is None:
+                    continue
+                await self._snapshots.restore(snapshot)
+            except BadSnapshot as error:
+                self._refusal = f"the state of peer {j} {error}"
+                continue
+            self._control.announce(State.READY, start_clock=record.start_clock)
+            self.is_late = True
+            self.resumed = f"round {snapshot.round} with the model of peer {j}"
+            resumed = event("resumed", neighbor=j, round=snapshot.round)
+            log.warning("peer %d continues in %s", self._peer, self.resumed, extra=resumed)
+            return True
+        return False

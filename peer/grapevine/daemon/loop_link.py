@@ -1,0 +1,208 @@
+"""The daemon's end of the connection to a training loop in another process (grapevine/sharing/channel.py)."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any, Final
+
+import torch
+from torch import Tensor
+
+from grapevine.daemon.stepping import Stepping
+from grapevine.sharing import channel
+from grapevine.sharing.events import Begin, Donate, Ended, Failed, Load, Rested, Result, StepEvent
+from grapevine.sharing.messages import Gradient, Origin
+from grapevine.system.exit_codes import ExitCode
+from grapevine.training.accumulator import Samples
+
+#: Vectors with more elements are copied in a thread, so that they do not block the event loop.
+INLINE_ELEMENTS: Final = 1 << 18
+#: If no other machine takes part, the loop makes steps for so many seconds without this process.
+ALONE_SECONDS: Final = 0.25
+#: While the loop waits for `NextStep`, the daemon checks after each pause whether this step has ended.
+NEXT_PAUSE_SECONDS: Final = 0.005
+
+
+class LoopLink:
+    """The training loop of a peer, in another process. All methods run on the event loop.
+
+    stepping: set it before `run`. on_finished: called when the loop has ended, with whether it has ended normally. is_complete: this or
+    another machine has completed the training. was_interrupted: the loop has sent `Interrupt`."""
+
+    stepping: Stepping
+
+    def __init__(self, slot: int, connection: Connection, on_finished: Callable[[bool], None]) -> None:
+        self.quota_chunks = 1
+        self.local_optimizer = None
+        self.position = 0
+        self.is_complete = self.was_interrupted = False
+        self._num_samples = self._seconds = 0.0
+        self._began_at = time.monotonic()
+        self._slot = slot
+        self._connection = connection
+        self._on_finished = on_finished
+        self._events = asyncio.get_running_loop()
+        self._vectors: dict[int, Tensor] = {}
+        self._state: Path | None = None  # the file with the state of another machine
+        self._waiting: Tensor | None = None  # the vector for whose sum the loop waits
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def run(self) -> None:
+        """Read the messages of the loop from now on."""
+        self._events.add_reader(self._connection.fileno(), self._read)
+
+    def close(self) -> None:
+        with suppress(OSError, ValueError):
+            self._events.remove_reader(self._connection.fileno())
+        self._connection.close()
+        self._remove_state()
+
+    def send(self, message: channel.Message) -> None:
+        with suppress(OSError, ValueError):  # the loop has ended; `_read` notices it
+            channel.send(self._connection, message)
+
+    # messages of the loop
+
+    def _read(self) -> None:
+        try:
+            message = channel.receive(self._connection)
+        except (EOFError, OSError, ValueError):
+            self.close()
+            self._on_finished(False)
+            return
+        match message:
+            case channel.Ready(after, whole_seconds, digest, num_elements):
+                self.stepping.begin(after, None if digest is None else Origin(0, digest), whole_seconds, num_elements)
+            case channel.Memory(number, path, num_elements):
+                self._vectors[number] = _take(Path(path), num_elements, torch.float32)
+            case channel.Step():
+                self._add(message)
+            case channel.AskNext(seconds):
+                self._spawn(self._report_next(seconds), "wait for the next step")
+            case channel.Saved(path):
+                self.stepping.saved(_take(Path(path), Path(path).stat().st_size, torch.uint8))
+            case channel.Interrupt():
+                self.was_interrupted = True
+            case channel.Finish():
+                self.is_complete = True
+                self.stepping.end()
+                self._on_finished(True)
+
+    def _add(self, step: channel.Step) -> None:
+        self._waiting = vector = self._vectors[step.memory]
+        alone, steps = step.alone, self.stepping.steps
+        self._num_samples += step.samples + alone.samples
+        self._seconds += step.seconds + alone.seconds
+        self.stepping.count(*alone, step.loss)
+        number = steps.next_step + alone.num_steps
+        gradient = Gradient(number, step.about, step.seconds, step.samples, step.num_fetched, vector.numel(), None)
+        self.stepping.add(gradient, vector, step.loss)
+
+    async def _report_next(self, seconds: float) -> None:
+        steps, until = self.stepping.steps, self._events.time() + seconds
+        while steps.next_result is None and steps.is_passed_by and self._events.time() < until:  # noqa: ASYNC110
+            await asyncio.sleep(NEXT_PAUSE_SECONDS)
+        self.send(channel.NextStep(steps.next_result is not None and steps.next_result.sum.ends_epoch))
+
+    def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
+        task = asyncio.create_task(work, name=name)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    # what the peer reads of its trainer
+
+    def begin(self) -> None:
+        self._began_at = time.monotonic()
+
+    def start(self) -> None:
+        """Do nothing, because the loop runs already."""
+
+    def stop(self, timeout: float) -> bool:
+        return True
+
+    def revoke(self, num_samples: int, fate: str = "abandoned") -> None:
+        """Do nothing, because the samples of a loop are counted when they are in a step."""
+
+    def seek(self, position: int) -> None:
+        """Do nothing, because `load` passes the position on."""
+
+    @property
+    def samples(self) -> Samples:
+        num_samples = round(self._num_samples)
+        return Samples(started=num_samples, applied=num_samples)
+
+    @property
+    def seconds(self) -> tuple[float, float]:
+        """How many seconds the loop has computed, and how many it has waited."""
+        return self._seconds, max(time.monotonic() - self._began_at - self._seconds, 0.0)
+
+    # what the peer reads of its optimizer
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return an empty state, because the state of the optimizer is in the process of the loop."""
+        return {}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Do nothing, because `load` passes the state on."""
+
+    # `Loop`
+
+    async def allocate(self, num_bytes: int) -> Tensor:
+        self._remove_state()
+        self._state = await asyncio.to_thread(channel.make_file, num_bytes)
+        return channel.map_vector(self._state, num_bytes, torch.uint8)
+
+    def _remove_state(self) -> None:
+        """Delete the last state if the loop has not loaded it."""
+        if self._state is not None:
+            channel.remove(self._state)
+
+    def handle(self, event: StepEvent) -> None:
+        steps = self.stepping.steps
+        match event:
+            case Begin(donates_to):
+                self.send(channel.Start(steps.share, bool(donates_to)))
+            case Result(done):
+                alone_seconds = ALONE_SECONDS if steps.may_train_alone() else 0.0
+                share = None if done.plan is None else done.plan.share_of(steps.slot)
+                summed = channel.Summed(done.sum, share, steps.num_behind, bool(done.donates_to), alone_seconds)
+                self._answer(done.vector, summed)
+            case Load(is_final):
+                self.send(channel.Restore(str(self._state), steps.share, is_final))
+                self._state = None
+            case Rested(link_seconds):
+                self.send(channel.Resting(link_seconds))
+            case Donate():
+                self.send(channel.Save())
+            case Ended(has_model):
+                self.is_complete = True
+                self.send(channel.TrainingEnded(has_model))
+            case Failed(sentence, is_refusal):
+                self.send(channel.DaemonFailed(sentence, int(ExitCode.REFUSED), is_refusal))
+
+    def _answer(self, vector: Tensor | None, message: channel.Summed) -> None:
+        """Write the sum into the vector for which the loop waits, and send the message."""
+        waiting = self._waiting
+        if vector is None or waiting is None:
+            self.send(message)
+        elif vector.numel() <= INLINE_ELEMENTS:
+            waiting.copy_(vector)
+            self.send(message)
+        else:
+            self._spawn(self._copy(vector, waiting, message), "copy a gradient")
+
+    async def _copy(self, vector: Tensor, waiting: Tensor, message: channel.Message) -> None:
+        await asyncio.to_thread(waiting.copy_, vector)
+        self.send(message)
+
+
+def _take(path: Path, num_elements: int, dtype: torch.dtype) -> Tensor:
+    """Return the vector in a file of the loop, and delete the file."""
+    vector = channel.map_vector(path, num_elements, dtype)
+    channel.remove(path)
+    return vector

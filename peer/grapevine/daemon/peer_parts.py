@@ -1,0 +1,145 @@
+"""Builds the parts of one peer from its options, such as the model, the algorithm and the trainer."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn.modules.batchnorm import _BatchNorm
+from torch.utils.data import Dataset
+
+from grapevine.assembly.parts import (
+    handshake_options,
+    make_accumulator,
+    make_algorithm,
+    make_model,
+    make_optimizer,
+    make_policy,
+    make_real_scenario,
+    make_schedule,
+    make_shares,
+    make_stragglers,
+    make_stream,
+    nominal_chunk_seconds,
+)
+from grapevine.daemon.trainer_choice import TrainerKind, first_chunk, make_gradient_worker
+from grapevine.gossip.algorithm import Algorithm
+from grapevine.gossip.closing import ClosingPolicy
+from grapevine.options.config import Config, flag
+from grapevine.options.scenario import Scenario
+from grapevine.system.exit_codes import ConfigError
+from grapevine.training.chunk import LocalGradientWorker
+from grapevine.training.flat import FlatModel
+from grapevine.training.optimizer import MasterOptimizer
+from grapevine.training.task import Task, build_model, check_task, load_task
+from grapevine.training.trainer import ChunkEvent, Trainer
+from grapevine.transport.base import Identity
+from grapevine_topology import Schedule
+
+
+@dataclass(frozen=True, slots=True)
+class Parts:
+    """The parts of a peer, except for the transport.
+
+    task: None if the training loop is a script of the user.
+    trainer_kind: whether a thread or a process computes the gradients.
+    fingerprint: a hash of the names, shapes and dtypes in the model. It must be equal on all peers.
+    integers: the integer buffers of the model in the trainer, by name.
+    data: the training set. None if another process computes the gradients, because then only that process may read the data.
+    min_samples: how many samples the model needs at a time. BatchNorm can't compute the statistics of a single one.
+    """
+
+    task: Task | None
+    schedule: Schedule
+    scenario: Scenario
+    algorithm: Algorithm
+    closing: ClosingPolicy
+    trainer: Trainer
+    trainer_kind: TrainerKind
+    fingerprint: str
+    identity: Identity
+    integers: Mapping[str, Tensor]
+    data: Dataset[Any] | None
+    min_samples: int = 1
+
+
+def identity(config: Config, peer: int, schedule: Schedule, fingerprint: str) -> Identity:
+    """Return what two peers compare when they connect: the run, the layout of the model, and the options that must be equal."""
+    settings = {
+        flag(name): "none" if value is None else str(value) for name, value in handshake_options(config).items()
+    }
+    settings["the schedule (--topology, --seed)"] = schedule.digest()
+    return Identity(config.run, peer, config.peers, fingerprint, settings)
+
+
+def assemble(config: Config, peer: int, notify: Callable[[ChunkEvent], None]) -> Parts:
+    """Build the parts of a peer. notify: a function that the trainer calls after each chunk.
+
+    Raises ConfigError, TopologyError, TaskError, PartitionError or StragglerError. Each message is one sentence."""
+    if peer >= config.peers:
+        raise ConfigError(f"--peer: there is no peer {peer} among {config.peers}; ids go from 0 to {config.peers - 1}")
+    _check_device(config)
+    task = load_task(config.task, check=False)
+    data = check_task(task)
+    scenario = make_real_scenario(config)
+    schedule = make_schedule(config)
+    # This reads the labels of the data. It must happen before a process for gradients starts, because that one reads the same files.
+    shares = make_shares(config, task, data)
+    order = partial(make_stream, config, shares, peer)
+    # This may fork a process, so it comes before the large vectors of the peer. Otherwise the new process would keep a copy of them.
+    gradient_worker, trainer_kind = make_gradient_worker(config, peer, task, data, order())
+    try:
+        master = make_model(config, task)
+        fingerprint = master.layout.fingerprint()
+        algorithm = make_algorithm(config, peer, master.vector, make_optimizer(config, task, master, master.vector))
+        accumulator = make_accumulator(config, master.vector, partial(make_optimizer, config, task, master))
+        stragglers, chunk_seconds = make_stragglers(config, scenario)[peer], nominal_chunk_seconds(config, scenario)
+        return Parts(
+            task=task,
+            schedule=schedule,
+            scenario=scenario,
+            algorithm=algorithm,
+            closing=make_policy(config, peer),
+            trainer=Trainer(gradient_worker, order(), accumulator, stragglers, chunk_seconds, notify),
+            trainer_kind=trainer_kind,
+            fingerprint=fingerprint,
+            identity=identity(config, peer, schedule, fingerprint),
+            integers=gradient_worker.integers,
+            data=data if trainer_kind == "thread" else None,
+            min_samples=1 + any(isinstance(layer, _BatchNorm) for layer in master.module.modules()),
+        )
+    except BaseException:
+        gradient_worker.close()
+        raise
+
+
+def warm_up(config: Config, parts: Parts) -> None:
+    """Compute the gradient of one chunk and one step of the optimizer, and discard the results. The peer does not change.
+
+    The first calls of torch functions are slow. Without this, they would delay the first round.
+    If another process computes the gradients, this function only makes the step. That process computes a first chunk itself."""
+    if parts.task is None:
+        return  # the training loop is a script in another process
+    # Only the process that computes the gradients needs the GPU.
+    model = FlatModel(build_model(parts.task, config.seed).to("cpu" if parts.data is None else config.device))
+    with suppress(Exception):  # the first chunk of the training reports the error of a task
+        if parts.data is None:
+            gradient = torch.zeros_like(model.vector)
+        else:
+            worker = LocalGradientWorker(parts.task, model, parts.data)
+            gradient = worker.compute(first_chunk(config, parts.data)).gradient
+        MasterOptimizer(parts.task, model.layout, model.vector.cpu(), config.optimizer, config.lr).step(gradient, 0)
+
+
+def _check_device(config: Config) -> None:
+    """Raise ConfigError if the user chose a GPU, but torch finds none. Otherwise the peer would train on the CPU without notice."""
+    # `torch.cuda.is_available` would initialize CUDA, and then no forked process could use it.
+    if config.device == "cuda" and not torch.cuda.device_count():
+        raise ConfigError(
+            f"--device: torch {torch.__version__} finds no CUDA device here; use cpu, or a machine with a GPU and torch's CUDA build"
+        )

@@ -1,0 +1,309 @@
+"""Runs the rounds of a real peer. It carries out the actions of the `Host` (grapevine/gossip/host.py) with the trainer and the transport.
+
+The clock of the rounds is `time.monotonic`. That of uvloop does not advance during a callback, and its unit is a millisecond."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+import time
+from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import torch
+from torch import Tensor
+
+from grapevine.daemon.control_links import Change, ControlLinks
+from grapevine.daemon.exchanging import LinkCarrier, LinkExchange
+from grapevine.daemon.peer_parts import Parts
+from grapevine.gossip.algorithm import RoundBroken, Update, zeros
+from grapevine.gossip.closing import CloseReason
+from grapevine.gossip.effects import Accumulated, AddUp, ComputePart, Effect, Inbox, MakeSteps, Publish
+from grapevine.gossip.host import (
+    Action,
+    Advance,
+    CatchUp,
+    CloseBatch,
+    FinishChunk,
+    Host,
+    OpenBatch,
+    RoundSettings,
+    Stopped,
+    Superseded,
+    WaitForChange,
+    WaitForExchanges,
+)
+from grapevine.gossip.round import RoundReport, advance
+from grapevine.members.digest import MAX_SHARES
+from grapevine.report.totals import Totals
+from grapevine.system.logs import event
+from grapevine.transport.base import ExchangeKey
+
+if TYPE_CHECKING:
+    from grapevine.daemon.task_steps import TaskSteps
+
+log = logging.getLogger("grapevine.peer")
+
+T = TypeVar("T")
+
+#: An operation runs on the event loop if it reads at most this many elements. That takes less time than passing it to another thread.
+INLINE: Final = 1 << 18
+#: Steps of a training loop in another process are reported together, so that short steps cost no time.
+REPORT_SECONDS: Final = 0.1
+#: Shorter waits for other peers are not shown on the web page, because every round has some.
+SHOWN_WAIT_SECONDS: Final = 1.0
+
+
+@dataclass(slots=True)
+class Master:
+    """The main copy of the model, which the updates of the algorithm change.
+
+    lock: hold it to use the algorithm, or to read the model from another thread. rounds: how many rounds the model `params` [d]
+    contains."""
+
+    params: Tensor
+    lock: threading.Lock
+    rounds: int = 0
+
+
+class RoundRunner:
+    """Runs the rounds of one peer, one after the other. It is the `Driver` of its host.
+
+    catch_up: carries out the action of this name. totals, exchanges: statistics of the finished rounds and exchanges.
+    task_steps: makes the steps together with the other peers if they share the batches of a task; otherwise None."""
+
+    def __init__(
+        self,
+        parts: Parts,
+        control: ControlLinks,
+        settings: RoundSettings,
+        catch_up: Callable[[CatchUp], Awaitable[bool]],
+    ) -> None:
+        algorithm, state = parts.algorithm, parts.algorithm.state
+        self.carrier = LinkCarrier(control, self._on_exchange_changed)
+        self.host = Host(algorithm, parts.schedule, control.coordination, self, self.carrier, settings)
+        self.totals = Totals(parts.trainer.quota_chunks)
+        self.exchanges = self.carrier.totals
+        self.exchanges.waited = self.host.waited
+        self.master = Master(state.params, threading.Lock())
+        self.num_parameters = state.num_parameters
+        self.task_steps: TaskSteps | None = None
+        self._algorithm = algorithm
+        self._schedule = parts.schedule
+        self._trainer = parts.trainer
+        self._control = control
+        self._catch_up = catch_up
+        self._loop = asyncio.get_running_loop()
+        self._exchanges_changed = Change()
+        self._is_small = state.params.numel() <= INLINE // state.wire.work
+        self._math_thread = ThreadPoolExecutor(1, thread_name_prefix="grapevine-math")
+        self._view_timer: asyncio.TimerHandle | None = None
+        self._has_span = False  # whether the span of the current round has begun
+
+    def request_stop(self) -> None:
+        """Cancel the current round as soon as possible. `run_round` then raises Stopped."""
+        self.host.is_stopping = True
+        self._exchanges_changed.set()
+        self._control.state_changed.set()
+
+    def close(self) -> None:
+        self._math_thread.shutdown()
+        if self._view_timer is not None:
+            self._view_timer.cancel()
+
+    async def off_loop(self, work: Callable[[], T]) -> T:
+        """Run a function on the math thread, so that it does not block the event loop. With small vectors, run it directly."""
+        return work() if self._is_small else await self._loop.run_in_executor(self._math_thread, work)
+
+    def free_memory(self) -> None:
+        """Let the algorithm free the memory of received broadcast messages, unless another thread uses the algorithm."""
+        if self.master.lock.acquire(blocking=False):
+            try:
+                self._algorithm.free_memory()
+            finally:
+                self.master.lock.release()
+
+    async def snapshot(self) -> tuple[int, Tensor]:
+        """Return the number of finished rounds, and a copy [d] of the model after them."""
+
+        def copy() -> tuple[int, Tensor]:
+            with self.master.lock:
+                return self.master.rounds, self.master.params.clone()
+
+        return await self.off_loop(copy)
+
+    async def resume(self, round: int, state: tuple[int, Tensor] | None = None) -> None:
+        """Continue the training at the start of this round, for instance with the state of a checkpoint or of another peer.
+
+        state: (the number of samples in all updates of the cluster so far, the model [d]). None: keep the present state."""
+
+        def take_over() -> None:
+            with self.master.lock:
+                self.master.rounds = round
+                if state is not None:
+                    samples_clock, vector = state
+                    self._algorithm.state.continue_from(round, samples_clock)
+                    self._algorithm.continue_with(vector)
+
+        if self._control.broadcast_links is None:
+            await self.off_loop(take_over)
+        else:  # on the event loop, because messages of the broadcast also change the model there
+            take_over()
+            self._control.broadcast_links.flush()
+        neighbors = self._schedule.links(round, self._control.peer)
+        is_worker = any(map(self._algorithm.required_role, neighbors))
+        # A parameter server without common rounds expects that each new process of a worker begins with round 0.
+        if self._algorithm.has_rounds or not is_worker:
+            self._control.round = round
+        self.totals.first_round = round - self.totals.rounds
+
+    def awaited_peers(self) -> dict[str, Any]:
+        """Return the fields of `Digest` that say for whom and how long this peer waits at the moment, or none after only a short wait."""
+        peers, seconds = self.host.awaited(time.monotonic())
+        if not peers or seconds < SHOWN_WAIT_SECONDS:
+            return {}
+        return {"waits_for": tuple(sorted(peers)[:MAX_SHARES]), "waits_seconds": seconds}
+
+    async def run_round(self) -> RoundReport | None:
+        """Run the next round and return its report. Return None if the other peers finished the round without this peer.
+
+        Raises Stopped if the peer must stop, RoundBroken if the algorithm needs a peer that was lost, and Fatal."""
+        host, spans = self.host, self._control.spans
+        result: object = None
+        self._has_span = False
+        host.begin()
+        try:
+            while not isinstance(action := host.resume(time.monotonic(), result), RoundReport):
+                result = await self._carry_out(action)
+        except BaseException as error:
+            host.cancel_round(error)
+            if isinstance(error, Superseded):
+                return None
+            if spans is not None and self._has_span and isinstance(error, Stopped | RoundBroken):
+                spans.round_broken(error)
+            raise
+        self.totals.add(action)
+        if spans is not None:
+            spans.round_ends(action)
+        return action
+
+    # `Driver`
+
+    def round_begins(self, round: int) -> None:
+        if self._algorithm.has_rounds:
+            self._control.transport.advance(ExchangeKey(round, 0))
+        if self._control.spans is not None:
+            self._control.spans.round_begins(round)
+            self._has_span = True
+
+    def is_batch_done(self) -> bool:
+        return self._trainer.quota_done
+
+    def revoke(self, num_samples: int, fate: str) -> None:
+        self._trainer.revoke(num_samples, fate)
+
+    def typical_round_seconds(self) -> float:
+        return self.totals.typical_round_seconds
+
+    def update_view(self) -> None:
+        """Continue the agreement on the members of a ring. A peer does this even while it computes, so the others need not wait for it."""
+        views, control, now = self.host.views, self._control, time.monotonic()
+        if views is None:
+            return
+        if self._view_timer is not None:
+            self._view_timer.cancel()
+        before = views.view
+        if (again_at := self.host.update_view(now)) is not None:
+            self._view_timer = self._loop.call_later(again_at - now, self.update_view)
+        if self.host.is_sum_broken:
+            self._exchanges_changed.set()
+        if (view := views.view) is not None and view is not before:
+            members = ", ".join(map(str, view.members))
+            fields = event("view", epoch=view.epoch, members=list(view.members), round=control.round)
+            log.info("peer %d: the members of the ring are now peers %s", control.peer, members, extra=fields)
+        control.state_changed.set()
+
+    # actions
+
+    async def _carry_out(self, action: Action) -> object:
+        """Carry out an action of the host, and return its result."""
+        control, trainer, round = self._control, self._trainer, self._control.round
+        match action:
+            case Advance():
+                return await self._advance(action)
+            case WaitForExchanges():
+                if self.host.exchanger.pending:
+                    await self._exchanges_changed.next(action.until - time.monotonic())
+                return not self.host.exchanger.pending
+            case WaitForChange():
+                await control.state_changed.next(action.until - time.monotonic())
+            case OpenBatch():
+                x, samples_clock = self.master, self._algorithm.state.samples_clock
+                await self.off_loop(lambda: trainer.open(round, x.params, x.lock, samples_clock))
+            case CloseBatch(reason):
+                return await self.off_loop(lambda: trainer.close(round, reason))
+            case FinishChunk():
+                was_in_flight = trainer.hold()
+                while trainer.in_flight:
+                    self.host.check_stop()
+                    await control.state_changed.next()
+                return was_in_flight
+            case CatchUp():
+                return await self._catch_up(action)
+            case Publish(message):
+                assert control.broadcast_links is not None
+                control.broadcast_links.publish(message)
+                return Inbox({})
+            case ComputePart():
+                return self._take_part(action)
+            case AddUp():
+                assert self.task_steps is not None
+                assert self.host.gradients is not None
+                return await self.task_steps.add_up(action, self.host.gradients, self.host.accumulating)
+            case MakeSteps():
+                return await self._make_steps()
+        return None
+
+    async def _advance(self, action: Advance) -> Effect | Update:
+        def work() -> Effect | Update:
+            with self.master.lock, torch.no_grad():
+                step = advance(action.generator, action.answer)
+                self.master.rounds += isinstance(step, Update)
+                return step
+
+        spans = self._control.spans
+        began = spans.now() if spans is not None else 0
+        step = await self.off_loop(work)
+        if spans is not None:
+            spans.mixed(began)
+        return step
+
+    def _on_exchange_changed(self, exchange: LinkExchange) -> None:
+        if self.host.exchanger.update(exchange, time.monotonic()):
+            self._control.state_changed.set()
+        elif not self.host.exchanger.pending:
+            self._exchanges_changed.set()
+
+    def _take_part(self, effect: ComputePart) -> Accumulated | None:
+        """Give the trainer this peer's part of a shared batch. If the part is empty, return its result instead."""
+        assert self.task_steps is not None
+        part = self.task_steps.part(effect.num_samples)
+        if part.stop <= part.start:
+            return Accumulated(zeros(0), 0, 0, 0.0, (), str(CloseReason.QUOTA))
+        self._trainer.take_part(effect.position + part.start, part.stop - part.start)
+        return None
+
+    async def _make_steps(self) -> tuple[Accumulated, float]:
+        """Let the training loop make steps with the other machines, for at least REPORT_SECONDS and one step. Describe them."""
+        control, stepping = self._control, self._control.stepping
+        assert stepping is not None
+        while not (stepping.num_new_steps and time.monotonic() >= self.host.began + REPORT_SECONDS):
+            control.round = stepping.steps.num_steps
+            self.host.check_stop()
+            await control.state_changed.next(REPORT_SECONDS)
+        control.round = stepping.steps.num_steps - 1
+        self.totals.first_round = control.round - self.totals.rounds  # one report can describe several steps
+        return stepping.take_report()

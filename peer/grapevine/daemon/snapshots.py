@@ -1,0 +1,266 @@
+"""Takes snapshots of a running peer, and loads its own ones or those of other peers. A snapshot is the complete training state.
+
+Most algorithms change their vectors at any time within a round, so their snapshots are taken between two rounds.
+
+A restarted peer continues with its own complete snapshot. A joining peer uses the snapshot of a neighbour, but not all parts of it:
+
+- State of the optimizer and of the algorithm: used, because it fits better than zeros, and some of it must be equal on all peers.
+- Position in the data: not used. The peer begins at the position that it would have after the same number of full rounds.
+- State of the links (`Algorithm.edges`): not used, because it belongs to the links of the other peer."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, cast
+
+from torch import Tensor
+
+from grapevine.daemon.checkpointing import Checkpointing
+from grapevine.daemon.control_links import ControlLinks
+from grapevine.daemon.peer_parts import Parts
+from grapevine.daemon.round_runner import RoundRunner
+from grapevine.gossip.algorithm import is_finite
+from grapevine.gossip.host import CatchUp
+from grapevine.members.records import State
+from grapevine.options.config import Config
+from grapevine.state.snapshot import BadSnapshot, Snapshot, unpack
+from grapevine.system.exit_codes import ExitCode, Fatal
+from grapevine.system.logs import event
+from grapevine.transport.client import PeerUnreachable
+
+log = logging.getLogger("grapevine.peer")
+
+
+#: The options that a snapshot contains. A peer compares them with its own when it loads the snapshot.
+SETTINGS: Final = ("run", "task", "algorithm", "optimizer", "peers", "seed")
+
+
+class Snapshots:
+    """The snapshots of one peer. Methods that load one raise BadSnapshot if it does not fit, and leave the state unchanged.
+
+    seconds: returns how long this process has trained. seconds_before: the duration of the training before this process started.
+    max_bytes: the maximum size of a snapshot that this peer accepts. With Adam, a normal one is 3 times as large as the model."""
+
+    def __init__(
+        self, config: Config, parts: Parts, control: ControlLinks, runner: RoundRunner, seconds: Callable[[], float]
+    ) -> None:
+        self.seconds_before = 0.0
+        self.max_bytes = 16 * runner.master.params.nbytes + (64 << 20)
+        self._config = config
+        self._peer = control.peer
+        self._parts = parts
+        self._control = control
+        self._runner = runner
+        self._seconds = seconds
+        self._requests: list[asyncio.Future[Tensor | None]] = []
+        self._has_ended = False
+        self._optimizer: Any = parts.trainer.local_optimizer or parts.algorithm.state.optimizer
+
+    # snapshots of this peer
+
+    async def for_other_peer(self) -> Tensor | None:
+        """Return a snapshot as bytes [n] as soon as one can be taken, or None if there is none. Several callers may get the same tensor."""
+        algorithm, state = self._parts.algorithm, self._control.coordination.members.own.state
+        is_always_valid = self._runner.host.views or algorithm.broadcast or algorithm.shares_batches
+        if state is State.TRAINING and not is_always_valid:
+            return await self.next()
+        if State.READY <= state <= State.FINISHED:
+            with suppress(BadSnapshot):
+                return await self.take()
+        return None
+
+    async def next(self) -> Tensor | None:
+        """Wait for the end of the current round, and return a snapshot of the state after it. Return None if that is impossible."""
+        if self._has_ended:
+            return None
+        self._requests.append(asyncio.get_running_loop().create_future())
+        return await self._requests[-1]
+
+    async def between_rounds(self, checkpoints: Checkpointing, *, is_last: bool) -> None:
+        """Answer the waiting calls of `next`, and write a checkpoint if one is due. is_last: whether the training ends now."""
+        round, round_seconds = self._runner.master.rounds, self._runner.totals.typical_round_seconds
+        if is_last:
+            await checkpoints.finish()
+        if not all(request.done() for request in self._requests):
+            try:
+                self._answer(await self.take())
+            except BadSnapshot:
+                self._answer(None)
+        if checkpoints.is_due(round, round_seconds, self.seconds_before + self._seconds(), is_last=is_last):
+            try:
+                packed = await self.take(with_edges=True)
+            except BadSnapshot as error:
+                checkpoints.failed(round, f": it {error}")
+            else:
+                checkpoints.write(packed, round, self._parts.algorithm.state.samples_clock)
+
+    def end(self) -> None:
+        """Refuse all waiting and later calls of `next`, because the training has ended."""
+        self._has_ended = True
+        self._answer(None)
+
+    def _answer(self, packed: Tensor | None) -> None:
+        while self._requests:
+            if not (request := self._requests.pop()).done():
+                request.set_result(packed)
+
+    async def take(self, *, with_edges: bool = False) -> Tensor:
+        """Return a snapshot of the present state, as bytes [n]. Call this between two rounds. Raises BadSnapshot.
+
+        with_edges: whether to include the state of the links, which only a later process of the same peer can use."""
+        algorithm = self._parts.algorithm
+
+        def pack() -> Tensor:
+            with self._runner.master.lock:
+                model = algorithm.model_to_share()
+                if not is_finite(model):
+                    raise BadSnapshot("holds a model with NaN or infinite values")
+                return Snapshot(
+                    settings={name: getattr(self._config, name) for name in SETTINGS},
+                    fingerprint=self._parts.fingerprint,
+                    peer=self._peer,
+                    round=self._runner.master.rounds,
+                    samples_clock=algorithm.state.samples_clock,
+                    seconds=self.seconds_before + self._seconds(),
+                    position=self._parts.trainer.position,
+                    model=model,
+                    integers=self._parts.integers,
+                    optimizer=self._optimizer.state_dict(),
+                    algorithm={name: getattr(algorithm, name) for name in algorithm.saved_attributes},
+                    edges=algorithm.edges() if with_edges else {},
+                ).pack()
+
+        return await self._runner.off_loop(pack)
+
+    # snapshots of other peers
+
+    async def fetch(self, peer: int) -> Snapshot:
+        """Copy the snapshot of another peer. Raises PeerUnreachable, or BadSnapshot if it is invalid."""
+        async with self._control.transport.donor(self._control.neighbors.addresses[peer]) as donor:
+            packed = await donor.complete_snapshot(self.max_bytes, timeout=self._config.round_timeout)
+        return await asyncio.to_thread(unpack, packed)
+
+    async def catch_up(self, action: CatchUp) -> bool:
+        """Carry out the action of a ring, and return its result. Raises Fatal if the copy takes too long."""
+        if not action.sources:
+            await self._runner.resume(action.round)
+            return True
+        seconds = self._runner.host.settings.agreement_timeout / 2  # the other members wait for this peer
+        try:
+            async with asyncio.timeout(seconds):
+                for source in action.sources:
+                    if await self._catch_up_with(source, action):
+                        return True
+        except TimeoutError:
+            message = f"peer {self._peer} could not copy the model within {seconds:g} s, while the others waited for it"
+            advice = f"its link is too slow for --algorithm {self._config.algorithm}"
+            raise Fatal(ExitCode.LOST, f"{message}; {advice}") from None
+        return False
+
+    async def _catch_up_with(self, source: int, action: CatchUp) -> bool:
+        try:
+            snapshot = await self.fetch(source)
+            if (snapshot.samples_clock, snapshot.algorithm.get("finished_in")) != action.target:
+                return False
+            await self.take_over(snapshot, action.round)
+        except (PeerUnreachable, BadSnapshot) as missing:
+            log.info("peer %d did not get the state of peer %d: %s", self._peer, source, missing)
+            return False
+        fields = event("caught-up", neighbor=source, round=action.round)
+        log.warning("peer %d continues with the state of peer %d", self._peer, source, extra=fields)
+        return True
+
+    async def copy_if_behind(self) -> None:
+        """Copy the model of a neighbour if this peer has missed broadcast messages that no log has any more. Call this between rounds."""
+        links = self._control.broadcast_links
+        if links is None or (neighbor := links.broadcast.copy_from) is None:
+            return
+        try:
+            snapshot = await self.fetch(neighbor)
+            self._load(snapshot, {}, has_optimizer=False, has_model=True)  # on the event loop, like the broadcast
+        except (PeerUnreachable, BadSnapshot) as error:
+            if isinstance(error, BadSnapshot):
+                invalid = event("model-invalid", neighbor=neighbor)
+                log.warning("the state of peer %d %s", neighbor, error, extra=invalid)
+            links.broadcast.copy_from = None  # the broadcast sets it again if necessary
+            return
+        links.flush()
+        message = "peer %d was disconnected for too long and has copied the model of peer %d"
+        log.warning(message, self._peer, neighbor, extra=event("model-copied", neighbor=neighbor))
+
+    # loading
+
+    async def take_over(self, snapshot: Snapshot, round: int) -> None:
+        """Continue in that round with the snapshot of another peer, during the training. Load only the state that is equal on all peers."""
+        has_optimizer = self._parts.trainer.local_optimizer is None
+        await self._runner.off_loop(lambda: self._load(snapshot, {}, has_optimizer=has_optimizer))
+        await self._runner.resume(round, (snapshot.samples_clock, snapshot.model))
+
+    async def restore(self, snapshot: Snapshot) -> None:
+        """Load a snapshot of any peer before the training starts. The state of another algorithm or optimizer is not loaded."""
+        old = snapshot.settings
+        same_task = old.get("task") == self._config.task
+        same_algorithm = old.get("algorithm") == self._config.algorithm
+        same_order = (old.get("peers"), old.get("seed")) == (self._config.peers, self._config.seed)
+        same_data = same_order and snapshot.peer == self._peer
+        integers = self._parts.integers if same_algorithm else None
+        same_optimizer = same_task and old.get("optimizer") == self._config.optimizer
+        load = partial(self._load, snapshot, integers, has_optimizer=same_optimizer)
+        if self._parts.algorithm.broadcast is None:
+            await self._runner.off_loop(load)
+        else:
+            load()  # on the event loop, as no message may be handled until `resume` has ended
+        if same_algorithm and same_data and snapshot.edges:
+            try:
+                self._parts.algorithm.restore_edges(snapshot.edges)
+            except Exception as error:  # a damaged file can cause any exception
+                raise BadSnapshot(f"can't be used: the state of its edges is invalid ({error})") from None
+        if same_task and same_data:
+            self._parts.trainer.seek(snapshot.position)
+        elif not self._parts.algorithm.has_rounds:  # the position of a peer with average speed
+            self._parts.trainer.seek(snapshot.samples_clock // self._config.peers)
+        self.seconds_before = snapshot.seconds
+        await self._runner.resume(snapshot.round, (snapshot.samples_clock, snapshot.model))
+
+    def _load(
+        self, snapshot: Snapshot, integers: Mapping[str, Tensor] | None, *, has_optimizer: bool, has_model: bool = False
+    ) -> None:
+        """Load the state of the algorithm and of the optimizer. All values are checked first, so either all or none are loaded.
+
+        integers: the buffers of the model that must be loaded too; None: load no state of the algorithm."""
+        algorithm = self._parts.algorithm
+        with self._runner.master.lock:
+            if snapshot.fingerprint != self._parts.fingerprint or not _fits(snapshot.model, algorithm.state.params):
+                raise BadSnapshot("holds another model")
+            if not is_finite(snapshot.model):
+                raise BadSnapshot("holds a model with NaN or infinite values")
+            values: list[tuple[str, object, object]] = []  # (name, present value, saved value)
+            if integers is not None:
+                names = algorithm.saved_attributes
+                values += [(name, getattr(algorithm, name), snapshot.algorithm.get(name)) for name in names]
+                values += [(name, live, snapshot.integers.get(name)) for name, live in integers.items()]
+            for name, live, saved in values:
+                if not _fits(saved, live):
+                    raise BadSnapshot(f"can't be used: {name} is invalid")
+            if has_optimizer:
+                try:
+                    self._optimizer.load_state_dict(dict(snapshot.optimizer))
+                except ValueError as error:
+                    raise BadSnapshot(f"can't be used: {error}") from None
+            for name, live, saved in values:
+                if isinstance(live, Tensor):
+                    live.copy_(cast(Tensor, saved))
+                else:
+                    setattr(algorithm, name, saved)
+            if has_model:
+                algorithm.continue_with(snapshot.model)
+
+
+def _fits(saved: object, live: object) -> bool:
+    if isinstance(live, Tensor) and isinstance(saved, Tensor):
+        return saved.shape == live.shape and saved.dtype == live.dtype and not saved.is_meta
+    return type(saved) is type(live)

@@ -1,0 +1,183 @@
+"""Makes the steps of a task together with the other peers. Each of them computes a part of every batch (grapevine/sharing).
+
+`TaskSteps` connects the round of the algorithm `shared-batch` with the protocol. It does for a task what `LoopLink` does for a
+script.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import Final
+
+import torch
+from torch import Tensor
+
+from grapevine.daemon.control_links import ControlLinks
+from grapevine.daemon.round_runner import RoundRunner
+from grapevine.daemon.snapshots import Snapshots
+from grapevine.daemon.stepping import Stepping
+from grapevine.gossip.effects import Accumulated, AddUp, BatchGradient
+from grapevine.gossip.host import Stopped, Superseded
+from grapevine.sharing.events import Begin, Donate, Ended, Failed, Load, Result, StepEvent
+from grapevine.sharing.lead import LOCAL_BYTES
+from grapevine.sharing.messages import Done, Origin
+from grapevine.sharing.steps import Steps
+from grapevine.state.snapshot import BadSnapshot, unpack
+from grapevine.system.exit_codes import ExitCode, Fatal
+from grapevine.transport.base import Transport
+
+#: The state of all peers that begin the training together. They have the same model, so none of them has to copy it.
+START: Final = Origin()
+
+
+class TaskSteps:
+    """The training loop of a task, from the view of `Stepping`. All methods run on the event loop.
+
+    can_rest: whether peers rest if the steps are faster without them. min_samples: as in `Parts`.
+    is_local: whether all peers are processes of this computer, without an emulated network.
+    has_ended: whether the training is complete, because another peer has reached its limit."""
+
+    def __init__(
+        self,
+        control: ControlLinks,
+        runner: RoundRunner,
+        snapshots: Snapshots,
+        transport: Transport,
+        *,
+        can_rest: bool,
+        min_samples: int = 1,
+        is_local: bool = False,
+    ) -> None:
+        self.has_ended = False
+        self._control = control
+        self._runner = runner
+        self._snapshots = snapshots
+        self._steps = Steps(control.peer, can_rest=can_rest)
+        self._stepping = control.stepping = Stepping(self._steps, transport, self, {}, control.state_changed.set)
+        if is_local:
+            self._stepping.small_bytes = LOCAL_BYTES
+        self._steps.min_samples = min_samples
+        self._done: Done | None = None  # the result of the step for which the round waits
+        self._memory: Tensor | None = None  # for the state of another peer
+        self._state: Tensor | None = None  # this state, if this peer must continue with it
+        self._has_begun = False
+        self._must_save = False
+        self._fatal: Fatal | None = None
+        self._saving: asyncio.Task[None] | None = None
+
+    # for the rounds
+
+    async def begin(self, num_machines: int, *, is_late: bool) -> None:
+        """Wait until the steps begin, or until this peer has copied the state of another one.
+
+        num_machines: how many peers begin together. is_late: whether the others train already."""
+        self._steps.min_machines = num_machines
+        self._stepping.begin("", None if is_late else START)
+        while not self._has_begun:
+            await self._wait()
+            if self._state is not None:
+                await self._load_state()
+        await self.round_ended()
+
+    def part(self, num_samples: int) -> slice:
+        """Return which samples of the next batch this peer computes."""
+        return self._steps.part(num_samples)
+
+    async def add_up(self, effect: AddUp, part: Accumulated, seconds: float) -> BatchGradient:
+        """Add up the gradients of all peers for this step. part, seconds: what this peer has computed, and how long that took.
+
+        Raises Superseded if this peer has copied the state of another one instead, and Stopped at the end of the training."""
+        vector, self._done = effect.gradient, None
+        num_exact = vector.numel() - min(self._runner.num_parameters, vector.numel())
+        self._stepping.add(
+            self._steps.task_gradient(effect.weight, part.num_samples, seconds, vector.numel(), num_exact), vector
+        )
+        while self._done is None:
+            await self._wait()
+            if self._state is not None:
+                await self._load_state()
+                raise Superseded
+        done: Done = self._done
+        if done.vector is not None:  # other peers may still receive this vector, and the optimizer may change it
+            await self._runner.off_loop(partial(vector.copy_, done.vector))
+        return BatchGradient(vector, done.sum.weight, self._steps.has_used(done))
+
+    async def round_ended(self) -> None:
+        """Send the state of this peer to others that join after this step."""
+        if self._must_save:
+            self._must_save = False
+            await self._save()
+
+    async def finish(self) -> None:
+        """End the training of all peers, and wait until none of them needs the model of this one any more."""
+        self._stepping.end()
+        await self._stepping.wait_until_needless()
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether another peer has ended the training. This one may still copy the final model."""
+        return self._steps.has_ended
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the others make steps that this peer does not have yet, because it rests or is late."""
+        return not self._steps.is_member or self._steps.num_steps > self._steps.next_step + 1
+
+    def newer_peer(self) -> int | None:
+        """Return the peer with the newest model, also if it has left. Return None if this peer lacks at most the present step."""
+        rounds = {peer: held.member.round for peer, held in self._control.coordination.members.held.items()}
+        ahead = [peer for peer in rounds if rounds[peer] > self._runner.master.rounds + 1]
+        if not ahead and self.is_behind and self._steps.plan is not None:  # a record can be a second old
+            ahead = [peer for peer in self._steps.plan.parts if peer != self._steps.slot]
+        return max(ahead, key=lambda peer: rounds.get(peer, 0), default=None)
+
+    async def _wait(self) -> None:
+        """Wait until something has changed. Raises Stopped if the training ends, and Fatal if this peer can't take part."""
+        if self._done is None and self._state is None and not self.has_ended and self._fatal is None:
+            self._control.state_changed.clear()
+            self._runner.host.check_stop()
+            await self._control.state_changed.wait()
+        if self._fatal is not None:
+            raise self._fatal
+        if self.has_ended:
+            raise Stopped
+
+    # states
+
+    async def _save(self) -> None:
+        self._stepping.saved(await self._snapshots.take())
+
+    async def _load_state(self) -> None:
+        assert self._state is not None
+        state, self._state = self._state, None
+        try:
+            snapshot = unpack(state.numpy().tobytes())
+            await self._snapshots.take_over(snapshot, snapshot.round)
+        except BadSnapshot as error:
+            sentence = f"peer {self._control.peer}: the state of another peer {error}"
+            raise Fatal(ExitCode.REFUSED, sentence) from None
+
+    # `Loop`
+
+    async def allocate(self, num_bytes: int) -> Tensor:
+        if num_bytes > self._snapshots.max_bytes:
+            raise ValueError(f"its state has {num_bytes:,} bytes, which is too much")
+        self._memory = torch.empty(num_bytes, dtype=torch.uint8)
+        return self._memory
+
+    def handle(self, event: StepEvent) -> None:
+        match event:
+            case Begin(donates_to):
+                self._has_begun, self._must_save = True, bool(donates_to)
+            case Result(done):
+                self._done, self._must_save = done, bool(done.donates_to)
+            case Load():
+                self._has_begun, self._state, self._memory = True, self._memory, None
+            case Donate():
+                self._saving = asyncio.create_task(self._save(), name="save the final state")
+            case Ended():
+                self.has_ended = True
+            case Failed(sentence):  # a task can't continue without its peer
+                self._fatal = Fatal(ExitCode.REFUSED, f"peer {self._control.peer}: {sentence}")
+        self._control.state_changed.set()

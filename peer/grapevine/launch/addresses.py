@@ -1,0 +1,131 @@
+"""Addresses (HOST:PORT) of peers: where a peer listens, at which address others reach it, and where its web page is."""
+
+from __future__ import annotations
+
+import errno
+import ipaddress
+import os
+import socket
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+from grapevine.security.keyring import Keyring, is_local, is_loopback
+from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
+
+LAST_PORT: Final = 65535
+
+
+def check_address(address: str) -> None:
+    """Raise ConfigError if the address is not HOST:PORT."""
+    host, _, port = address.rpartition(":")
+    if not host or not port.isdecimal() or not 0 < int(port) <= LAST_PORT:
+        raise ConfigError(f"{address!r} is not an address of a peer; write HOST:PORT, as in 127.0.0.1:7000")
+
+
+def free_address() -> str:
+    """Return a local address with a free port."""
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        return f"127.0.0.1:{probe.getsockname()[1]}"
+
+
+def can_listen(address: str) -> bool:
+    """Return whether this machine can listen at an address: it must belong to this machine, and the port must be free. Raise Fatal if the
+    host is unknown."""
+    try:
+        family, own = _look_up(address)[0]
+    except OSError as error:
+        raise Fatal(ExitCode.ABSENT, f"can't find {address}: {error.strerror}") from None
+    with socket.socket(family) as probe:
+        if os.name != "nt":  # on Windows, this option lets two programs use the same port
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            probe.bind(own)
+        except OSError as error:
+            if error.errno in (errno.EADDRINUSE, errno.EADDRNOTAVAIL):
+                return False
+            raise Fatal(ExitCode.PORT, f"can't listen on {address}: {error.strerror}") from None
+    return True
+
+
+def is_used(host: str, port: str) -> bool:
+    """Return whether a process of this machine listens at this address. A test with `bind` would disturb processes that join at the same
+    time."""
+    with suppress(OSError):
+        socket.create_connection((host.strip("[]"), int(port)), timeout=1.0).close()
+        return True
+    return False
+
+
+def address_to_listen_at(address: str) -> str:
+    """Return where a peer listens that others reach at `address`.
+
+    Many systems map the name of a machine to a loopback address, but only on this machine. Then others could not reach a peer that listens
+    there, so it listens at all addresses."""
+    with suppress(OSError):  # the peer reports the error when it tries to listen there
+        if not is_local(address) and all(is_loopback(found[0]) for _, found in _look_up(address)):
+            return f"0.0.0.0:{address.rpartition(':')[2]}"
+    return address
+
+
+def own_host(address: str, *others: str) -> str:
+    """Return the IP address at which the peer at `address` reaches this machine, without sending data. Raise Fatal if there is no way to
+    it.
+
+    others: more peers of the run. If the first peer is on this machine, they decide, because they must reach this one too."""
+    own = _source(address)
+    for other in others:
+        if not is_loopback(own):
+            break
+        with suppress(Fatal):
+            own = _source(other)
+    return f"[{own}]" if ipaddress.ip_address(own.partition("%")[0]).version == 6 else own
+
+
+def _source(address: str) -> str:
+    """Return the IP address from which this machine connects to `address`."""
+    try:
+        family, target = _look_up(address)[0]
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.connect(target)
+            return str(probe.getsockname()[0])
+    except OSError as error:
+        raise Fatal(ExitCode.ABSENT, f"can't reach {address}: {error.strerror}") from None
+
+
+def address_here(listen: str, port: int | str) -> str:
+    """Return the HOST:PORT with which a client on this machine reaches a peer. listen: the HOST:PORT on which the peer listens."""
+    host = listen.rpartition(":")[0].strip("[]")
+    host = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def page_address(listen: str, port: int, keyring: Keyring, page: str | None = None) -> str:
+    """Return the URL of the web page of a peer on this machine. If the page is protected, it contains the token for the browser. page: the
+    URL without a token, if it is not that of the port."""
+    url = page or f"http://{address_here(listen, port)}/"
+    return url if is_local(listen) else f"{url}?token={keyring.read_tokens()[0]}"
+
+
+def page_port(first: int, number: int) -> int:
+    """Return the port for the page of one of several peers of a command. first: the value of --metrics-port."""
+    return first + number if first > 0 else first
+
+
+def check_page_ports(first: int, num_peers: int) -> None:
+    """Raise ConfigError if not all peers of a command can have a port for their page."""
+    if page_port(first, num_peers - 1) > LAST_PORT:
+        raise ConfigError(
+            f"--metrics-port: {num_peers} peers need {num_peers} ports from {first} on, but the last port is {LAST_PORT}; "
+            "use a lower port, or 0 for any free ports"
+        )
+
+
+def _look_up(address: str) -> Sequence[tuple[socket.AddressFamily, Any]]:
+    """Return the family and the socket address for each IP address of a host. Raise OSError."""
+    host, _, port = address.rpartition(":")
+    return [
+        (family, found)
+        for family, *_, found in socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)
+    ]

@@ -1,0 +1,204 @@
+"""`grapevine run`: start one or more copies of a script on this machine, and connect them to a cluster.
+
+This process is the daemon of all copies (loop_daemon.py), and waits until they have ended.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import subprocess
+import time
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import IO, Final
+
+from grapevine.launch.door import ClusterRequest, Door
+from grapevine.sharing.channel import CORES, FILES, SEED, STARTED, VARIABLE
+from grapevine.system.event_loop import Signals
+from grapevine.system.exit_codes import ConfigError
+from grapevine.system.own_process import command, print_notice
+
+#: This text in the arguments of the script is replaced by the number of the process.
+NUMBER: Final = "{peer}"
+#: How long the peers have to leave the cluster after the scripts have ended.
+LEAVE_SECONDS: Final = 10.0
+#: The terminal sends ctrl-C to all processes. If only this one gets the signal, it passes the signal on after so many seconds.
+SIGNAL_SECONDS: Final = 0.5
+#: How much of the output of a failed process is shown: the number of lines, and of bytes.
+LAST_LINES, LAST_BYTES = 20, 1 << 16
+#: If the first copy fails within so many seconds too, the cause is probably the same.
+SAME_ERROR_SECONDS: Final = 3.0
+#: The exit codes of a process that ctrl-C has ended.
+INTERRUPTED: Final = (-signal.SIGINT, 128 + signal.SIGINT)
+#: The environment variable with the GPUs that a process may use.
+GPUS: Final = "CUDA_VISIBLE_DEVICES"
+
+
+async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bool, log_dir: Path | None) -> int:
+    """Run the copies of a script until all have ended. Return the first exit code that is not 0. Raise ConfigError.
+
+    request: the cluster, and the number of copies. words: the script and its arguments. log_dir: the folder for the output of the copies.
+    If it is None, the terminal shows the output of the first copy, and the last lines of each one that has failed."""
+    events, copies, stopped = asyncio.get_running_loop(), list[ScriptCopy](), asyncio.Event()
+
+    def stop(name: str) -> None:
+        for copy in copies:
+            events.call_later(SIGNAL_SECONDS if name == "SIGINT" else 0.0, copy.stop, signal.Signals[name])
+
+    def interrupt(name: str = "SIGINT") -> None:
+        stopped.set()
+        stop(name)
+
+    with ExitStack() as stack:
+        logs = [stack.enter_context(log) if log else None for log in _open_logs(log_dir, request.num_loops)]
+        door = Door()
+        stack.callback(door.close)
+        # This process deletes the files, because a copy can't do so after SIGTERM.
+        files = stack.enter_context(TemporaryDirectory(prefix="grapevine-", ignore_cleanup_errors=True))
+        shared = {
+            # else the words in a set have another order in each process, and scripts number their classes in this order
+            "PYTHONHASHSEED": os.environ.get("PYTHONHASHSEED", "0"),
+            VARIABLE: door.variable,
+            FILES: files,
+            **({} if request.seed is None else {SEED: str(request.seed)}),
+        }
+        threads = stack.enter_context(ThreadPoolExecutor(request.num_loops, "output"))
+        # The copies get the default handlers of these signals, also if a shell has started this process with SIGINT ignored.
+        stack.enter_context(Signals(interrupt, interrupt))
+        for number, log in enumerate(logs):
+            command = _command(number, request, ["module" if is_module else "path", *words])
+            variables = {**shared, **_resources(number, request.num_loops)}
+            first = copies[0] if copies else None
+            copies.append(ScriptCopy(number, command, variables, log, first, is_shown=log_dir is None and not number))
+            stack.callback(copies[-1].kill)
+        ended = [events.run_in_executor(threads, copy.wait) for copy in copies]
+        # Only the first copy writes results, so without it the others would train for nothing.
+        ended[0].add_done_callback(lambda first: stop("SIGTERM") if first.result() else None)
+        # The scripts load torch at the same time as this process.
+        from grapevine.launch.loop_daemon import Session
+
+        session = Session(request, stopped)
+        connections = [asyncio.create_task(session.connect(i, door.loop(i))) for i in range(request.num_loops)]
+        codes = await asyncio.gather(*ended)
+        for number, connection in enumerate(connections):
+            if number not in session.joined:
+                connection.cancel()
+        _, unfinished = await asyncio.wait(connections, timeout=LEAVE_SECONDS)
+        for connection in unfinished:
+            connection.cancel()
+    return next((code if code > 0 else 128 - code for code in codes if code), 0)
+
+
+def _open_logs(folder: Path | None, number: int) -> Sequence[IO[bytes] | None]:
+    """Return an open file for the output of each copy. Raise ConfigError."""
+    if folder is None:
+        return [None] * number
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        return [(folder / f"peer-{i}.log").open("wb", buffering=0) for i in range(number)]
+    except OSError as error:
+        raise ConfigError(f"--log-dir: can't write {error.filename}: {error.strerror}") from None
+
+
+def _command(number: int, request: ClusterRequest, words: Sequence[str]) -> Sequence[str]:
+    return [
+        *command("grapevine.script.script_process", str(number), str(request.min_peers)),
+        *(str(request.local_steps), "whole" if request.whole_batches else "parts"),
+        *(word.replace(NUMBER, str(number)) for word in words),
+    ]
+
+
+def _resources(number: int, num_copies: int) -> Mapping[str, str]:
+    """Return environment variables that give this copy its part of the cores, and a GPU of its own. A single copy may use everything.
+
+    Copies use only GPUs that the user has chosen. A number of threads that the user has set stays."""
+    if num_copies == 1:
+        return {}
+    found = {STARTED: str(time.time())}
+    if "OMP_NUM_THREADS" not in os.environ:
+        cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+        found |= {"OMP_NUM_THREADS": str(max(cores // num_copies, 1)), CORES: str(cores)}
+    # A container may have only some of them, but CUDA counts from 0.
+    everything = map(str, range(len(list(Path("/dev").glob("nvidia[0-9]*")))))
+    if gpus := os.environ[GPUS].split(",") if GPUS in os.environ else [*everything]:
+        found[GPUS] = gpus[number % len(gpus)]
+    if number:  # a tracker then shows one run, and not one for each copy
+        found["WANDB_MODE"] = "disabled"
+    return found
+
+
+class ScriptCopy:
+    """One copy of the script. Its output goes to the terminal, or is read here.
+
+    words: the command. log: a file for the output. first: the first copy, if this is another one. is_shown: whether the process uses the
+    terminal."""
+
+    def __init__(
+        self,
+        number: int,
+        words: Sequence[str],
+        variables: Mapping[str, str],
+        log: IO[bytes] | None,
+        first: ScriptCopy | None = None,
+        *,
+        is_shown: bool,
+    ) -> None:
+        self._first = first
+        self._number = number
+        self._log = log
+        self._last = b""
+        self._was_stopped = False
+        self._process = subprocess.Popen(
+            words,
+            stdin=None if is_shown else subprocess.DEVNULL,
+            stdout=None if is_shown else subprocess.PIPE,
+            stderr=None if is_shown else subprocess.STDOUT,
+            env={**os.environ, **variables},
+        )
+
+    def wait(self) -> int:
+        """Read the output until the process has ended, and return the exit code. If the process has failed, print its last lines."""
+        output = self._process.stdout
+        if output is None:
+            return self._process.wait()
+        with output:
+            while data := os.read(output.fileno(), LAST_BYTES):
+                self._last = (self._last + data)[-LAST_BYTES:]
+                self._save(data)
+        code = self._process.wait()
+        if code and code not in INTERRUPTED and not self._was_stopped and not self._is_repeated():
+            lines = self._last.decode(errors="replace").splitlines()[-LAST_LINES:]
+            print_notice("\n".join([f"process {self._number} ended with exit code {code}:", *lines]))
+        return code
+
+    def _is_repeated(self) -> bool:
+        """Return whether the first copy has failed too. It has already shown the error then."""
+        with suppress(subprocess.TimeoutExpired):
+            return self._first is not None and self._first._process.wait(SAME_ERROR_SECONDS) != 0
+        return False
+
+    def stop(self, sign: signal.Signals) -> None:
+        """Send a signal to the process, if it still runs."""
+        if self._process.poll() is None:
+            self._was_stopped = True
+            if os.name == "nt":
+                self._process.terminate()
+            else:
+                self._process.send_signal(sign)
+
+    def kill(self) -> None:
+        self._process.kill()
+
+    def _save(self, data: bytes) -> None:
+        if self._log is None:
+            return
+        try:
+            self._log.write(data)
+        except OSError as error:
+            print_notice(f"can't write {self._log.name}: {error.strerror}; the rest of this output is lost")
+            self._log = None

@@ -1,0 +1,215 @@
+"""The daemon of one or more training loops on this machine. It connects each loop to the cluster, as a peer of its own.
+
+`grapevine run` runs the daemon in its own process, beside the scripts. `grapevine.join` starts this module as a process, with a
+`ClusterRequest` as its argument. It prints the address for the loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import os
+import secrets
+import signal
+import sys
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import cached_property, partial
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any, Final, cast
+
+import torch
+
+from grapevine.assembly.parts import make_real_scenario, make_schedule
+from grapevine.daemon.loop_link import LoopLink
+from grapevine.daemon.peer import BoundPorts, Peer
+from grapevine.daemon.peer_parts import Parts, identity
+from grapevine.daemon.stepping import FINAL_SECONDS, Stepping
+from grapevine.gossip.algorithm import PeerState
+from grapevine.gossip.algorithms.shared_batch import ScriptSteps
+from grapevine.gossip.closing import make_closing
+from grapevine.launch.addresses import page_address, page_port
+from grapevine.launch.door import SLOTS, ClusterRequest, Door
+from grapevine.launch.process import open_peer
+from grapevine.launch.start import Slot, SlotSearch
+from grapevine.options.config import SCRIPT, Config
+from grapevine.security.keyring import find_keyring, is_loopback
+from grapevine.sharing.channel import DaemonFailed, Joined, Left, Others
+from grapevine.sharing.steps import Steps
+from grapevine.system.event_loop import run_loop
+from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
+from grapevine.system.own_process import print_notice
+from grapevine.training.trainer import ChunkEvent, Trainer
+from grapevine.transport.base import Transport
+
+log = logging.getLogger("grapevine.peer")
+
+#: The options with which the first machine begins a run.
+NEW_RUN: Final = {"peers": SLOTS, "algorithm": "shared-batch"}
+#: How often the daemon checks whether the number of machines has changed, in seconds.
+COUNT_SECONDS: Final = 0.25
+
+
+class Session:
+    """Connects the loops of this machine to the cluster.
+
+    joined: the numbers of the loops that have joined it. stopped: the user has stopped the loops, so their end is no failure."""
+
+    def __init__(self, request: ClusterRequest, stopped: asyncio.Event | None = None) -> None:
+        self.joined: set[int] = set()
+        self._request = request
+        self._stopped = stopped or asyncio.Event()
+        self._neighbors: dict[int, Stepping] = {}
+        self._first_listens = asyncio.Event()
+        self._arrived = [asyncio.Event() for _ in range(request.num_loops)]  # a loop has joined, or never will
+
+    @cached_property
+    def search(self) -> SlotSearch:
+        """The search for the slots of all loops. Raises ConfigError."""
+        request = self._request
+        certificates, secret_file = (
+            None if path is None else Path(path) for path in (request.certificates, request.secret_file)
+        )
+        chosen = find_keyring(certificates, secret_file, os.environ)
+        new_run = {**NEW_RUN, "run": f"script-{secrets.randbits(32) if request.seed is None else request.seed:08x}"}
+        return SlotSearch(request.addresses, chosen, print_notice, new_run=new_run, listen=request.listen)
+
+    async def connect(self, number: int, connection: asyncio.Future[Connection]) -> None:
+        """Connect one loop to the cluster until it has ended. Errors are reported to the loop."""
+        try:
+            if number:  # the first loop of this machine may have to start the run
+                await self._first_listens.wait()
+            await self.search.run(options_of(self._request, number), partial(self._serve, number, connection))
+        except Exception as error:
+            self._first_listens.set()
+            if not isinstance(error, Fatal | ConfigError):
+                log.exception("a training loop has lost its cluster")
+            loop = LoopLink(number, await connection, lambda _: None)
+            loop.send(DaemonFailed(str(error), int(error.code if isinstance(error, Fatal) else ExitCode.CONFIG)))
+            loop.close()
+        finally:
+            self._arrived[number].set()
+
+    async def _serve(self, number: int, connection: asyncio.Future[Connection], slot: Slot) -> None:
+        """Run the peer until its loop has ended."""
+        leaving: list[asyncio.Future[None]] = []
+
+        async def leave(has_ended: bool) -> None:
+            # A loop that finds no cluster would begin a new one.
+            with suppress(TimeoutError):
+                async with asyncio.timeout(FINAL_SECONDS):
+                    for arrived in () if number else self._arrived:
+                        await arrived.wait()
+            if has_ended:
+                await loop.stepping.wait_until_needless()
+                loop.send(Left())
+                host.request_stop("the training loop has ended", is_complete=True)
+            elif loop.is_complete:
+                host.request_stop("the training is complete", is_complete=True)
+            elif loop.was_interrupted or self._stopped.is_set():
+                host.request_stop("the training loop was interrupted")
+            else:
+                host.request_stop("the training loop has ended with an error, or was killed", has_failed=True)
+
+        loop = LoopLink(
+            slot.number, await connection, lambda has_ended: leaving.append(asyncio.ensure_future(leave(has_ended)))
+        )
+
+        async def listening(bound: BoundPorts) -> Mapping[int, str]:
+            self._first_listens.set()
+            return slot.address_book(bound.address)
+
+        def make_stepping(transport: Transport) -> Stepping:
+            steps = Steps(
+                slot.number,
+                self._request.min_peers,
+                can_rest=not self._request.whole_batches,
+                is_copy=number > 0,
+                has_slow_links=self._request.local_steps > 1,
+                short_seconds=self._request.short_seconds,
+            )
+            loop.stepping = Stepping(steps, transport, loop, self._neighbors)
+            loop.stepping.pace.is_whole = self._request.whole_batches
+            return loop.stepping
+
+        def joined() -> None:
+            port, num_others = host.bound.metrics_port, host.num_ready() - 1
+            page = page_address(slot.config.listen, port, slot.keyring) if port > 0 else ""
+            self.joined.add(number)
+            self._arrived[number].set()
+            seed = int(slot.config.run.rpartition("-")[2], 16)  # all machines of the run have this number
+            loop.send(Joined(seed, slot.number, num_others, slot.address(host.bound.address), page))
+            loop.run()
+            _report_others(host, loop, num_others)
+
+        async with open_peer(slot, partial(make_parts, loop)) as host:
+            host.on_start.append(joined)
+            host.control.stepping = make_stepping(host.transport)
+            await host.run(listening)
+
+
+def _report_others(host: Peer, loop: LoopLink, before: int) -> None:
+    """Send the number of other machines to the loop, now and whenever it changes. before: the number that the loop has."""
+    now = max(host.num_ready() - 1, 0)
+    if loop.stepping.steps.plan is not None:  # then it has a link to each of them, and a lost one does not count
+        now = min(now, len(loop.stepping.steps.links))
+    if now != before:
+        loop.send(Others(now))
+    if host.state in ("starting", "ready", "training"):
+        asyncio.get_running_loop().call_later(COUNT_SECONDS, _report_others, host, loop, now)
+
+
+def make_parts(loop: LoopLink, config: Config, peer: int, notify: Callable[[ChunkEvent], None]) -> Parts:
+    """Create the parts of a peer whose training loop is a script of the user."""
+    state = PeerState(
+        peer=peer,
+        num_peers=1,  # only this peer starts now; others join later
+        params=torch.zeros(0),
+        optimizer=cast(Any, loop),
+        batch_size=1,
+        weighting=config.weighting,
+    )
+    schedule = make_schedule(config)
+    return Parts(
+        task=None,
+        schedule=schedule,
+        scenario=make_real_scenario(config),
+        algorithm=ScriptSteps(state),
+        closing=make_closing("none"),
+        trainer=cast(Trainer, loop),
+        trainer_kind="process",
+        fingerprint=SCRIPT,
+        identity=identity(config, peer, schedule, SCRIPT),
+        integers={},
+        data=None,
+    )
+
+
+def options_of(request: ClusterRequest, number: int) -> Mapping[str, object]:
+    """Return the options for the peer of a loop."""
+    is_local = all(is_loopback(address.rpartition(":")[0]) for address in request.addresses)
+    return {
+        "preset": request.preset or ("local" if is_local else "lan"),
+        "task": SCRIPT,
+        "batch_size": 1,
+        "chunks": 1,
+        "min_peers": 1,
+        "metrics_port": page_port(request.metrics_port, number),
+        "log_level": "error",
+    }
+
+
+async def main() -> None:
+    """Connect one loop, which has started this process, to its cluster."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # ctrl-C interrupts only the loop, which ends this process
+    door = Door()
+    print(door.variable, flush=True)  # noqa: T201
+    session = Session(ClusterRequest(**json.loads(sys.argv[1])))
+    await session.connect(0, door.loop(0))
+    door.close()
+
+
+if __name__ == "__main__":
+    run_loop(main())

@@ -1,0 +1,129 @@
+"""How long a peer waits for the vector of a neighbour, and for which peers it does not wait at all.
+
+A peer that has missed a deadline is a suspect, for which this peer does not wait. So a silent peer costs one time-out, and not one in every
+round. Any message from it ends the suspicion. Each peer has its own list of suspects and does not send it to others."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict, deque
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from statistics import median
+from typing import Final
+
+
+@dataclass(frozen=True, slots=True)
+class DeadlineBounds:
+    """Limits for the seconds that a peer waits for the vector of a neighbour after the end of a round.
+
+    most: also applies until `warm_up` exchanges with the neighbour have ended, because the usual delay is not known before.
+    mads: how far the deadline is above the median of the recent delays, in median absolute deviations. With a greater value, fewer late
+    vectors are lost, but peers wait longer for failed neighbours."""
+
+    least: float
+    most: float
+    mads: float = 8.0
+    warm_up: int = 8
+
+    @property
+    def shortest(self) -> float:
+        return min(self.least, self.most)
+
+
+PRESETS: Mapping[str, DeadlineBounds] = {
+    "local": DeadlineBounds(least=2.0, most=20.0),
+    "lan": DeadlineBounds(least=2.0, most=30.0),
+    "wan": DeadlineBounds(least=5.0, most=120.0),
+}
+
+
+class NeighborDeadlines:
+    """Computes how long a peer waits for each neighbour, from the delays of its last 32 vectors."""
+
+    def __init__(self, bounds: DeadlineBounds) -> None:
+        self._bounds = bounds
+        self._seconds: defaultdict[int, deque[float]] = defaultdict(lambda: deque(maxlen=32))
+
+    def observe(self, peer: int, seconds: float) -> None:
+        """Record how many seconds after the close of the round the exchange with that peer ended."""
+        self._seconds[peer].append(seconds)
+
+    def seconds(self, peer: int, round_seconds: float) -> float:
+        """Return how long to wait for that peer. round_seconds: a typical round, because a healthy neighbour may be one round behind."""
+        recent = self._seconds.get(peer, ())
+        if len(recent) < self._bounds.warm_up:
+            return self._bounds.most
+        middle, mad = median_and_mad(recent)
+        least = max(self._bounds.least, 2.0 * round_seconds)
+        return min(max(middle + self._bounds.mads * mad, least), self._bounds.most)
+
+
+#: The first and the longest pause before another exchange with a suspect (`Suspects.retry`). Each pause is twice as long as the last one.
+FIRST_PAUSE: Final = 1.0
+LONGEST_PAUSE: Final = 60.0
+
+
+@dataclass(slots=True)
+class _Silence:
+    """not_closed: the first round that the suspect is not known to have closed.
+
+    until: the end of the pause; inf before it has begun. is_over: whether it has ended, so that the peer is no suspect at present."""
+
+    not_closed: int
+    pause: float
+    until: float = math.inf
+    is_over: bool = False
+
+
+class Suspects:
+    """The suspects of one peer. The methods that return a bool return whether the set has changed."""
+
+    def __init__(self) -> None:
+        self._silences: dict[int, _Silence] = {}
+
+    def __contains__(self, peer: object) -> bool:
+        silence = self._silences.get(peer)  # type: ignore[call-overload]
+        return silence is not None and not silence.is_over
+
+    def __iter__(self) -> Iterator[int]:
+        return iter([peer for peer, silence in self._silences.items() if not silence.is_over])
+
+    def __bool__(self) -> bool:
+        return bool(self._silences)
+
+    def mark_timed_out(self, peer: int, not_closed: int) -> bool:
+        silence = self._silences.get(peer)
+        if silence is None:
+            self._silences[peer] = _Silence(not_closed, FIRST_PAUSE)
+            return True
+        silence.not_closed = max(silence.not_closed, not_closed)
+        if not silence.is_over:
+            return False
+        silence.pause, silence.until, silence.is_over = min(2 * silence.pause, LONGEST_PAUSE), math.inf, False
+        return True
+
+    def mark_alive(self, peer: int) -> bool:
+        silence = self._silences.pop(peer, None)
+        return silence is not None and not silence.is_over
+
+    def closed(self, peer: int, round: int) -> bool:
+        """Handle a forwarded CLOSED message about a peer. It can be an old one, so only a new round ends the suspicion."""
+        silence = self._silences.get(peer)
+        return silence is not None and round >= silence.not_closed and self.mark_alive(peer)
+
+    def retry(self, linked: Collection[int], now: float) -> None:
+        """Give linked suspects another exchange after a pause. Without common rounds, no control message could end the suspicion."""
+        for peer, silence in self._silences.items():
+            if silence.is_over or peer not in linked:
+                continue
+            if silence.until == math.inf:
+                silence.until = now + silence.pause
+            silence.is_over = now >= silence.until
+
+
+def median_and_mad(values: Iterable[float]) -> tuple[float, float]:
+    """Return the median of some numbers, and their median absolute deviation (MAD) from it."""
+    numbers = list(values)
+    middle = median(numbers)
+    return middle, median(abs(x - middle) for x in numbers)

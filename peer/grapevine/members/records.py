@@ -1,0 +1,320 @@
+"""The records that the peers of a run publish about themselves, how they reach all peers, and what follows from them.
+
+A run has a fixed number of slots. The process that has a slot is its member. Only this process changes its record; peers forward it. Of two
+records, the one with the greater (incarnation, version) is the newer one. A new process that takes a slot uses a greater incarnation than
+the process before, and it increases the version with each change.
+
+A record contains the neighbours to which its member has no link. From the records, each peer computes which members it can reach. A member
+that it can't reach is lost. So no peer declares another one lost, and there are no false reports to correct.
+
+`Coordination` sends urgent changes at once. All others wait for the next periodic message, which also repeats undelivered records."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from itertools import islice
+from operator import attrgetter
+from typing import Final, NamedTuple
+
+from grapevine.members.digest import MAX_AGE_SECONDS, MAX_COUNT, NO_DIGEST, Digest, invalid_field
+
+#: The maximum number of peers' records in one message.
+MAX_IN_MESSAGE: Final = 32
+#: The maximum number of broken links in one record. If a member has more, the other peers treat the rest as intact.
+MAX_BROKEN_LINKS: Final = 512
+#: The incarnation and the version of a valid record are smaller than this.
+MAX_VERSION: Final = 1 << 62
+#: The incarnation of a slot may increase by at most this number at once. Other records are ignored. Otherwise one invalid record could use
+#: up all incarnations, and the next process of the slot would have no valid one.
+MAX_INCARNATION_STEP: Final = 1 << 32
+#: The maximum number of checkpoints in one record.
+MAX_CHECKPOINTS: Final = 8
+#: The epoch of a valid proposal (views.py) is smaller than this. A new epoch begins when the set of members changes.
+MAX_EPOCH: Final = 1 << 20
+#: The epoch may also increase by at most this number at once. This limit applies after this peer has made its first proposal.
+MAX_EPOCH_STEP: Final = 1 << 18
+#: Seconds for which a lost member keeps its slot. After that, a new machine can take the slot.
+SLOT_KEPT_SECONDS: Final = 30.0
+MAX_ADDRESS: Final = 255
+
+_urgent_fields = attrgetter("proposal", "state", "broken_links", "address", "checkpoints", "start_clock")
+
+
+class State(enum.IntEnum):
+    """The state of a peer in the course of a run, which it publishes in its record."""
+
+    STARTING = 1  # it does not have the state of the run yet
+    READY = 2  # it has the start state, and trains as soon as the run begins
+    TRAINING = 3
+    FINISHED = 4  # it has done its last round, but still answers requests
+    DRAINING = 5  # it is about to exit
+
+
+class Checkpoint(NamedTuple):
+    """A checkpoint with which the run can begin: the first round after it, and the sample clock before this round."""
+
+    round: int
+    samples_clock: int
+
+
+class Proposal(NamedTuple):
+    """The view that a peer proposes for the next sum, and its training state (views.py).
+
+    members: a hash of the proposed peers. round: the next one. finished_in: the id of the view whose sum produced the state."""
+
+    epoch: int = 0
+    members: int = 0
+    samples_clock: int = 0
+    round: int = 0
+    finished_in: int = 0
+
+
+class Member(NamedTuple):
+    """The record of a peer. proto/grapevine/v1/gossip.proto explains all fields. The protocol makes no decision with the last two."""
+
+    slot: int
+    incarnation: int = 0
+    version: int = 0
+    process: int = 0
+    state: State = State.STARTING
+    address: str = ""
+    round: int = 0
+    broken_links: tuple[int, ...] = ()
+    checkpoints: tuple[Checkpoint, ...] = ()
+    start_clock: int = 0
+    proposal: Proposal = Proposal()
+    digest: Digest = NO_DIGEST
+    age_seconds: float = 0.0
+
+    def takes_part(self, round: int) -> bool:
+        """Return whether this peer takes part in that round. The result is also True for rounds before its first one."""
+        return round < self.round if self.has_left else self.state is not State.STARTING
+
+    @property
+    def has_left(self) -> bool:
+        return self.state > State.TRAINING
+
+    def is_newer_than(self, other: Member) -> bool:
+        return (self.incarnation, self.version, self.process) > (other.incarnation, other.version, other.process)
+
+
+class Held(NamedTuple):
+    """A record that this peer has stored. published_at: when the other peer published it, on the clock of this peer."""
+
+    member: Member
+    published_at: float
+
+
+class NewRecord(NamedTuple):
+    """A record that has replaced an older one. before: None if it is the first record of its slot."""
+
+    before: Member | None
+    after: Member
+
+    @property
+    def is_urgent(self) -> bool:
+        """Whether all peers need this change at once, because it can change who takes part or who is reachable."""
+        before, after = self
+        if before is None or before.process != after.process or before.incarnation != after.incarnation:
+            return True
+        if before.has_left and after.has_left:
+            return before.round != after.round
+        return _urgent_fields(before) != _urgent_fields(after)
+
+
+def invalid_member_field(member: Member, num_slots: int) -> str | None:
+    """Return the name of a field of a received record that has an invalid value, or None."""
+    links = member.broken_links
+    checks = {
+        "slot": 0 <= member.slot < num_slots,
+        "incarnation": 0 <= member.incarnation < MAX_VERSION,
+        "version": 0 <= member.version < MAX_VERSION,
+        "round": 0 <= member.round <= MAX_COUNT,
+        "proposal": member.proposal.epoch < MAX_EPOCH and min(member.proposal) >= 0,
+        "address": len(member.address) <= MAX_ADDRESS and member.address.isprintable(),
+        "broken_links": len(links) <= MAX_BROKEN_LINKS and all(0 <= slot < num_slots for slot in links),
+        "checkpoints": len(member.checkpoints) <= MAX_CHECKPOINTS
+        and all(0 <= number <= MAX_COUNT for checkpoint in member.checkpoints for number in checkpoint),
+        "start_clock": 0 <= member.start_clock <= MAX_COUNT,
+        "age_seconds": 0 <= member.age_seconds <= MAX_AGE_SECONDS,
+    }
+    return next((field for field, valid in checks.items() if not valid), invalid_field(member.digest, num_slots))
+
+
+class Members:
+    """The newest record of each slot (`held`), and for each link the records that must still be sent on it. So the memory has a
+    bound: one record for each slot, and one number for each slot and link.
+
+    neighbors: returns the peers with a permanent link to a slot. They receive its record directly, so this peer does not forward it to
+    them.
+    all_train: whether a slot without a record takes part, as in simulations. Otherwise such a slot is empty.
+    rival: a newer record for the slot of this process, which another process has written."""
+
+    def __init__(self, slot: int, num_slots: int, *, process: int = 0, all_train: bool = False) -> None:
+        self.slot = slot
+        self.num_slots = num_slots
+        self.all_train = all_train
+        self.neighbors: Callable[[int], Collection[int]] = lambda slot: ()
+        self.rival: Member | None = None
+        own = Member(slot, process=process, state=State.TRAINING if all_train else State.STARTING)
+        self.held: dict[int, Held] = {slot: Held(own, 0.0)}
+        self._unsent: dict[int, dict[int, None]] = {}  # link -> slots, in the order of their changes
+
+    @property
+    def own(self) -> Member:
+        return self.held[self.slot].member
+
+    def get(self, slot: int) -> Member | None:
+        held = self.held.get(slot)
+        return None if held is None else held.member
+
+    # changes
+
+    def publish(self, member: Member, now: float) -> NewRecord:
+        """Replace the record of this peer by a new one, which gets the next version. Return the change."""
+        before = self.own
+        after = member._replace(version=before.version + 1)
+        self._store(after, now, sender=self.slot)
+        return NewRecord(before, after)
+
+    def outrank_rival(self, now: float) -> NewRecord | None:
+        """Take over the slot from the process of `rival`, with a greater incarnation. Return the change, or None without a rival."""
+        rival, self.rival = self.rival, None
+        if rival is None:
+            return None
+        return self.publish(self.own._replace(incarnation=rival.incarnation + 1), now)
+
+    def merge(self, sender: int, members: Iterable[Member], now: float) -> list[NewRecord]:
+        """Store the valid records that a neighbour has sent, if they are newer than the known ones. Return the changes."""
+        changes = []
+        for member in members:
+            before = self.get(member.slot)
+            if self._is_far_ahead(before, member):
+                continue
+            if member.slot == self.slot:
+                newest = self.rival or self.own
+                if member.process != self.own.process and member.is_newer_than(newest):
+                    self.rival = member
+                continue
+            if before is None or member.is_newer_than(before):
+                self._store(member, now, sender)
+                self._send_past_broken_links(before, member)
+                changes.append(NewRecord(before, member))
+            elif not before.is_newer_than(member):
+                self._unsent.get(sender, {}).pop(member.slot, None)  # the sender has the same record
+        return changes
+
+    def _is_far_ahead(self, before: Member | None, after: Member) -> bool:
+        incarnation = 0 if before is None else before.incarnation
+        epoch = self.own.proposal.epoch
+        is_late_epoch = 0 < epoch < after.proposal.epoch - MAX_EPOCH_STEP
+        return is_late_epoch or after.incarnation > incarnation + MAX_INCARNATION_STEP
+
+    def _store(self, member: Member, now: float, sender: int) -> None:
+        slot = member.slot
+        self.held[slot] = Held(member, now - member.age_seconds)
+        up_to_date = {sender, slot}
+        if slot != self.slot and member.state >= State.TRAINING:  # before that, it may not have all its links
+            up_to_date.update(j for j in self.neighbors(slot) if not self.is_broken(slot, j))
+        for link, unsent in self._unsent.items():
+            if link not in up_to_date:
+                unsent.pop(slot, None)
+                unsent[slot] = None
+
+    def _send_past_broken_links(self, before: Member | None, after: Member) -> None:
+        """If a neighbour reports new broken links, send it the records of these peers, because it may have missed the last ones."""
+        unsent = self._unsent.get(after.slot)
+        if unsent is not None and after.broken_links:
+            had = before.broken_links if before is not None else ()
+            unsent.update(dict.fromkeys(slot for slot in after.broken_links if slot in self.held and slot not in had))
+
+    # sending
+
+    def link_up(self, peer: int) -> None:
+        """Mark all records as unsent for a new link. This includes that of the neighbour's own slot, as its process may be a new one."""
+        slots = (self.slot, *self.held)
+        self._unsent[peer] = dict.fromkeys(slot for slot in slots if self.held[slot].member.version)
+
+    def link_down(self, peer: int) -> None:
+        self._unsent.pop(peer, None)
+
+    def unsent(self, peer: int, now: float, only: Collection[int] | None = None) -> list[Member]:
+        """Return the records for the next message to a neighbour, the oldest change first. only: the permitted slots. None: all."""
+        slots = (slot for slot in self._unsent.get(peer, ()) if only is None or slot in only)
+        return [self._as_of(slot, now) for slot in islice(slots, MAX_IN_MESSAGE)]
+
+    def sent(self, peer: int, members: Iterable[Member]) -> None:
+        """Record that these records were sent to that neighbour, so that `unsent` does not return them again."""
+        unsent = self._unsent.get(peer, {})
+        for member in members:
+            if self.held[member.slot].member.version == member.version:
+                unsent.pop(member.slot, None)
+
+    def _as_of(self, slot: int, now: float) -> Member:
+        member, published_at = self.held[slot]
+        return member._replace(age_seconds=min(max(now - published_at, 0.0), MAX_AGE_SECONDS))
+
+    # membership and reachability
+
+    def takes_part(self, slot: int, round: int) -> bool:
+        member = self.get(slot)
+        return self.all_train if member is None else member.takes_part(round)
+
+    def has_left(self, slot: int) -> bool:
+        member = self.get(slot)
+        return member is not None and member.has_left
+
+    def runs(self, slot: int) -> bool:
+        """Return whether a process has this slot and forwards messages. This peer may be unable to reach it."""
+        member = self.get(slot)
+        return self.all_train if member is None else member.state < State.DRAINING
+
+    def is_broken(self, i: int, j: int) -> bool:
+        """Return whether the connection between two peers is broken, according to the record of at least one of them."""
+        one, other = self.get(i), self.get(j)
+        return (one is not None and j in one.broken_links) or (other is not None and i in other.broken_links)
+
+    def reachable(
+        self, links: Collection[int], neighbors: Callable[[int], Collection[int]], forwards: Callable[[int], bool]
+    ) -> set[int]:
+        """Return the peers to which a path of working links leads, over peers for which `forwards` is true. links: those of this peer."""
+        found = [j for j in neighbors(self.slot) if j in links and forwards(j)]
+        reached = {self.slot, *found}
+        for i in found:  # it grows meanwhile
+            for j in neighbors(i):
+                if j not in reached and forwards(j) and not self.is_broken(i, j):
+                    reached.add(j)
+                    found.append(j)
+        return reached - {self.slot}
+
+
+class StartState(NamedTuple):
+    """The state with which all peers begin. owner: the peer that sends its checkpoint to the others, or None if none needs it."""
+
+    round: int
+    samples_clock: int
+    owner: int | None
+
+
+def choose_start(
+    offers: Mapping[int, Sequence[Checkpoint]], *, common: bool, parameter_server: int | None
+) -> StartState:
+    """Return the checkpoint with which all peers begin. It depends only on their records, so all make the same choice.
+
+    offers: the checkpoints of each peer. The one with the greatest sample clock is chosen, and peers without one of the same round receive
+    it. So a run can continue with lost disks and with another number of peers. Without any, the run begins with a new model.
+    common: prefer the newest round of which all peers have a checkpoint. With `barrier`, the result is then as without the interruption.
+    parameter_server: if it has checkpoints, one of them is used, because only this peer has the state of the optimizer."""
+    if common:
+        rounds = set.intersection(*({own.round for own in offers[peer]} for peer in offers))
+        if rounds:
+            newest = max(rounds)
+            clocks = (own.samples_clock for peer in offers for own in offers[peer] if own.round == newest)
+            return StartState(newest, max(clocks), None)
+    owners = [parameter_server] if parameter_server is not None and offers.get(parameter_server) else sorted(offers)
+    found = [(own.samples_clock, -owner, own.round) for owner in owners for own in offers[owner]]
+    if not found:
+        return StartState(0, 0, None)
+    clock, owner, round = max(found)
+    return StartState(round, clock, -owner)

@@ -1,0 +1,547 @@
+"""Declare the options of a run, and validate their values.
+
+Every option is declared once. The options of all runs are fields of `Config`. The options of one algorithm, topology, closing policy or
+partition are fields of a class in grapevine/options/methods.py. The options on the command line (`--chunk-seconds`), the environment
+variables (`GRAPEVINE_CHUNK_SECONDS`), the names in the config file (`chunk_seconds`) and the reference of the options are derived from
+these fields. grapevine/options/sources.py reads the values.
+"""
+
+from __future__ import annotations
+
+import os
+import typing
+import unicodedata
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Literal
+
+from pydantic import (
+    BaseModel,
+    ConfigDict,
+    Field,
+    ModelWrapValidatorHandler,
+    PrivateAttr,
+    SerializationInfo,
+    SerializerFunctionWrapHandler,
+    ValidationError,
+    field_validator,
+    model_serializer,
+    model_validator,
+)
+from pydantic.fields import FieldInfo
+from pydantic_core import PydanticCustomError
+
+from grapevine.options.methods import (
+    CHOICES,
+    CHUNKS,
+    METHODS,
+    DPSGDOptions,
+    LocalStepsOptions,
+    Options,
+    SharedBatchOptions,
+)
+from grapevine.system.exit_codes import ConfigError
+from grapevine.wire.wire_dtype import WireDtype
+from grapevine_topology import VARYING
+from grapevine_topology.suggestion import suggest
+
+#: The name of the task without a model, with which the simulator measures only times. Real processes do not support it.
+TIMING = "timing"
+
+#: The value of the option `task` if the user's own script trains the model (`grapevine run`, `grapevine.join`), so that there is no task.
+SCRIPT = "script"
+
+#: Options that have another name on the command line. The user repeats `--address` for each address, so this name is in the singular.
+FLAGS = {"addresses": "--address"}
+
+
+#: Options of real processes, which the simulator does not have.
+DAEMON_OPTIONS = (
+    *("trainer", "device", "peer", "listen", "addresses", "metrics_port", "page", "metrics_eval_every"),
+    *("start_timeout", "min_peers", "secret_file", "certificates", "log_level", "log_format", "tracing", "save"),
+    *("checkpoint", "checkpoint_every", "resume"),
+)
+#: Options that may differ from machine to machine. `grapevine join` gets all other options from the cluster.
+MACHINE_OPTIONS = frozenset((*DAEMON_OPTIONS, "scenario", "straggler", "chunk_seconds", "report", "track"))
+
+
+#: Options that earlier versions had, and what Grapevine does now instead. They cause a warning.
+REMOVED_OPTIONS = {
+    "mixing": "weights are always Metropolis",
+    "nonfinite_limit": "it is always 10",
+    "deadline_mads": "it is always 4",
+    "reflection": "there is no gRPC reflection",
+    "data_plane": "vectors take shared memory on one machine, and gRPC between machines",
+    "data_port": "one port is enough",
+}
+
+
+def split_list(value: object) -> object:
+    """Return the parts of a text such as "0=4x; 1=2x" as a tuple. Return other values, such as lists from a file, unchanged."""
+    return tuple(word.strip() for word in value.split(";") if word.strip()) if isinstance(value, str) else value
+
+
+class Config(BaseModel):
+    """The options of a run. An option with the mark [alike] must be equal on all peers. Two peers compare these options when they connect.
+
+    The fields of this class are the options that every run has. Other options exist only with some algorithms, topologies, closing policies
+    or partitions; `method` and `options_of` return them.
+    """
+
+    model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False)
+
+    # the run
+    run: str = Field(
+        "grapevine", min_length=1, description="Name of the run. Peers only connect to peers of the same run [alike]"
+    )
+    peers: int = Field(8, ge=1, le=100_000, description="Number of peers [alike]")
+    seed: int = Field(
+        0,
+        ge=0,
+        lt=2**63,
+        description="Seed of all random choices: initial model, order of the data, random graphs, emulated delays [alike]",
+    )
+
+    # how peers exchange models
+    algorithm: str = Field(
+        "shared-batch",
+        description="How the peers combine their models or gradients (default: shared-batch; relay with --topology; dpsgd with options "
+        "of rounds, such as --closing) [alike]",
+    )
+    topology: str = Field(
+        "ring",
+        description="Graph that connects the peers: ring, torus, complete, star, exponential, random-regular, erdos-renyi, "
+        "geometric, or a JSON file with its edges. base and equidyn change the graph in every round (default: complete for "
+        "shared-batch and noloco, star for sync-sgd and async-sgd, else ring) [alike]",
+    )
+
+    # format of vectors on the network
+    wire_dtype: str | None = Field(
+        None,
+        description="Format in which peers send models and gradients: fp32, bf16, fp16, int8, or top-k:R, which sends the fraction R of "
+        "the values (default: fp32; int8 for choco-sgd) [alike]",
+    )
+
+    # when a round ends
+    closing: Literal["barrier", "first", "quorum", "deadline", "none"] = Field(
+        "first",
+        description="When a round ends. first: when the first peer has finished its batch; barrier: when all peers have; quorum: when a "
+        "share of the neighbours has; deadline: after a time limit; none: each peer has its own rounds "
+        "(default: none for shared-batch, relay, ad-psgd and async-sgd, else first) [alike]",
+    )
+    round_timeout: float = Field(
+        300.0,
+        gt=0,
+        description="Longest duration of a round in seconds, with every --closing. Raise it for slow links",
+    )
+    in_flight: Literal["carry", "redo", "drain"] = Field(
+        "carry",
+        description="What happens to a gradient that is not finished when the round ends. carry: it counts in the next round; "
+        "redo: it is computed again, unless the peer is too slow to finish one within a round; drain: the peer waits for it",
+    )
+    weighting: Literal["samples", "peers"] = Field(
+        "peers",
+        description="How much the data of a peer counts. peers: the same for all peers; samples: in proportion to the samples that the "
+        "peer has computed [alike]",
+    )
+
+    # training
+    task: str = Field(
+        "digits",
+        description="What to train: digits, digits-cnn, or module:Class for your own task. The command simulate also accepts timing, "
+        "which has no model [alike]",
+    )
+    batch_size: int = Field(
+        16,
+        ge=1,
+        description="Number of samples for one optimizer step. Use the one that suits a single machine: with shared-batch, all peers "
+        "share this batch, and with other algorithms each peer has its own",
+    )
+    chunks: int = Field(
+        CHUNKS,
+        ge=1,
+        description="Number of parts (chunks) of a batch. If a round ends early, the finished parts count. shared-batch needs no chunks; "
+        "only --chunk-seconds depends on them",
+    )
+    lr: float = Field(0.1, gt=0, description="Learning rate [alike]")
+    optimizer: str = Field(
+        "sgd", description="Optimizer: sgd, momentum, adam or adamw. A task can define others [alike]"
+    )
+    partition: Literal["iid", "sorted", "shards", "dirichlet", "own"] = Field(
+        "iid",
+        description="How the training data is divided among the peers. iid: at random; sorted, shards, dirichlet: the peers get "
+        "different classes; own: each machine has its own data set and trains on all of it [alike]",
+    )
+    trainer: Literal["auto", "thread", "process"] = Field(
+        "auto",
+        description="Where a peer computes gradients. thread: in a thread of its own process; process: in a second process; auto: in a "
+        "second process if the model is large and on the CPU",
+    )
+    device: Literal["cpu", "cuda"] = Field("cpu", description="Device that computes gradients")
+
+    # emulated devices
+    scenario: str = Field(
+        "none",
+        description="Emulate slow machines or a slow network: none, one-4x, one-10x, exp, hetero-1-to-4, bimodal, pareto, "
+        "pause, wan, or a TOML file with your own scenario",
+    )
+    straggler: tuple[str, ...] = Field(
+        (),
+        description="Emulate a slow peer: 0=4x makes peer 0 four times slower. Other forms: all=exp:1.0, 3=pareto:2, 2=pause:30s@20s, "
+        "1=trace:FILE. May be repeated",
+    )
+    chunk_seconds: float = Field(
+        0.0,
+        ge=0,
+        description="Emulate the speed of a machine: each part (chunk) of a batch takes this number of seconds. 0: as fast as possible",
+    )
+
+    # when to stop
+    target_loss: float | None = Field(
+        None, gt=0, description="Stop when the loss of the mean model has fallen to this value"
+    )
+    max_rounds: int | None = Field(None, ge=1, description="Stop after this number of rounds")
+    max_samples: int | None = Field(
+        None,
+        ge=1,
+        description="Stop when the cluster has trained on this number of samples. The learning-rate schedule of a task can use this number",
+    )
+    max_seconds: float | None = Field(None, gt=0, description="Stop after this number of seconds of training")
+    eval_every: float = Field(0.25, gt=0, description="Seconds between two evaluations of the mean model")
+    eval_samples: int = Field(
+        2000, ge=0, description="Evaluate models on this number of random samples; 0: on all samples"
+    )
+    report: Path | None = Field(None, description="JSON file for the results of the run (the report)")
+    track: Literal["tensorboard", "wandb", "mlflow"] | None = Field(
+        None, description="Send losses and metrics to this experiment tracker"
+    )
+    save: Path | None = Field(
+        None,
+        description="File or folder for the final model; none: do not save it (default: grapevine-model.safetensors; "
+        "the command peer adds its id)",
+    )
+    checkpoint: Path | None = Field(
+        None,
+        description="Folder in which each peer regularly saves its state (checkpoints), to continue after an interruption",
+    )
+    checkpoint_every: float = Field(30.0, gt=0, description="Seconds between two checkpoints")
+    resume: str = Field(
+        "auto",
+        min_length=1,
+        description="Model with which the run starts. auto: the newest checkpoints in --checkpoint, if there are any; never: a new "
+        "model; or the path of another run's checkpoints",
+    )
+
+    # the network
+    peer: int | None = Field(None, ge=0, description="Id of this peer: 0, 1, 2 and so on")
+    listen: str = Field(
+        "127.0.0.1:0",
+        description="HOST:PORT at which this peer accepts connections; port 0: any free port (default: the --address of this peer)",
+    )
+    addresses: tuple[str, ...] = Field(
+        (),
+        description="HOST:PORT at which the others reach a peer. Repeat the option for every peer, in the order of their ids",
+    )
+    secret_file: Path | None = Field(
+        None,
+        description="File with the secret of the cluster, which `grapevine secret` creates (default: the variable GRAPEVINE_SECRET; on "
+        "a single machine, a file that Grapevine creates for you)",
+    )
+    certificates: Path | None = Field(
+        None,
+        description="Folder with your own certificates, which replace the secret: ca.crt, tls.crt and tls.key",
+    )
+    metrics_port: int = Field(
+        0,
+        ge=-1,
+        le=65535,
+        description="Port of the web page and of /metrics. With the command up, peer 0 has this port, and the others have the next ones. "
+        "0: any free port; -1: none",
+    )
+    page: str | None = Field(
+        None,
+        description="Address of the web page, as the log shows it. Set it if a proxy serves the page (default: that of --metrics-port)",
+    )
+    metrics_eval_every: float = Field(
+        0.0,
+        ge=0,
+        description="Seconds between two evaluations of a peer's model on the test set, for the metrics; 0: no evaluations",
+    )
+    preset: Literal["local", "lan", "wan"] = Field(
+        "local",
+        description="How long a peer waits for others, by their distance. local: all peers are on one machine; lan: in one building; "
+        "wan: far apart",
+    )
+    min_peers: int | None = Field(
+        None,
+        ge=1,
+        description="Begin to train when this number of peers is connected. The others join later (default: all peers; after "
+        "--start-timeout, more than half of them)",
+    )
+    start_timeout: float = Field(60.0, gt=0, description="How many seconds a peer waits until all peers are connected")
+    log_level: Literal["debug", "info", "warning", "error"] = Field(
+        "warning", description="Log messages of this level and of the more serious ones"
+    )
+    log_format: Literal["text", "json"] = Field(
+        "text",
+        description="Format of the log. text: lines for people; json: one JSON object per line, on standard error",
+    )
+    tracing: bool = Field(
+        False,
+        description="Export the times of each round as OpenTelemetry spans. The OTEL_* variables set the receiver. "
+        "Needs grapevine-train[tracing]",
+    )
+
+    _choice_values: dict[str, Options] = PrivateAttr(default_factory=dict)
+    _misplaced: dict[str, object] = PrivateAttr(default_factory=dict)
+
+    @field_validator("algorithm")
+    @classmethod
+    def _algorithm(cls, value: str) -> str:
+        if value == "al-matcha":
+            raise ValueError("al-matcha was removed; use al-dsgd, which follows the same leaders on the whole graph")
+        if value not in METHODS:
+            raise PydanticCustomError("literal_error", "no such algorithm")
+        return value
+
+    @field_validator("run")
+    @classmethod
+    def _run(cls, value: str) -> str:
+        return unicodedata.normalize("NFC", value)  # macOS saves ö as two characters, but peers compare the text
+
+    @field_validator("report", "save", "checkpoint", "resume", "secret_file", "certificates", "scenario", mode="before")
+    @classmethod
+    def _home(cls, value: object) -> object:
+        """Replace ~ by the home folder. A shell does not do this in files, or after the = of an option."""
+        return os.path.expanduser(value) if isinstance(value, str | Path) else value
+
+    @field_validator("listen")
+    @classmethod
+    def _listen(cls, value: str) -> str:
+        host, _, port = value.rpartition(":")
+        if not host or not port.isdecimal() or int(port) > 65535:
+            raise ValueError("write HOST:PORT; 0.0.0.0 means all addresses of this machine, and port 0 any free port")
+        return value
+
+    @field_validator("wire_dtype")
+    @classmethod
+    def _wire_dtype(cls, value: str | None) -> str | None:
+        return None if value is None else str(WireDtype.parse(value))  # one spelling, because peers compare the text
+
+    @field_validator("straggler", "addresses", mode="before")
+    @classmethod
+    def _split(cls, value: object) -> object:
+        return split_list(value)
+
+    @model_validator(mode="wrap")
+    @classmethod
+    def _with_choice_options(cls, values: Any, handler: ModelWrapValidatorHandler[Config]) -> Config:
+        """First validate the options that every run has, then those of the chosen algorithm, topology, closing policy and partition. The
+        defaults of an algorithm do not count as set by the user."""
+        if not isinstance(values, Mapping):
+            return handler(values)
+        if values.get("topology") == "one-peer-exponential":  # an earlier name
+            values = {**values, "topology": "base"}
+        algorithm = str(values.get("algorithm", default_algorithm(values)))
+        defaults = {"algorithm": algorithm, **METHODS.get(algorithm, Options).shared_defaults(values)}
+        made = handler({**defaults, **{name: value for name, value in values.items() if name not in CHOICE_OPTIONS}})
+        made.model_fields_set.difference_update(defaults.keys() - values.keys())
+        left = {name: value for name, value in values.items() if name in CHOICE_OPTIONS}
+        for choice, table in CHOICES.items():
+            kind = table.get(getattr(made, choice), Options)
+            made._choice_values[choice] = kind.model_validate(
+                {name: left.pop(name) for name in kind.model_fields if name in left}
+            )
+        made._misplaced.update(left)
+        return made
+
+    @model_serializer(mode="wrap")
+    def _flat(self, handler: SerializerFunctionWrapHandler, info: SerializationInfo) -> dict[str, Any]:
+        values: dict[str, Any] = handler(self)
+        for options in self._choice_values.values():
+            values |= options.model_dump(mode=info.mode, exclude_unset=info.exclude_unset)
+        return values | self._misplaced
+
+    @model_validator(mode="after")
+    def _together(self) -> Config:
+        if self.batch_size % self.chunks:
+            divisors = [c for c in range(1, self.batch_size + 1) if self.batch_size % c == 0]
+            near = min(divisors, key=lambda c: abs(c - self.chunks))
+            raise ValueError(
+                f"chunks: a batch of {self.batch_size} samples can't be divided into {self.chunks} equal chunks; use {near}"
+            )
+        if self.min_peers is not None and self.min_peers > self.peers:
+            raise ValueError(f"min_peers: the run has only {self.peers} peers, not {self.min_peers}")
+        if self.checkpoint is None and self.checkpoint_every != type(self).model_fields["checkpoint_every"].default:
+            raise ValueError("checkpoint_every: this option needs --checkpoint FOLDER")
+        return self
+
+    @property
+    def method(self) -> Options:
+        """The options of the chosen algorithm."""
+        return self._choice_values["algorithm"]
+
+    def options_of(self, choice: str) -> dict[str, Any]:
+        """Return the options that exist only with the chosen value of `choice`: "topology", "closing" or "partition"."""
+        return self._choice_values[choice].model_dump()
+
+    def misplaced(self) -> dict[str, str]:
+        """Return an error message for each option that the user set, but that has no effect with the chosen algorithm, and so on."""
+        sentences = {}
+        for name, value in self._misplaced.items():
+            if CHOICE_OPTIONS[name].is_default(value):
+                continue
+            choice, having = CHOICE_OPTIONS[name].choice, joined(CHOICE_OPTIONS[name].fields, "or")
+            sentences[name] = (
+                f"{flag(name)}: {getattr(self, choice)} does not have this option; it is for {flag(choice)} {having}"
+            )
+        return sentences
+
+    @property
+    def chunk_samples(self) -> int:
+        return self.batch_size // self.chunks
+
+    @property
+    def step_samples(self) -> int:
+        """The number of samples of a full batch. If all peers share their batches, it is the number of samples of all peers for a step."""
+        is_larger = isinstance(self.method, SharedBatchOptions) and self.method.whole_batches
+        return self.batch_size * (self.peers if is_larger else 1)
+
+    @property
+    def num_computing(self) -> int:
+        """The number of peers that compute gradients."""
+        return self.peers - (self.method.idle_peer is not None)
+
+    @property
+    def local_steps(self) -> int:
+        """The number of optimizer steps that a peer makes between two exchanges."""
+        return self.method.local_steps if isinstance(self.method, LocalStepsOptions) else 1
+
+    @property
+    def round_chunks(self) -> int:
+        """The number of chunks that a peer computes in a full round: the chunks of a batch times the local steps. If all peers share their
+        batches, each computes its part at once."""
+        return 1 if self.method.shares_batches else self.local_steps * self.chunks
+
+
+@dataclass(frozen=True, slots=True)
+class ChoiceOption:
+    """An option that exists only with some values of the option `choice`, such as --base-k. fields: its declaration for each value."""
+
+    choice: str
+    fields: dict[str, FieldInfo] = field(default_factory=dict)
+
+    def is_default(self, value: object) -> bool:
+        """Return whether `value` is one of the defaults of this option. Files from `grapevine init` contain them, so they are no error with
+        an algorithm that does not have the option."""
+        return any(str(value).lower() == str(declared.default).lower() for declared in self.fields.values())
+
+
+def default_algorithm(given: Mapping[str, object]) -> str:
+    """Return the algorithm of a run whose user has not chosen one. given: the options that the user has set.
+
+    It is the first of `shared-batch`, `relay` and `dpsgd` that has these options. The other two are the defaults of earlier versions."""
+    topology = given.get("topology", "complete")
+    needs_rounds = (
+        given.get("closing", "none") != "none"
+        or given.get("in_flight", "carry") != "carry"
+        or given.get("wire_dtype") not in (None, "fp32")
+        or topology in VARYING
+        or (topology != "complete" and given.get("task") == TIMING)
+        or any(name in given and not CHOICE_OPTIONS[name].is_default(given[name]) for name in DPSGDOptions.model_fields)
+    )
+    return "dpsgd" if needs_rounds else "shared-batch" if topology == "complete" else "relay"
+
+
+def _choice_options() -> dict[str, ChoiceOption]:
+    found: dict[str, ChoiceOption] = {}
+    for choice, table in CHOICES.items():
+        for value, kind in table.items():
+            for name, declared in kind.model_fields.items():
+                found.setdefault(name, ChoiceOption(choice)).fields[value] = declared
+    return found
+
+
+#: All options that exist only with some values of another option, by name.
+CHOICE_OPTIONS = _choice_options()
+#: The names of all options.
+OPTIONS = (*Config.model_fields, *CHOICE_OPTIONS)
+
+
+def declared(name: str) -> FieldInfo:
+    """Return the declaration of an option. If several algorithms declare the option, return the first declaration."""
+    if name in Config.model_fields:
+        return Config.model_fields[name]
+    return next(iter(CHOICE_OPTIONS[name].fields.values()))
+
+
+def joined(names: Iterable[str], last_word: str = "and") -> str:
+    """Return the names as part of a sentence, as in "a, b and c". last_word: "and" or "or"."""
+    *rest, last = names
+    return f"{', '.join(rest)} {last_word} {last}" if rest else last
+
+
+def choices(name: str) -> tuple[str, ...]:
+    """Return the valid values of an option. The result is empty if the option does not have a fixed set of values."""
+    if name == "algorithm":
+        return tuple(METHODS)
+    annotation = declared(name).annotation
+    members = [annotation, *typing.get_args(annotation)]
+    return next((typing.get_args(member) for member in members if typing.get_origin(member) is Literal), ())
+
+
+def flag(name: str) -> str:
+    """Return the flag of an option on the command line, as in "--batch-size"."""
+    return FLAGS.get(name, "--" + name.replace("_", "-"))
+
+
+def validated(values: Mapping[str, object]) -> Config:
+    """Return the config with these values. Raise ConfigError, with one sentence for the first error."""
+    try:
+        return Config.model_validate(values)
+    except ValidationError as error:
+        raise ConfigError(_sentence(error)) from None
+
+
+def message_of(error: Mapping[str, Any]) -> str:
+    """Return what is wrong with a value from a file or an option. error: one of the errors that pydantic found."""
+    return str(error["msg"]).removeprefix("Value error, ").replace("a valid tuple", "a list")
+
+
+def _sentence(error: ValidationError) -> str:
+    first: Mapping[str, Any] = error.errors()[0]
+    where = first["loc"]
+    message = message_of(first)
+    if not where:
+        name, _, rest = message.partition(": ")
+        return f"{flag(name)}: {rest}"
+    name = str(where[0])
+    given = first["input"]
+    if first["type"] == "extra_forbidden":
+        return f"unknown option {name!r}; {suggest(name, OPTIONS)}"
+    if first["type"] == "literal_error":
+        return f"{flag(name)}: unknown {name} {given!r}; {suggest(str(given), choices(name))}"
+    shown = "" if f"not {given!r}" in message else f", not {given!r}"
+    return f"{flag(name)}: {message[0].lower()}{message[1:]}{shown}"
+
+
+#: `alike` leaves out these options, because two peers compare them separately when they connect. The topology may be a file, so they
+#: compare a hash of the schedule instead.
+_CHECKED_ELSEWHERE = {"run", "peers", "topology"}
+
+
+def is_alike(name: str) -> bool:
+    """Return whether an option must be equal on all peers."""
+    return "[alike]" in (declared(name).description or "")
+
+
+def options_of_run(given: Mapping[str, object]) -> dict[str, object]:
+    """Return only the options that are the same for the whole run, without options of one machine, such as --listen."""
+    return {name: value for name, value in given.items() if name not in MACHINE_OPTIONS}
+
+
+def alike(config: Config) -> dict[str, object]:
+    """Return the options that must be equal on all peers, by name. Peers with different values refuse each other."""
+    values = config.model_dump()
+    return {name: value for name, value in values.items() if is_alike(name) and name not in _CHECKED_ELSEWHERE}

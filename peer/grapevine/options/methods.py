@@ -1,0 +1,359 @@
+"""Declare the options that exist only with some algorithms, topologies, closing policies or partitions, with their defaults and limits.
+
+Users set them like all other options: on the command line, in the environment or in the config file. To add an option, add a field to a
+class in this module. This module must not import torch, so that `grapevine --help` is fast.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Annotated, ClassVar, Final
+
+from pydantic import BaseModel, ConfigDict, Field
+
+if TYPE_CHECKING:
+    from grapevine.options.config import Config
+
+#: The default of --chunks.
+CHUNKS: Final = 8
+
+
+class Options(BaseModel):
+    """The options that exist only with one algorithm, topology, closing policy or partition. This base class has none."""
+
+    model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False)
+    #: Whether all peers together compute each batch.
+    shares_batches: ClassVar[bool] = False
+    #: The other defaults that this algorithm needs for options that every run has.
+    defaults: ClassVar[Mapping[str, object]] = {}
+
+    @classmethod
+    def shared_defaults(cls, given: Mapping[str, object]) -> Mapping[str, object]:
+        """Return `defaults`, which may depend on the options that the user set. given: these options, before their validation."""
+        return cls.defaults
+
+    @property
+    def idle_peer(self) -> int | None:
+        """The id of the peer that computes no gradients, because it is only the parameter server. None if all peers compute gradients."""
+        return None
+
+    @property
+    def redraws_graph(self) -> bool:
+        """Whether peers get other neighbours during the run, so that they must open new connections."""
+        return False
+
+    def conflict(self, config: Config) -> str | None:
+        """Return an error message if these options are invalid together with the other options of `config`, else None."""
+        return None
+
+
+NO_OPTIONS = Options()
+
+
+# Algorithms
+
+Steps = Annotated[
+    int, Field(ge=1, description="Number of optimizer steps that a peer makes between two exchanges [alike]")
+]
+OuterRate = Annotated[
+    float,
+    Field(
+        gt=0,
+        description="The mean change of the peers in a round is multiplied by this factor [alike]",
+    ),
+]
+OuterMomentum = Annotated[
+    float,
+    Field(
+        ge=0,
+        lt=1,
+        description="Momentum between rounds: this share of a round's change is repeated in the next round [alike]",
+    ),
+]
+Budget = Annotated[
+    float,
+    Field(
+        gt=0,
+        le=1,
+        description="Average share of the graph's matchings (groups of edges) that are active in a round [alike]",
+    ),
+]
+
+
+class LocalStepsOptions(Options):
+    """The options of an algorithm that can make several optimizer steps between two exchanges."""
+
+    local_steps: Steps = 1
+
+
+class MixingOptions(LocalStepsOptions):
+    """The options of an algorithm that averages the models of neighbours, and that works with all values of --wire-dtype."""
+
+    consensus_step: float | None = Field(
+        default=None,
+        gt=0,
+        le=1,
+        description="How far a round moves the model towards those of the neighbours, from 0 to 1. With a too large value, training "
+        "diverges. Needs --wire-dtype int8 or top-k:R, except with noloco (default: 1 for int8 and noloco, R for top-k:R) [alike]",
+    )
+
+
+class RandomGraphs(Options):
+    """The options of an algorithm that also converges if peers get other neighbours during the run."""
+
+    random_graph_every: int = Field(
+        default=0,
+        ge=0,
+        description="Number of rounds after which the peers get a new random graph; 0: never [alike]",
+    )
+
+    @property
+    def redraws_graph(self) -> bool:
+        return self.random_graph_every > 0
+
+
+class SharedBatchOptions(Options):
+    defaults: ClassVar = {"closing": "none", "topology": "complete"}
+    shares_batches: ClassVar[bool] = True
+    whole_batches: bool = Field(
+        default=False,
+        description="Use a batch of --batch-size samples for each peer in every step, instead of one that all peers share. The steps get "
+        "better, not shorter [alike]",
+    )
+
+    @classmethod
+    def shared_defaults(cls, given: Mapping[str, object]) -> Mapping[str, object]:
+        """A batch of any size can be shared. If the usual number of chunks does not fit, it counts as one chunk."""
+        size = str(given.get("batch_size", CHUNKS))
+        return {**cls.defaults, **({"chunks": 1} if size.isdecimal() and int(size) % CHUNKS else {})}
+
+
+class DPSGDOptions(MixingOptions, RandomGraphs):
+    pass
+
+
+class MatchaOptions(MixingOptions):
+    budget: Budget = 0.5
+
+
+class OuterStep(LocalStepsOptions):
+    """The options of an algorithm with two optimizers. Each peer makes several steps with the first one. Then the outer optimizer updates
+    the model with the results of all peers."""
+
+    outer_lr: OuterRate
+    outer_momentum: OuterMomentum
+
+
+class SlowMoOptions(OuterStep):
+    local_steps: Steps = 12
+    outer_lr: OuterRate = 1.0
+    outer_momentum: OuterMomentum = 0.7
+
+
+class DiLoCoOptions(OuterStep):
+    local_steps: Steps = 500
+    outer_lr: OuterRate = 0.7
+    outer_momentum: OuterMomentum = 0.9
+
+
+class NoLoCoOptions(OuterStep):
+    defaults: ClassVar = {"topology": "complete"}
+    local_steps: Steps = 50
+    outer_lr: OuterRate = 0.7
+    outer_momentum: OuterMomentum = 0.5
+    consensus_step: float = Field(
+        default=1.0,
+        gt=0,
+        le=1,
+        description="How far a round moves the models of a pair of peers towards each other, from 0 to 1 [alike]",
+    )
+
+    def max_consensus_step(self, num_peers: int) -> float:
+        """Return the --consensus-step from which on the models diverge without any gradients. gossip/algorithms/noloco.py derives it."""
+        if num_peers < 2:
+            return float("inf")
+        pulled = (num_peers // 2) / (num_peers - 1)  # q
+        return 2 * (1 - self.outer_momentum**2) / (1 + self.outer_momentum * (1 - 2 * pulled))
+
+    def conflict(self, config: Config) -> str | None:
+        limit = self.max_consensus_step(config.peers)
+        if self.consensus_step < limit:
+            return None
+        return (
+            f"--consensus-step: with --outer-momentum {self.outer_momentum:g} and {config.peers} peers, noloco diverges from {limit:.3g} "
+            "on; lower one of the two options"
+        )
+
+
+class HasParameterServer(Options):
+    """The options of an algorithm with a parameter server. One of the peers is the parameter server."""
+
+    defaults: ClassVar = {"topology": "star"}
+    head: int = Field(
+        default=0,
+        ge=0,
+        description="Id of the parameter server: the peer that has the model and applies the gradients [alike]",
+    )
+
+    @property
+    def idle_peer(self) -> int | None:
+        return self.head
+
+    def conflict(self, config: Config) -> str | None:
+        if self.head < config.peers:
+            return None
+        return f"--head: there is no peer {self.head} among {config.peers}; ids go from 0 to {config.peers - 1}"
+
+
+class SyncSGDOptions(HasParameterServer, LocalStepsOptions):
+    head_computes: bool = Field(
+        default=True, description="Whether the parameter server also computes gradients [alike]"
+    )
+    backup_workers: int = Field(
+        default=0,
+        ge=0,
+        description="Do not wait for this number of slowest peers in each round, and drop their gradients [alike]",
+    )
+
+    @classmethod
+    def shared_defaults(cls, given: Mapping[str, object]) -> Mapping[str, object]:
+        """With backup workers, the algorithm must not use gradients of an older model."""
+        backups = given.get("backup_workers") not in (None, 0, "0")
+        return {**cls.defaults, **({"closing": "barrier", "in_flight": "redo"} if backups else {})}
+
+    @property
+    def idle_peer(self) -> int | None:
+        return None if self.head_computes else self.head
+
+    def conflict(self, config: Config) -> str | None:
+        if not self.backup_workers:
+            return super().conflict(config)
+        if config.closing != "barrier":
+            return f"--backup-workers: this option needs --closing barrier, not {config.closing}; leave --closing out"
+        if config.in_flight == "carry":
+            return "--backup-workers: this option needs --in-flight redo or drain, because gradients of an older model must not count"
+        if self.backup_workers >= config.num_computing:
+            return f"--backup-workers: only {config.num_computing} peers compute gradients; use a smaller number"
+        return super().conflict(config)
+
+
+class AsyncSGDOptions(HasParameterServer):
+    defaults: ClassVar = {"topology": "star", "closing": "none"}
+    simulate_staleness: int = Field(
+        default=0,
+        ge=0,
+        le=1000,
+        description="For experiments: use each gradient only after this number of newer gradients has arrived [alike]",
+    )
+    staleness_aware_lr: bool = Field(
+        default=False,
+        description="Divide the learning rate of a gradient by the number of model updates since its computation began [alike]",
+    )
+
+
+class ADPSGDOptions(Options):
+    defaults: ClassVar = {"closing": "none"}
+
+
+class RelayOptions(ADPSGDOptions):
+    def conflict(self, config: Config) -> str | None:
+        if config.weighting == "samples":
+            return "--weighting: relay has its own rule for the weights of the peers; leave this option out"
+        return None
+
+
+METHODS: Mapping[str, type[Options]] = {
+    "shared-batch": SharedBatchOptions,
+    "ring-all-reduce": LocalStepsOptions,
+    "dpsgd": DPSGDOptions,
+    "matcha": MatchaOptions,
+    "slowmo": SlowMoOptions,
+    "diloco": DiLoCoOptions,
+    "noloco": NoLoCoOptions,
+    "qg-dsgdm": RandomGraphs,
+    "gradient-tracking": Options,
+    "choco-sgd": MixingOptions,
+    "al-dsgd": LocalStepsOptions,
+    "sync-sgd": SyncSGDOptions,
+    "async-sgd": AsyncSGDOptions,
+    "ad-psgd": ADPSGDOptions,
+    "relay": RelayOptions,
+}
+
+
+# Topologies, closing policies and partitions. Those that have no class here have no options of their own.
+
+
+class RandomRegular(Options):
+    degree: int | None = Field(
+        default=None,
+        ge=1,
+        description="Number of neighbours of each peer (default: 4, or fewer if there are few peers) [alike]",
+    )
+
+
+class ErdosRenyi(Options):
+    probability: float | None = Field(
+        default=None,
+        gt=0,
+        le=1,
+        description="Probability that two peers are neighbours (default: high enough to connect all peers) [alike]",
+    )
+
+
+class Geometric(Options):
+    radius: float | None = Field(
+        default=None,
+        gt=0,
+        description="Each peer has a random place in a unit square. Two peers are neighbours if their distance is at most this value "
+        "(default: large enough to "
+        "connect all peers) [alike]",
+    )
+
+
+class Base(Options):
+    base_k: int = Field(
+        default=1,
+        ge=1,
+        description="Largest number of neighbours of a peer in one round. With more, all models become equal sooner [alike]",
+    )
+
+
+class QuorumOptions(Options):
+    quorum: float = Field(
+        default=0.5,
+        gt=0,
+        le=1,
+        description="End the round of a peer when this share of its neighbours has finished [alike]",
+    )
+
+
+class DeadlineOptions(Options):
+    round_deadline: float | None = Field(
+        default=None,
+        gt=0,
+        description="Longest duration of a round in seconds (default: follows from the durations of the last rounds)",
+    )
+
+
+class Dirichlet(Options):
+    alpha: float = Field(
+        default=0.5,
+        gt=0,
+        description="How evenly --partition dirichlet divides the classes among the peers. A smaller value is more uneven [alike]",
+    )
+
+
+#: Some values of the options --algorithm, --topology, --closing and --partition have additional options. This table has the class with
+#: these additional options for each such value.
+CHOICES: Mapping[str, Mapping[str, type[Options]]] = {
+    "algorithm": METHODS,
+    "topology": {
+        "random-regular": RandomRegular,
+        "erdos-renyi": ErdosRenyi,
+        "geometric": Geometric,
+        "base": Base,
+    },
+    "closing": {"quorum": QuorumOptions, "deadline": DeadlineOptions},
+    "partition": {"dirichlet": Dirichlet},
+}

@@ -1,0 +1,105 @@
+"""Build the config of a run from the command line, the environment, the config file and defaults.
+
+If several of them set an option, the first one in this list counts: command line, environment variables, config file, defaults of the task,
+defaults of the options. A command builds the config once and passes it on. No other code reads options from the environment.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Callable, Mapping
+from pathlib import Path
+
+from grapevine.options.config import OPTIONS, REMOVED_OPTIONS, Config, flag, validated
+from grapevine.options.scenario import Scenario
+from grapevine.security.secret import VARIABLE
+from grapevine.system.exit_codes import ConfigError
+from grapevine.system.text_file import parse_toml, read_text
+from grapevine_topology.suggestion import suggest
+
+ENV_PREFIX = "GRAPEVINE_"
+#: Environment variables that launchers such as torchrun set, and that also set options of Grapevine. Variables that begin with ENV_PREFIX
+#: have precedence over them.
+ENV_ALIASES = {"peer": "RANK", "peers": "WORLD_SIZE"}
+#: If the name of a Kubernetes Service begins with "grapevine", Kubernetes sets environment variables with such names and values in every
+#: pod. They look like options of Grapevine, but must be ignored.
+KUBERNETES_NAME = re.compile(r"_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)$")
+KUBERNETES_URL = re.compile(r"(tcp|udp|sctp)://\S+:\d+$")
+log = logging.getLogger("grapevine.run")
+
+
+def load(
+    command_line: Mapping[str, object],
+    environment: Mapping[str, str],
+    file: Path | None = None,
+    defaults_of: Callable[[str], Mapping[str, object]] = lambda task: {},
+    seen: Callable[[Mapping[str, object]], None] = lambda given: None,
+) -> Config:
+    """Build the config of a run from the options that the user set, and from defaults. Raise ConfigError if an option is invalid.
+
+    command_line: only the options that the user typed. file: the config file, None if there is none. defaults_of: returns the defaults that
+    a task sets. seen: called with all options that the user set, before they are validated.
+
+    The options of all sources are put together before they are validated. For instance, the batch size of the user may be valid only with
+    the number of chunks that the task sets.
+    """
+    in_file = _from_file(file) if file else {}
+    given: dict[str, object] = {**in_file, **_from_environment(environment)}
+    given.update(command_line)
+    seen(given)
+    if removed := [
+        f"{flag(name)} ({why})" for name, why in REMOVED_OPTIONS.items() if given.pop(name, None) is not None
+    ]:
+        log.warning("these options were removed and have no effect: %s", ", ".join(removed))
+    task = given.get("task", Config.model_fields["task"].default)
+    defaults = defaults_of(task) if isinstance(task, str) else {}
+    try:
+        config = validated({**defaults, **given})
+    except ConfigError as error:
+        option = next((name for name in in_file if str(error).startswith(f"{flag(name)}: ")), None)
+        if option is None or given[option] is not in_file[option]:
+            raise
+        raise ConfigError(f"{file}: {error}") from None
+    unwanted = config.misplaced().keys() - given.keys()
+    return validated({name: value for name, value in {**defaults, **given}.items() if name not in unwanted})
+
+
+def _from_file(path: Path) -> dict[str, object]:
+    try:
+        values = parse_toml(read_text(path))
+    except OSError as error:
+        raise ConfigError(f"{path}: {error.strerror}; `grapevine init` writes a new config file") from None
+    except ValueError as error:
+        raise ConfigError(f"{path}: {error}") from None
+    for name, value in values.items():
+        if isinstance(value, dict) and name not in Scenario.model_fields:
+            raise ConfigError(f"{path}: the options must not be in a table; delete the line with [{name}]")
+        if name in OPTIONS or name in REMOVED_OPTIONS:
+            continue
+        if name in Scenario.model_fields:
+            raise ConfigError(f"{path}: {name!r} belongs in the file of a scenario; set scenario to its path")
+        raise ConfigError(f"{path}: unknown option {name!r}; {suggest(name, OPTIONS)}")
+    return values
+
+
+def _from_environment(environment: Mapping[str, str]) -> dict[str, object]:
+    known = {ENV_PREFIX + name.upper(): name for name in (*OPTIONS, *REMOVED_OPTIONS)}
+    environment = {name: text for name, text in environment.items() if not _is_from_kubernetes(name, text)}
+    for name in environment:
+        # The secret is no option, because reports and logs contain all options.
+        if name.startswith(ENV_PREFIX) and name not in known and name != VARIABLE:
+            raise ConfigError(f"environment: unknown variable {name}; {suggest(name, known)}")
+    values: dict[str, object] = {
+        field: environment[alias] for field, alias in ENV_ALIASES.items() if alias in environment
+    }
+    values.update({known[name]: text for name, text in environment.items() if name in known})
+    return values
+
+
+def _is_from_kubernetes(name: str, text: str) -> bool:
+    """Return whether Kubernetes has set this environment variable, and not the user.
+
+    For instance, if there is a Kubernetes Service with the name "grapevine-metrics", Kubernetes sets GRAPEVINE_METRICS_PORT to a URL. The
+    same variable also sets the option --metrics-port."""
+    return name.startswith(ENV_PREFIX) and bool(KUBERNETES_URL.match(text) or KUBERNETES_NAME.search(name))

@@ -1,0 +1,224 @@
+"""The event log on the web page of a peer. It shows events of this peer, and events of the other peers. This peer derives those from the
+records in which each peer regularly publishes its state.
+
+The log keeps the last MAX_EVENTS events. If the same event happens again within REPEAT_SECONDS, the log only increases the counter of the
+event. So an event that is repeated often does not push the other events out of the log. All methods get the time as an argument.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Collection
+from dataclasses import dataclass
+from typing import Any
+
+from grapevine.members.records import Member, State
+
+MAX_EVENTS = 200
+REPEAT_SECONDS = 120.0
+#: The log reports a peer as a straggler when it finishes less than STRAGGLES_BELOW of its batches. It reports that the peer keeps up again
+#: when the peer finishes more than KEEPS_UP_ABOVE of them.
+STRAGGLES_BELOW = 0.5
+KEEPS_UP_ABOVE = 0.75
+#: So many records or checks in a row must show a change before it is logged.
+IN_A_ROW = 2
+#: The log counts that peer A waits for peer B if A has spent more than this share of its recent time on waiting for B.
+WAITS_ABOVE = 0.5
+#: The log reports a peer as stalled if its round lasts at least STALLED_SECONDS, and STALLED_FACTOR times as long as its previous round.
+STALLED_SECONDS = 15.0
+STALLED_FACTOR = 4.0
+#: If a peer is lost, this event replaces an event of these kinds about the same peer, which was the first sign of the loss. It must not be
+#: older than SIGN_SECONDS.
+FIRST_SIGNS = ("edge", "still", "straggler")
+SIGN_SECONDS = 30.0
+
+
+@dataclass(slots=True)
+class Event:
+    """An entry of the event log.
+
+    id: unique for each event. number: larger than that of all earlier events. A repeated event gets a new number, so that the web page
+    shows it first. at: when the event last happened, in seconds since 1970. kind: lost, back, left, refused, edge, alone, straggler,
+    keeps-up, still or goes-on. peer: the id of the peer that the event concerns. times: how often the event has happened."""
+
+    id: int
+    number: int
+    at: float
+    kind: str
+    peer: int | None
+    text: str
+    times: int = 1
+
+
+@dataclass(slots=True)
+class _NewestRound:
+    """The newest known round of a peer. since: when it began, in seconds of the peer's training. before: how long the previous one lasted.
+    is_stalled: whether the log has already reported this."""
+
+    round: int
+    since: float
+    before: float = 0.0
+    is_stalled: bool = False
+
+
+class _Lasting:
+    """Finds the conditions that last for IN_A_ROW checks, so that short ones cause no event. A condition is any key, such as a peer."""
+
+    def __init__(self) -> None:
+        self._checks: dict[Any, int] = {}
+        self.reported: set[Any] = set()  # the conditions of which `update` has returned the beginning, but not the end
+
+    def update(self, present: Collection[Any], over: Collection[Any] | None = None) -> tuple[list[Any], list[Any]]:
+        """Return (the conditions that have lasted long enough now, the earlier ones that have ended).
+
+        present: the conditions that hold now. over: those that have ended, if these are not simply all others."""
+        self._checks = {key: self._checks.get(key, 0) + 1 for key in present}
+        begun = sorted(key for key, checks in self._checks.items() if checks >= IN_A_ROW and key not in self.reported)
+        ended = sorted(self.reported - set(present) if over is None else self.reported & set(over))
+        self.reported = (self.reported | set(begun)) - set(ended)
+        return begun, ended
+
+
+class EventLog:
+    """The event log on the web page of one peer. shares_batches: whether the peers share each batch, so that none has its own one."""
+
+    def __init__(self, *, shares_batches: bool = False) -> None:
+        self._shares_batches = shares_batches
+        self.events: deque[Event] = deque(maxlen=MAX_EVENTS)
+        self._number = 0
+        # For each peer: how many of its last records in a row contradict that it is in `_stragglers`, or that it is not.
+        self._changed: dict[int, int] = {}
+        self._stragglers: set[int] = set()
+        self._steps: dict[int, _NewestRound] = {}
+        self._lost = _Lasting()
+        self._lost_since: dict[int, float] = {}
+        self._alone = _Lasting()
+        self._broken = _Lasting()
+        self._blocking = _Lasting()
+
+    def add(self, kind: str, peer: int | None, text: str, at: float, times: int = 1) -> None:
+        """Add an `Event`. If the same one has happened shortly before, only increase its counter."""
+        self._number += 1
+        for event in reversed(self.events):
+            if at - event.at > REPEAT_SECONDS:
+                break
+            if (event.kind, event.peer, event.text) == (kind, peer, text):
+                event.number, event.at, event.times = self._number, at, event.times + times
+                self.events.remove(event)
+                self.events.append(event)
+                return
+        self.events.append(Event(self._number, self._number, at, kind, peer, text, times))
+
+    def check_record(self, member: Member, at: float, *, rests: bool = False) -> None:
+        """Log what has changed according to the newest record of a peer, for instance that the peer is slow now. rests: whether the others
+        make steps without this peer, because that is faster."""
+        if not self._shares_batches:
+            self._pace(member, at)
+        self._progress(member, at, rests=rests)
+
+    def check_connections(
+        self,
+        lost: Collection[int],
+        left: Collection[int],
+        alone: Collection[int],
+        broken: Collection[tuple[int, int]],
+        at: float,
+    ) -> None:
+        """Log each lost peer once, and when it is back. Log peers that are not lost, but can't exchange their models or have no connection.
+
+        lost: the peers that can't be reached now. left: those that have left the run. alone: those whose exchanges all fail. broken: the
+        pairs of neighbours without a connection."""
+        self._lost_since = {peer: self._lost_since.get(peer, at) for peer in {*lost, *self._lost.reported}}
+        begun, ended = self._lost.update(lost)
+        for peer in begun:
+            self._forget(peer)
+            self._add_lost(peer, at)
+        for peer in ended:
+            self._forget(peer)
+            if peer not in left:
+                seconds = at - self._lost_since[peer]
+                self.add("back", peer, f"peer {peer} is back after {seconds:.0f} s", at)
+        begun, ended = self._alone.update({*alone} - {*lost, *left})
+        for peer in begun:
+            self.add("alone", peer, f"peer {peer} exchanges with no peer", at)
+        for peer in ended:
+            self.add("back", peer, f"peer {peer} exchanges with its neighbours again", at)
+        begun, ended = self._broken.update([pair for pair in broken if not {*pair} & {*lost, *left}])
+        for i, j in begun:
+            self.add("lost", j, f"peers {i} and {j} have lost their connection", at)
+        for i, j in ended:
+            if not {i, j} & {*lost, *left}:
+                self.add("back", j, f"peers {i} and {j} are connected again", at)
+
+    def _add_lost(self, peer: int, at: float) -> None:
+        """Log that a peer is lost. This event replaces the latest sign of the loss, also on open pages."""
+        signs = [e for e in self.events if e.peer == peer and e.kind in FIRST_SIGNS and at - e.at <= SIGN_SECONDS]
+        self.add("lost", peer, f"peer {peer} is lost", at)
+        if signs and self.events[-1].times == 1:
+            self.events.remove(signs[-1])
+            self.events[-1].id = signs[-1].id
+
+    def _forget(self, peer: int) -> None:
+        """Forget how fast a peer was, because this does not count while it is lost."""
+        self._changed.pop(peer, None)
+        self._steps.pop(peer, None)
+        self._stragglers.discard(peer)
+        self._blocking.reported.discard(peer)
+        self._alone.reported.discard(peer)
+
+    def check_waiting(self, members: Collection[Member], at: float) -> None:
+        """Log each peer for which at least half of the other peers wait, now or during most of their recent rounds. members: the newest
+        records of all peers.
+
+        With the closing policy `barrier`, this is the only sign of a slow peer. Each round lasts until the slow peer has finished its
+        batch, so its record never shows an unfinished one."""
+        waits = {
+            slot: {*digest.waits_for, *(j for j, share in digest.waited_for.items() if share > WAITS_ABOVE)}
+            for slot, digest in ((member.slot, member.digest) for member in members)
+        }
+        numbers = Counter(peer for others in waits.values() for peer in others)
+        most = {peer for peer, number in numbers.items() if 2 * number >= len(members) - 1 and not waits.get(peer)}
+        begun, ended = self._blocking.update(most - self._lost.reported, self._blocking.reported - numbers.keys())
+        for peer in begun:
+            waiting = "1 peer waits" if numbers[peer] == 1 else f"{numbers[peer]} peers wait"
+            self.add("straggler", peer, f"{waiting} for peer {peer}", at)
+        for peer in ended:
+            self.add("keeps-up", peer, f"no peer waits for peer {peer} any more", at)
+
+    def _pace(self, member: Member, at: float) -> None:
+        peer, share = member.slot, member.digest.finished_fraction
+        straggles = peer in self._stragglers
+        is_new = not any(member.digest.closed_rounds.values())  # for instance after a restart
+        if is_new or not (share > KEEPS_UP_ABOVE if straggles else share < STRAGGLES_BELOW):
+            self._changed.pop(peer, None)
+            return
+        self._changed[peer] = self._changed.get(peer, 0) + 1
+        if self._changed[peer] < IN_A_ROW:
+            return
+        del self._changed[peer]
+        if straggles:
+            self._stragglers.discard(peer)
+            self.add("keeps-up", peer, f"peer {peer} keeps up again", at)
+        else:
+            self._stragglers.add(peer)
+            self.add("straggler", peer, f"peer {peer} is a straggler: batch completed {100 * share:.0f} %", at)
+
+    def _progress(self, member: Member, at: float, *, rests: bool) -> None:
+        """Log that a peer is stalled if its round lasts unusually long, and if it does not wait for another peer. Log this only once, and
+        also when the peer finishes rounds again.
+
+        The duration is computed from the training time in the records of the peer. So it is right even if the records arrive late."""
+        peer, digest, step = member.slot, member.digest, self._steps.get(member.slot)
+        if member.state is not State.TRAINING or rests or step is None or member.round < step.round:
+            self._steps[peer] = _NewestRound(member.round, digest.seconds)
+            return
+        lasts = digest.seconds - step.since
+        if member.round > step.round:
+            if step.is_stalled:
+                self.add("goes-on", peer, f"peer {peer} finishes rounds again", at)
+            self._steps[peer] = _NewestRound(member.round, digest.seconds, lasts / (member.round - step.round))
+        elif (
+            not step.is_stalled and not digest.waits_for and lasts >= max(STALLED_SECONDS, STALLED_FACTOR * step.before)
+        ):
+            step.is_stalled = True
+            self.add("still", peer, f"peer {peer} has finished no round for {lasts:.0f} s", at)

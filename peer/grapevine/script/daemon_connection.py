@@ -1,0 +1,169 @@
+"""The connection of a training loop to its daemon. It tells the user what the daemon reports about the cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from multiprocessing.connection import Connection
+from typing import Final
+
+from torch import Tensor
+
+from grapevine.sharing import channel
+from grapevine.sharing.channel import DaemonFailed, Joined, Message, Others, Resting, Start, Summed
+from grapevine.sharing.pace import too_slow
+from grapevine.system.own_process import print_notice
+
+#: If no machine has answered after this many seconds, a line informs the user.
+SILENT_SECONDS: Final = 30.0
+
+
+class ClusterError(Exception):
+    """The training loop can't join the cluster, or can't stay in it. sentence: the reason. code: the exit code with which a program ends
+    that can't continue without the cluster."""
+
+    def __init__(self, sentence: str, code: int = 1) -> None:
+        super().__init__(sentence)
+        self.code = code
+
+
+class DaemonConnection:
+    """The first method that needs the daemon waits until it has joined the cluster, and raises ClusterError if it can't.
+
+    on_lost: called with the reason if the daemon has ended. can_go_on: whether the loop continues alone if the daemon fails."""
+
+    def __init__(self, connection: Connection, on_lost: Callable[[str], object]) -> None:
+        self.is_open, self.can_go_on, self.num_others = True, False, 0
+        self._connection = connection
+        self._on_lost = on_lost
+        self._vectors: dict[int, int] = {}  # address of a vector -> its number
+        self._has_rested = False
+        self._is_far_behind = False  # it rests behind a slow link, and has not got a state since
+        self._joined: Joined | ClusterError | None = None
+
+    def join(self) -> Joined:
+        """Wait until the daemon has joined the cluster. Raises ClusterError."""
+        try:
+            self._joined = self._joined or self._join()
+        except ClusterError as error:
+            self._joined = error
+        if isinstance(self._joined, ClusterError):
+            raise self._joined
+        return self._joined
+
+    def _join(self) -> Joined:
+        if not self.has_message(SILENT_SECONDS):
+            print_notice("no answer yet; trying again for up to ten minutes")
+        joined = self.receive()
+        if not isinstance(joined, Joined):
+            raise ClusterError("the Grapevine daemon of this loop ended before it joined the cluster")
+        self.num_others = joined.num_others
+        if self.num_others:
+            print_notice(f"joined {_peers(self.num_others)} as peer {joined.peer}")
+        else:
+            others = "processes of this machine" if joined.address.startswith("127.") else "machines"
+            print_notice(f"started a cluster as peer {joined.peer}; other {others} can join at {joined.address}")
+        if joined.page:
+            print_notice(f"web page of this peer: {joined.page}")
+        return joined
+
+    def close(self) -> None:
+        self.is_open = False
+        self._connection.close()
+
+    def finish(self, save: Callable[[], object]) -> None:
+        """End the training of all machines. save: sends the final state, which others may need."""
+        if self._joined is None:  # the loop has made no step
+            return
+        self.send(channel.Finish())
+        with suppress(EOFError, OSError, ValueError):
+            while not isinstance(message := channel.receive(self._connection), channel.Left):
+                if isinstance(message, channel.Save):
+                    print_notice("the training is complete; another machine gets the final model from this one")
+                    save()
+
+    def allocate(self, num_elements: int) -> Tensor:
+        """Return a vector in memory that the daemon can use too."""
+        self.join()  # it is the daemon that deletes the file
+        path = channel.make_file(4 * num_elements)
+        vector = channel.map_vector(path, num_elements)
+        self._vectors.setdefault(vector.data_ptr(), len(self._vectors))  # the address of a deleted vector can return
+        self.send(channel.Memory(self.number_of(vector), str(path), num_elements))
+        return vector
+
+    def number_of(self, vector: Tensor) -> int:
+        return self._vectors[vector.data_ptr()]
+
+    def send(self, message: Message) -> None:
+        if self.is_open:
+            with suppress(OSError, ValueError):  # `receive` notices that the daemon has ended
+                channel.send(self._connection, message)
+
+    def send_state(self, packed: Tensor) -> None:
+        path = None
+        try:
+            path = channel.make_file(packed.numel())
+            path.write_bytes(packed.numpy().data)
+        except OSError as error:  # this machine must go on
+            print_notice(f"another machine can't join yet: can't write the state of this training: {error.strerror}")
+            if path is not None:
+                channel.remove(path)
+            return
+        self.send(channel.Saved(str(path)))
+
+    def has_message(self, seconds: float) -> bool:
+        return self._connection.poll(seconds)
+
+    def receive(self) -> Message | None:
+        """Return the next message that is not only information. Return None if the connection is lost. Raises ClusterError."""
+        while self.is_open:
+            try:
+                message = channel.receive(self._connection)
+            except (EOFError, OSError, ValueError):
+                self.lose("the Grapevine daemon of this loop has ended")
+                return None
+            match message:
+                case DaemonFailed(sentence, code, is_refusal):
+                    if is_refusal or not self.can_go_on:
+                        raise ClusterError(sentence, code)
+                    self.lose(sentence)
+                case Resting(link_seconds):
+                    self._report_rest(link_seconds)
+                case Others(num_others):
+                    if num_others != self.num_others:
+                        print_notice(f"connected to {_peers(num_others)} now")
+                    self.num_others = num_others
+                case _:
+                    if self._is_far_behind and isinstance(message, Start | Summed):
+                        print_notice(
+                            "the machine that made the steps is lost; this one continues with its own, older model"
+                        )
+                    self._is_far_behind = False
+                    return message
+        return None
+
+    def lose(self, reason: str) -> None:
+        self.close()
+        self._on_lost(reason)
+
+    def _report_rest(self, link_seconds: float) -> None:
+        self._is_far_behind = link_seconds > 0
+        if not self._has_rested:
+            self._has_rested = True
+            reason = too_slow(link_seconds) if link_seconds else "the steps are faster without it"
+            print_notice(f"this machine rests and gets the model later, because {reason}")
+
+
+def _peers(num_others: int) -> str:
+    return f"{num_others} other peers" if num_others > 1 else f"{'one' if num_others else 'no'} other peer"
+
+
+def connect(variable: str, number: int) -> Connection:
+    """Connect to the daemon of this loop. variable: `Door.variable`. number: the number of the loop. Raises ClusterError."""
+    host, port, key = variable.rsplit(":", 2)
+    try:
+        connection = channel.connect((host, int(port)), bytes.fromhex(key))
+        channel.send(connection, channel.Enter(number))
+    except (OSError, EOFError, ValueError) as error:
+        raise ClusterError(f"can't connect to the Grapevine daemon of this loop: {error}") from None
+    return connection

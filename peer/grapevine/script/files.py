@@ -1,0 +1,331 @@
+"""Lets several copies of a script on the same machine run in the same folder, and finds the file of its model.
+
+All copies have the same model, so only the first one writes checkpoints and results. What the others write goes to a folder of their own,
+which the launcher deletes at the end. If they read such a file again, they get their own.
+
+Before its first step, a script may download data or prepare them for other programs. So until then, new files other than checkpoints are
+not redirected. Those that are still open at the first step, such as a log, are redirected then.
+"""
+
+from __future__ import annotations
+
+import builtins
+import io
+import os
+import shutil
+import sys
+import tempfile
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from functools import cache, wraps
+from itertools import count
+from pathlib import Path
+from typing import IO, Any, Final
+
+import torch
+
+from grapevine.script.patching import Method, patched
+
+TEMPORARY: Final = Path(tempfile.gettempdir())
+#: Files in these folders are no results of a training, unless the script runs in such a folder, or names a folder for temporary files.
+SYSTEM_FOLDERS: Final = (TEMPORARY, *map(Path, ("/dev", "/proc", "/sys")))
+#: `OwnFiles` replaces these functions.
+_delete, _open = os.unlink, open
+#: The names that torch and safetensors give the arguments of a function that saves: first the content, then the path.
+SAVING: Final = ("obj", "tensors", "f", "filename")
+#: A file that gets a name with one of these ends is a checkpoint. Lightning first writes a temporary file.
+CHECKPOINTS: Final = (".ckpt", ".pt", ".pth", ".safetensors")
+
+
+class OwnFiles:
+    """Redirects the files that this process writes. folder: an empty folder for them. has_begun: returns whether the training has begun.
+    since: when the copies were started."""
+
+    def __init__(self, folder: Path, has_begun: Callable[[], bool], since: float) -> None:
+        self._since = since
+        self._folder = folder
+        self._has_begun = has_begun
+        self._numbers = count()
+        self._written: dict[Path, Path] = {}
+        self._early: list[tuple[weakref.ref[IO[Any]], Path]] = []  # those that were created before the first step
+        self._exclusive: set[Path] = set()  # locks and temporary files, which no other process uses
+
+    def begin(self) -> None:
+        """Redirect the files that the script has opened before its first step and still writes, because this step comes now."""
+        for reference, path in self._early:
+            file = reference()
+            if file is None or file.closed:
+                continue
+            with suppress(OSError):
+                file.flush()
+                own = self._find(path) or self._copy(path, path)
+                position = os.lseek(file.fileno(), 0, os.SEEK_CUR)
+                new = os.open(own, os.O_RDWR | getattr(os, "O_BINARY", 0))
+                os.dup2(new, file.fileno(), inheritable=False)
+                os.close(new)
+                os.lseek(file.fileno(), position, os.SEEK_SET)
+        self._early.clear()
+
+    def write(self, save: Method) -> Method:
+        """Return a new version of a function that writes a checkpoint. Its second argument is the path."""
+
+        @wraps(save)
+        def new(content: Any, target: Any, *args: Any, **options: Any) -> Any:
+            return save(content, self._own(target) if _is_path(target) else target, *args, **options)
+
+        return _by_position(new, *SAVING)
+
+    def read(self, load: Method) -> Method:
+        """Return a new version of a function whose first argument is the path of a file that it reads."""
+
+        @wraps(load)
+        def new(source: Any, *args: Any, **options: Any) -> Any:
+            return load(self._find(source) or source, *args, **options)
+
+        return _by_position(new, "f", "filename", "path")
+
+    def open(self, old: Method) -> Method:
+        """Return a new version of `open`."""
+
+        @wraps(old)
+        def new(file: Any, mode: str = "r", *args: Any, **options: Any) -> Any:
+            own = self._find(file)
+            writes_result = own is None and {*mode} & {*"wax+"} and self._is_result(file)
+            if writes_result and (self._has_begun() or "a" in mode or os.path.isfile(file)):
+                own = self._copy(file, file) if {*mode} & {*"ar"} and os.path.exists(file) else self._own(file)
+            opened = old(own or file, mode, *args, **options)
+            if writes_result and own is None:
+                self._early.append((weakref.ref(opened), _absolute(file)))
+            return opened
+
+        return new
+
+    def open_descriptor(self, old: Method) -> Method:
+        """Return a new version of `os.open`. It redirects nothing."""
+
+        @wraps(old)
+        def new(path: Any, flags: int, *args: Any, **options: Any) -> Any:
+            descriptor = old(path, flags, *args, **options)
+            if flags & os.O_EXCL and self._is_result(path):
+                self._exclusive.add(_absolute(path))
+            return descriptor
+
+        return new
+
+    def make_folder(self, old: Method) -> Method:
+        """Return a new version of `tempfile.mkdtemp`."""
+
+        @wraps(old)
+        def new(*args: Any, **options: Any) -> Any:
+            path = old(*args, **options)
+            if not self._has_begun() and self._is_result(path):
+                self._exclusive.add(_absolute(path))
+            return path
+
+        return new
+
+    def change(self, old: Method) -> Method:
+        """Return a new version of a function that moves or deletes a file or folder. The first copy of the script does this with the common
+        ones."""
+        is_deleting = old.__name__ not in ("rename", "replace")
+
+        @wraps(old)
+        def new(source: Any, *target: Any, **options: Any) -> None:
+            own = [path for path in self._written if path.is_relative_to(_absolute(source))] if _is_path(source) else []
+            for path in own:
+                file = self._written.pop(path)
+                unused: Path | None = file
+                if target and _is_path(target[0]):
+                    moved = _absolute(target[0]) / path.relative_to(_absolute(source))
+                    unused, self._written[moved] = self._written.get(moved), file
+                if unused is not None:
+                    _delete(unused)
+            if own or ("dir_fd" not in options and self._is_result(source) and not self._release(source, is_deleting)):
+                return
+            if target and self._has_begun() and self._is_result(target[0]) and os.path.isfile(source):
+                self._copy(source, target[0])  # a temporary file becomes a result
+                _delete(source)
+            else:
+                old(source, *target, **options)
+
+        return _by_position(new, "src", "dst", "path")
+
+    def link(self, old: Method) -> Method:
+        """Return a new version of `os.symlink`, with which scripts name their best checkpoint."""
+
+        @wraps(old)
+        def new(source: Any, target: Any, *args: Any, **options: Any) -> None:
+            if not (self._has_begun() and self._is_result(target)):
+                old(source, target, *args, **options)
+            elif own := self._find(Path(target).parent / source):
+                self._copy(own, target)
+
+        return _by_position(new, "src", "dst")
+
+    def _release(self, path: Any, is_deleting: bool) -> bool:
+        """Return whether this process may move or delete a common file or folder. If so, it is no longer its own."""
+        path = _absolute(path)
+        is_exclusive = path in self._exclusive
+        self._exclusive.discard(path)
+        if is_exclusive or self._has_begun():
+            return is_exclusive
+        # Scripts often begin by deleting old results. The first copy may have done so already, and created new ones.
+        with suppress(OSError):
+            return not is_deleting or os.lstat(path).st_mtime < self._since
+        return True
+
+    def _copy(self, source: Any, target: Any) -> Path:
+        """Copy a file to the path of this process for another one, and return this path."""
+        with _open(source, "rb") as old, _open(self._own(target), "wb") as new:
+            shutil.copyfileobj(old, new)
+        return self._own(target)
+
+    def _find(self, path: Any) -> Path | None:
+        """Return the path of this process for a file that it has written. None: it has not."""
+        return self._written.get(_absolute(path)) if _is_path(path) and self._written else None
+
+    def _own(self, path: Any) -> Path:
+        """Return the path of this process for a file that it writes."""
+        path = _absolute(path)
+        if path not in self._written:
+            self._written[path] = self._folder / f"{next(self._numbers)}-{path.name}"
+        return self._written[path]
+
+    def _is_result(self, path: Any) -> bool:
+        """Return whether a file belongs to the results of the training. Hidden and temporary files do not, such as those of a compiler."""
+        if not _is_path(path):
+            return False
+        absolute, here = _absolute(path), Path.cwd()
+        is_here = absolute.is_relative_to(here)
+        for folder in SYSTEM_FOLDERS:
+            if absolute.is_relative_to(folder) and not (is_here and folder in here.parents):
+                return folder == TEMPORARY != absolute and _is_named(folder / absolute.relative_to(folder).parts[0])
+        return not any(part.startswith(".") for part in (absolute.relative_to(here) if is_here else absolute).parts)
+
+
+def _by_position(function: Method, *names: str) -> Method:
+    """Return a version of a function that gets the arguments with these names by position."""
+
+    @wraps(function)
+    def new(*args: Any, **options: Any) -> Any:
+        first = [options.pop(name) for name in names if name in options]
+        return function(*args, *first, **options)
+
+    return new
+
+
+def _absolute(path: Any) -> Path:
+    return Path(os.path.abspath(path))
+
+
+def _is_path(value: Any) -> bool:
+    return isinstance(value, str | os.PathLike)
+
+
+def _is_named(path: Path) -> bool:
+    """Return whether the user has chosen a path, because the script or its arguments contain it."""
+    return any(str(path) in word for word in (*sys.argv, _source(sys.argv[0])))
+
+
+@cache
+def _source(script: str) -> str:
+    with suppress(OSError):
+        return Path(script).read_text(errors="replace")
+    return ""
+
+
+@contextmanager
+def recorded_files() -> Iterator[list[Path]]:
+    """Yield a list that gets the paths of the files which torch and safetensors write in this process, inside a `with` block."""
+    import safetensors.torch as safetensors
+
+    written: list[Path] = []
+
+    def record(save: Method) -> Method:
+        @wraps(save)
+        def new(content: Any, target: Any, *args: Any, **options: Any) -> Any:
+            done = save(content, target, *args, **options)
+            path: Any = target if _is_path(target) else getattr(target, "name", None)
+            if _is_path(path):
+                written.append(Path(path))
+            return done
+
+        return _by_position(new, *SAVING)
+
+    def follow(move: Method) -> Method:
+        @wraps(move)
+        def new(source: Any, target: Any, **options: Any) -> None:
+            if _is_path(target) and Path(target).suffix in CHECKPOINTS:
+                written.append(Path(target))
+            move(source, target, **options)
+
+        return _by_position(new, "src", "dst")
+
+    with (
+        patched(torch, "save", record),
+        patched(safetensors, "save_file", record),
+        patched(os, "replace", follow),
+        patched(os, "rename", follow),
+    ):
+        yield written
+
+
+def place_of_model(written: Sequence[Path]) -> Path | None:
+    """Return the last file that was written. If there are several in a folder of their own, as in a checkpoint, return the folder."""
+    written = [path for path in written if path.exists()]
+    if not written:
+        return None
+    last = written[-1]
+    num_together = len({path.absolute() for path in written if path.absolute().parent == last.absolute().parent})
+    return last if num_together == 1 or last.absolute().parent == Path.cwd() else last.parent
+
+
+@contextmanager
+def own_files(folder: Path, has_begun: Callable[[], bool], since: float) -> Iterator[OwnFiles]:
+    """Redirect the files that this process writes inside a `with` block. The arguments are those of `OwnFiles`.
+
+    Call `begin` of the result at the first step."""
+    import safetensors.torch as safetensors
+
+    with ExitStack() as stack:
+        files = OwnFiles(folder, has_begun, since)
+        for owner, name, make in (
+            (torch, "save", files.write),
+            (safetensors, "save_file", files.write),
+            (torch, "load", files.read),
+            (safetensors, "load_file", files.read),
+            (sys.modules["safetensors"], "safe_open", files.read),
+            *((os, name, files.read) for name in ("stat", "chmod", "utime", "listxattr") if hasattr(os, name)),
+            (os, "open", files.open_descriptor),
+            (tempfile, "mkdtemp", files.make_folder),
+            (os, "symlink", files.link),
+            (os, "replace", files.change),
+            (os, "rename", files.change),
+            (os, "remove", files.change),
+            (os, "unlink", files.change),
+            (shutil, "rmtree", files.change),
+            (io, "open", files.open),
+            (builtins, "open", files.open),
+        ):
+            stack.enter_context(patched(owner, name, make))
+        yield files
+
+
+@contextmanager
+def common_folders(since: float) -> Iterator[None]:
+    """Inside a `with` block, accept that another copy of the script has already created a folder. since: when the copies were started."""
+
+    def make(old: Method) -> Method:
+        @wraps(old)
+        def new(path: Any, *args: Any, **options: Any) -> None:
+            try:
+                old(path, *args, **options)
+            except FileExistsError:
+                if os.stat(path).st_ctime < since:
+                    raise
+
+        return new
+
+    with patched(os, "mkdir", make):
+        yield

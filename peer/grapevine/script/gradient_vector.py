@@ -1,0 +1,229 @@
+"""The gradient of an optimizer as one vector, in memory that the training loop shares with its daemon."""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Final
+
+import torch
+from torch import Tensor
+
+from grapevine.script.agreement import NUM_MARKS
+from grapevine.script.model_buffers import Buffer
+from grapevine.sharing.contribution import Adder
+
+#: The attribute of a gradient which shows that it is the mean of all machines.
+IS_MEAN: Final = "_is_mean_of_machines"
+#: A mean that differs less from the machine's own value is only a rounding error. Otherwise constant buffers would change slowly.
+ROUNDING: Final = 1e-6
+#: torch uses several threads only for more elements than this.
+PARALLEL: Final = 1 << 15
+
+
+class GradientVector:
+    """Contains the gradients of some parameters, then the float buffers of their modules, the numbers of `Agreement`, the density
+    (losses.py), and the loss.
+
+    After a sum, the `.grad` of a parameter is a part of this vector, so nothing is copied back. This is possible for contiguous float32
+    gradients in main memory. Others get a copy.
+
+    kind: identifies the shapes of the parameters and buffers. num_exact: the number of elements after the gradients.
+    marks: the elements for `Agreement`."""
+
+    def __init__(self, parameters: Sequence[Tensor], buffers: Sequence[Buffer], adder: Adder, is_sparse: bool) -> None:
+        """is_sparse: whether a parameter without a gradient gets a sparse one from the other machines."""
+        self.parameters = parameters
+        self.shapes = [parameter.shape for parameter in parameters]
+        self._ids = [*map(id, parameters)]
+        self._adder = adder
+        self._is_sparse = [is_sparse] * len(parameters)
+        self._buffers = [buffer for buffer in buffers if (b := buffer.tensor) is not None and b.is_floating_point()]
+        self._own_buffers = self._common_buffers = self._read_buffers()
+        self._sizes = [p.numel() * (2 if p.is_complex() else 1) for p in parameters]
+        self.num_exact = self._own_buffers.numel() + NUM_MARKS + 2
+        text = f"{[[*shape] for shape in self.shapes]} {self._own_buffers.numel()}"
+        self.kind = hashlib.sha256(text.encode()).hexdigest()[:16]
+        self._num_references: int | None = (
+            None  # of the memory, without those by gradients; unknown until the first sum
+        )
+        self._num_shared = 0  # how many gradients were in the vector before the last sum
+        self._allocate()
+
+    def fits(self, parameters: Sequence[Tensor]) -> bool:
+        """Return whether the vector is for these parameters, and their shapes are still the same."""
+        return [*map(id, parameters)] == self._ids and [parameter.shape for parameter in parameters] == self.shapes
+
+    def write(self, scale: float, density: float, loss: float) -> tuple[int, bool]:
+        """Copy the gradients into the vector, multiplied by `scale`. Return one bit for each parameter that has a gradient, and whether
+        all gradients are finite.
+
+        The machines weight their vectors by samples. So gradient and loss are multiplied by the density, and `read` divides them by the
+        mean density of all machines."""
+        present = self._copy()
+        if not density:  # a mean of no tokens is NaN
+            self._gradient.zero_()
+        elif scale * density != 1:
+            self._gradient.mul_(scale * density)
+        if self._buffers:
+            self._own_buffers = self._read_buffers()
+            torch.nan_to_num(self._own_buffers, 0.0, 0.0, 0.0, out=self._exact)
+        self.vector[-2], self.vector[-1] = density, loss * density
+        is_finite = math.isfinite(self._gradient.sum().item()) or bool(self._gradient.isfinite().all())
+        if not is_finite:
+            self._gradient.zero_()
+        return present, is_finite
+
+    def read(self, present: int, is_finite: bool, scale: float) -> float:
+        """Give each parameter its part of the mean gradient, multiplied by `scale`. Return the mean loss.
+
+        If the gradient of any machine was not finite, all gradients become NaN. Then the script does the same as with a whole batch."""
+        self._num_references = self._count_references() - self._num_shared
+        density, loss = map(float, self.vector[-2:].tolist())
+        density = density if density > 0 and abs(density - 1) > ROUNDING else 1.0
+        if not is_finite:
+            self._gradient.fill_(math.nan)
+        elif scale != density:
+            self._gradient.mul_(scale / density)
+        for number, (parameter, part) in enumerate(zip(self.parameters, self._parts, strict=True)):
+            if present >> number & 1:
+                self._set_gradient(number, parameter, part)
+            elif parameter.grad is not None:  # this step is skipped, so the gradient does not need another sum
+                setattr(parameter.grad, IS_MEAN, True)
+        if is_finite and present and self._buffers:
+            self._read_buffers_back()
+        return loss / density
+
+    def mark(self) -> None:
+        """Treat the present gradients as the mean of all machines."""
+        for parameter in self.parameters:
+            if parameter.grad is not None:
+                setattr(parameter.grad, IS_MEAN, True)
+
+    def has_other_gradients(self) -> bool:
+        """Return whether the script has replaced a gradient after the last sum."""
+        return any(p.grad is not None and not hasattr(p.grad, IS_MEAN) for p in self.parameters)
+
+    # gradients
+
+    def _allocate(self) -> None:
+        num_gradient = sum(self._sizes)
+        self.vector = self._adder.allocate(num_gradient + self.num_exact)
+        self._gradient = self.vector[:num_gradient]
+        self._exact, self.marks = self.vector[num_gradient:-2].split([self._own_buffers.numel(), NUM_MARKS])  # type: ignore[no-untyped-call]
+        self.vector[num_gradient:].zero_()
+        parts = zip(self._gradient.split(self._sizes), self.parameters, strict=True)  # type: ignore[no-untyped-call]
+        self._parts = [_shape(part, parameter) for part, parameter in parts]
+        self._addresses = [part.data_ptr() for part in self._parts]
+        self._storage = self.vector.untyped_storage()
+        self._address = self.vector.data_ptr()
+        self._num_references = None
+
+    def _count_references(self) -> int:
+        return torch._C._storage_Use_Count(self._storage._cdata)
+
+    def _copy(self) -> int:
+        """Copy the gradients that are not yet in their part of the vector. They already are if a backward pass has added to the last mean.
+        Return one bit for each parameter that has a gradient."""
+        missing, targets, sources = [], [], []
+        present = self._num_shared = 0
+        for number, parameter in enumerate(self.parameters):
+            if (gradient := parameter.grad) is None:
+                missing.append(self._parts[number])
+                continue
+            present |= 1 << number
+            if gradient.is_sparse:
+                self._is_sparse[number] = True
+                gradient = gradient.to_dense()
+            if gradient.data_ptr() == self._addresses[number]:
+                self._num_shared += 1
+            else:
+                targets.append(self._parts[number])
+                sources.append(gradient.detach() if gradient.requires_grad else gradient)
+        if self._is_kept():
+            self._allocate()
+            return self._copy()
+        for part, gradient in zip(targets, sources, strict=True):
+            part.copy_(gradient)
+        for part in missing:
+            part.zero_()
+        return present
+
+    def _is_kept(self) -> bool:
+        """Return whether the script has kept old gradients, which are parts of this vector and must not change. Or it has moved the memory,
+        as `Module.share_memory` does."""
+        if self._num_references is None:
+            return False
+        is_moved = self.vector.data_ptr() != self._address
+        return is_moved or self._count_references() != self._num_references + self._num_shared
+
+    def _set_gradient(self, number: int, parameter: Tensor, part: Tensor) -> None:
+        gradient = parameter.grad
+        if self._is_sparse[number]:
+            parameter.grad = gradient = _to_sparse(part).to(parameter.device, parameter.dtype)
+        elif gradient is None:
+            parameter.grad = gradient = part.detach().to(parameter.device, parameter.dtype)
+        elif gradient.dtype == part.dtype and gradient.device == part.device and gradient.is_contiguous():
+            gradient.data = part  # the same object, because the script may already have a list of gradients
+        else:
+            gradient.data.copy_(part)
+        setattr(gradient, IS_MEAN, True)
+
+    # buffers
+
+    def keep_buffers(self) -> None:
+        """Record the present buffers, which are those of all machines."""
+        self._common_buffers = self._read_buffers()
+
+    def reset_buffers(self) -> None:
+        """Return to the buffers that all machines had last. A forward pass has changed them since then, but its step does not count."""
+        self._write_buffers(self._common_buffers)
+
+    def _tensors(self) -> list[Tensor]:
+        return [tensor for buffer in self._buffers if (tensor := buffer.tensor) is not None]
+
+    def _read_buffers(self) -> Tensor:
+        flat = [tensor.detach().to("cpu", torch.float32).flatten() for tensor in self._tensors()]
+        return torch.cat(flat) if flat else torch.empty(0, dtype=torch.float32, device="cpu")
+
+    def _read_buffers_back(self) -> None:
+        """Load the mean of the buffers, except where it differs from the own value only by rounding."""
+        own, mean = self._own_buffers, self._exact
+        stays = torch.isclose(own, mean, rtol=ROUNDING, atol=0.0) | ~own.isfinite()
+        self._common_buffers = torch.where(stays, own, mean)
+        self._write_buffers(self._common_buffers)
+
+    def _write_buffers(self, values: Tensor) -> None:
+        tensors = self._tensors()
+        parts = values.split([tensor.numel() for tensor in tensors])  # type: ignore[no-untyped-call]
+        for tensor, part in zip(tensors, parts, strict=True):
+            tensor.data.copy_(part.view(tensor.shape))
+
+
+@contextmanager
+def one_thread(vector: Tensor) -> Iterator[None]:
+    """Process a large vector with one thread. Memory limits the speed, and waiting threads of torch use much processor time."""
+    threads = torch.get_num_threads() if vector.numel() > PARALLEL else 1
+    if threads == 1:
+        yield
+        return
+    torch.set_num_threads(1)
+    try:
+        yield
+    finally:
+        torch.set_num_threads(threads)
+
+
+def _shape(part: Tensor, parameter: Tensor) -> Tensor:
+    """Return a part of the vector in the shape of its parameter."""
+    if parameter.is_complex():
+        return torch.view_as_complex(part.view(*parameter.shape, 2))
+    return part.view(parameter.shape)
+
+
+def _to_sparse(part: Tensor) -> Tensor:
+    """Return a sparse gradient with the rows that are not zero, as `nn.Embedding` makes it."""
+    rows = part.flatten(1).any(1).nonzero().flatten()
+    return torch.sparse_coo_tensor(rows[None], part[rows], part.shape, device=part.device, is_coalesced=True)

@@ -1,0 +1,266 @@
+"""Observes the losses from which a script computes its gradients.
+
+A machine computes the loss of its part of a batch. The last operations of this loss show how much the part counts: a mean over samples
+counts by its samples, a mean over tokens by its tokens, and sums are added.
+
+After the step of the optimizer, the value of the loss is replaced by that of the whole batch. So most scripts print the same loss as on one
+machine, and all machines see the same one.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import wraps
+from typing import Any, Final, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.amp.grad_scaler import GradScaler
+
+from grapevine.script.patching import Method, patched
+
+#: How torch stores whether a loss function returns a mean or a sum.
+MEAN, SUM = 1, 2
+#: Operations that combine several losses, or change the shape of one.
+COMBINING: Final = ("AddB", "SubB", "Rsub", "Neg", "Stack", "Cat", "ToCopy", "Squeeze", "Unsqueeze", "View")
+#: So many of the last operations of a loss are examined.
+MAX_OPERATIONS: Final = 300
+#: The shapes in a loss are compared for so many sizes of whole batches, and as many of parts.
+MAX_SIZES: Final = 3
+MIXED: Final = (
+    "the loss adds a sum over samples to other terms, so the result differs from that of one machine; divide this sum by the number of "
+    "samples, or use --whole-batches"
+)
+COMPARING: Final = (
+    "the loss compares the samples of a batch with each other, but each machine has only a part of them, so the result differs from that "
+    "of one machine; use --whole-batches"
+)
+
+
+class Term(NamedTuple):
+    """A loss is a sum of terms. shape: of the tensor whose elements the term adds up; None: it is a mean, or unknown. count: over how many
+    values it is a mean; None: one for each sample. factor, divisor: the numbers with which the script scales it."""
+
+    shape: tuple[int, ...] | None = None
+    count: Any = None
+    factor: Any = 1.0
+    divisor: Any = 1.0
+    has_divisor: bool = False
+
+    def divided(self, number: Any) -> Term:
+        return self._replace(divisor=self.divisor * number, has_divisor=True)
+
+
+#: The terms of a loss that is not examined.
+ONE_MEAN: Final = [Term()]
+
+
+class Weighting(NamedTuple):
+    """How the gradient of a part enters that of the whole batch. factor: turns it into an estimate for the whole batch. density: how much
+    each of its samples counts, for instance its mean number of tokens."""
+
+    factor: float = 1.0
+    density: float = 1.0
+
+
+@dataclass
+class _Sum:
+    """Finds out whether the script turns a sum into a mean: then its divisor or its factor changes with the number of samples."""
+
+    first: Term
+    samples: float
+    is_mean: bool = False
+    has_other_samples: bool = False
+
+    def is_total(self, term: Term, samples: float) -> bool:
+        """Return whether the term remains a sum."""
+        if samples != self.samples:
+            self.has_other_samples = True
+            self.is_mean |= math.isclose(term.factor * samples, self.first.factor * self.samples, rel_tol=1e-4)
+        self.is_mean |= term.divisor != self.first.divisor
+        return not self.is_mean and (self.has_other_samples or not term.has_divisor)
+
+
+class Losses:
+    """The losses of the script in this process. warn: gets a sentence if parts of a batch can't give the result of a whole one, once.
+
+    is_idle: this machine makes the next step alone, so the kind of a loss does not matter. keeps_only_last: nobody calls `take` after
+    a step."""
+
+    def __init__(self, warn: Callable[[str], object]) -> None:
+        self.is_idle = self.keeps_only_last = False
+        self._warn = warn
+        self._warnings: set[str] = set()
+        self._values: list[Tensor | None] = []  # of the backward passes since the last call of `take`
+        self._terms: list[list[Term]] = []
+        self._sums: dict[
+            tuple[int, int, int], _Sum
+        ] = {}  # by the optimizer, the number of terms, and the position among them
+        self._shapes: list[list[int]] | None = None  # in the last loss; None: the next backward pass reads them
+        self._sizes: dict[float, list[list[int]]] = {}  # number of samples -> shapes
+        self._scaled: tuple[Any, Any] = (None, None)  # the last result of GradScaler, and the loss from which it comes
+
+    def take(self, samples: float, whole: float, optimizer: int = 0) -> tuple[list[Tensor], Weighting]:
+        """Return the values of the losses since the last call, and their weighting. The script sees changes of the values.
+
+        samples: of this machine. whole: of all machines; 0: the batch was not divided. optimizer: its number in the script."""
+        values, losses, self._values, self._terms = self._values, self._terms, [], []
+        known = [value for value in values if value is not None]
+        known = known if len(known) == len(values) else []
+        if not samples or not known:
+            return known, Weighting()
+        each = samples / len(losses)
+        self._compare_shapes(each, is_divided=samples < whole)
+        counts = [self._count(terms, each, optimizer, is_divided=samples < whole) for terms in losses]
+        if all(count is None for count in counts):
+            return known, Weighting(factor=(whole or samples) / samples)
+        return known, Weighting(density=sum(each if count is None else count for count in counts) / samples)
+
+    def _count(self, terms: list[Term], samples: float, optimizer: int, *, is_divided: bool) -> float | None:
+        """Return over how many values a loss is a mean. Return None if it is a sum."""
+        counts, num_totals, num_over_samples = [], 0, 0
+        for position, unread in enumerate(terms):
+            term = unread._replace(factor=float(abs(unread.factor)), divisor=float(abs(unread.divisor)))
+            if term.shape is None:
+                counts += [] if term.count is None else [float(term.count) * term.divisor]
+                continue
+            known = self._sums.setdefault((optimizer, len(terms), position), _Sum(term, samples))
+            if known.is_total(term, samples):
+                num_totals += 1
+                num_over_samples += term.shape != known.first.shape
+            elif term.has_divisor:
+                counts.append(term.divisor)
+        if is_divided and 0 < num_over_samples < len(terms):
+            self._warn_once(MIXED)
+        if num_totals == len(terms):
+            return None
+        return counts[0] if counts and math.isclose(min(counts), max(counts), rel_tol=1e-4) else samples
+
+    def _compare_shapes(self, samples: float, *, is_divided: bool) -> None:
+        """Warn if a tensor in the loss has a row and a column for each sample."""
+        shapes, self._shapes = self._shapes, []
+        if samples in self._sizes or len(self._sizes) >= (2 * MAX_SIZES if is_divided else MAX_SIZES):
+            return
+        if not shapes:
+            self._shapes = None
+            return
+        for other, others in self._sizes.items():
+            for new, old in zip(shapes, others, strict=False):
+                grows = [a and math.isclose(a * other, b * samples) for a, b in zip(new[:2], old, strict=False)]
+                if is_divided and sum(grows) == 2:
+                    self._warn_once(COMPARING)
+        self._sizes[samples] = shapes
+
+    def forget_shapes(self) -> None:
+        """Compare the shapes again, because the script may use another loss from now on."""
+        self._shapes, self._sizes = None, {}
+
+    def _warn_once(self, sentence: str) -> None:
+        if sentence not in self._warnings:
+            self._warnings.add(sentence)
+            self._warn(sentence)
+
+    @contextmanager
+    def observed(self) -> Iterator[None]:
+        """Observe all backward passes inside a `with` block."""
+        with patched(torch.autograd, "backward", self._before), patched(GradScaler, "scale", self._after_scaling):
+            yield
+
+    def _before(self, run: Method) -> Method:
+        @wraps(run)
+        def new(tensors: Any, *args: Any, **options: Any) -> None:
+            scaled, loss = self._scaled
+            loss, self._scaled = loss if tensors is scaled else tensors, (None, None)
+            if torch._C._current_graph_task_id() < 0:  # otherwise a checkpoint repeats a part of the forward pass
+                self._observe(loss)
+            run(tensors, *args, **options)
+
+        new._torchdynamo_disable = True  # type: ignore[attr-defined]
+        return new
+
+    def _observe(self, loss: Any) -> None:
+        num_kept = 0 if self.keeps_only_last else MAX_OPERATIONS  # a script can compute gradients without steps
+        del self._values[num_kept:], self._terms[num_kept:]
+        # A view can be a part of the model.
+        if not isinstance(loss, Tensor) or loss.numel() != 1 or loss.is_leaf or loss._is_view():
+            self._values.append(None)
+            return
+        self._values.append(loss.data)
+        self._terms.append(ONE_MEAN if self.is_idle else terms_of(loss))
+        if self._shapes is None and not self.is_idle:
+            self._shapes = _shapes_in(loss)
+
+    def _after_scaling(self, scale: Method) -> Method:
+        @wraps(scale)
+        def new(scaler: GradScaler, outputs: Any) -> Any:
+            self._scaled = (scale(scaler, outputs), outputs)
+            return self._scaled[0]
+
+        return new
+
+
+def terms_of(loss: Tensor) -> list[Term]:
+    """Return the terms of a loss, according to the operations that have computed it."""
+    found = []
+    nodes: list[tuple[Any, Term]] = [(loss.grad_fn, Term())]
+    for node, term in nodes:  # this list grows
+        name, inputs = node.name(), _inputs(node)
+        reduction = getattr(node, "_saved_reduction", None)
+        if len(nodes) > MAX_OPERATIONS or not inputs:
+            found.append(term)
+        elif reduction == SUM:
+            found.append(term._replace(shape=_input_shape(node)))
+        elif name.startswith("Sum"):
+            nodes.append((inputs[0], term._replace(shape=term.shape or _input_shape(node))))
+        elif name.startswith("Mean") and not _input_shape(node):
+            nodes.append((inputs[0], term))
+        elif name.startswith("Mean") and inputs[0].name().startswith("Stack"):
+            nodes.append((inputs[0], term.divided(math.prod(_input_shape(node)))))
+        elif reduction == MEAN or (name.startswith("Mean") and 0 in getattr(node, "_saved_dim", [0])):
+            is_selection = inputs[0].name().startswith(("IndexB", "MaskedSelect"))
+            count = getattr(node, "_saved_total_weight", math.prod(_input_shape(node)) if is_selection else None)
+            found.append(term._replace(shape=None, count=count))
+        elif name.startswith(("MulB", "DivB")) and len(inputs) == 1:
+            is_first = node.next_functions[0][0] is not None
+            number = node._saved_other if is_first else node._saved_self
+            if name.startswith("DivB") and not is_first:
+                found.append(term)
+            elif name.startswith("MulB") and _are_weights(number) and not inputs[0].name().startswith("Stack"):
+                found.append(term._replace(shape=None))
+            elif isinstance(number, Tensor) and number.numel() != 1:
+                nodes.append((inputs[0], term))
+            elif name.startswith("DivB"):
+                nodes.append((inputs[0], term.divided(number)))
+            else:
+                nodes.append((inputs[0], term._replace(factor=term.factor * number)))
+        elif name.startswith(COMBINING):
+            nodes += [(each, term) for each in inputs]
+        else:
+            found.append(term)
+    return found
+
+
+def _are_weights(factors: Any) -> bool:
+    """Return whether these factors turn a sum into a mean, because they add up to 1."""
+    is_many = isinstance(factors, Tensor) and factors.dim() > 0 and len(factors) > 1
+    return is_many and abs(float(factors.detach().sum()) - 1) < 1e-4 and float(factors.detach().max()) < 1
+
+
+def _inputs(node: Any) -> list[Any]:
+    return [each for each, _ in node.next_functions if each is not None]
+
+
+def _input_shape(node: Any) -> tuple[int, ...]:
+    return next(tuple(each._input_metadata[number].shape) for each, number in node.next_functions if each is not None)
+
+
+def _shapes_in(loss: Tensor) -> list[list[int]]:
+    """Return the shapes of the last tensors from which a loss was computed."""
+    nodes: list[Any] = [loss.grad_fn]
+    for node in nodes:  # this list grows
+        if len(nodes) < MAX_OPERATIONS:
+            nodes += [each for each in _inputs(node) if each not in nodes]
+    return [each.shape for node in nodes for each in node._input_metadata[:1] if not each.is_nested_tensor]

@@ -1,0 +1,280 @@
+"""Gives all machines of a cluster the same random order of their training data.
+
+Dropout and augmentation use random numbers too, and how many depends on a machine's part of the batch. So the order of the data gets random
+numbers of its own. They replace those of the script only while a sampler or a stream draws.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+from collections.abc import Iterator
+from contextlib import contextmanager
+from inspect import getgeneratorlocals
+from itertools import chain, islice
+from types import GeneratorType
+from typing import Any, Final
+from zlib import crc32
+
+import numpy
+import torch
+from numpy.random.mtrand import get_bit_generator, set_bit_generator
+from torch import Tensor
+from torch.utils.data import BatchSampler, DataLoader
+
+from grapevine.script.patching import Method, patched
+
+#: `rotate` changes the order of at most so many batches.
+MAX_ROTATED: Final = 100_000
+#: The samplers of these packages use only the random numbers of torch, and draw all of them before their first batch.
+KNOWN_PACKAGES = {"torch", "accelerate", "transformers"}
+#: The iterators over a list, a tuple and a range.
+FINISHED = {type(iter([])), type(iter(())), type(iter(range(0)))}
+
+
+class OrderState:
+    """The random numbers of torch from which samplers draw the order of the data.
+
+    Until the machines share their batches, they make the same steps, so samplers draw from the random numbers of the script, as on one
+    machine. From then on, machines use random numbers at different rates. So the samplers continue with a copy of their own, and still draw
+    the same order as on one machine, if the script uses no other random numbers during its steps."""
+
+    def __init__(self) -> None:
+        self._state: Tensor | None = None
+
+    @property
+    def is_separate(self) -> bool:
+        return self._state is not None
+
+    def separate(self) -> None:
+        """Use a copy from now on."""
+        self._state = torch.default_generator.get_state()
+
+    def read(self) -> str:
+        """Return the present state as text."""
+        state = torch.default_generator.get_state() if self._state is None else self._state
+        return bytes(state.numpy()).hex()
+
+    def write(self, text: str) -> None:
+        self._state = torch.frombuffer(bytearray.fromhex(text), dtype=torch.uint8)
+
+    def enter(self) -> None:
+        assert self._state is not None
+        torch.default_generator.set_state(self._state)
+
+    def leave(self) -> None:
+        self._state = torch.default_generator.get_state()
+
+
+class CommonRandom:
+    """Replaces the state of the random generators of torch, `random` and numpy inside a `with` block.
+
+    seeds: determine the random numbers, together with the number of the `with` block. only_torch: leave `random` and numpy alone, which is
+    faster. order: determines those of torch instead of the seeds. Until it is separate, the `with` block has no effect."""
+
+    def __init__(self, *seeds: int, only_torch: bool = False, order: OrderState | None = None) -> None:
+        self._seeds = seeds
+        self._only_torch = only_torch
+        self._order = order
+        self._num_uses = 0
+        self._saved: list[tuple[Any, ...]] = []  # `with` blocks can be nested
+        self._numpy_generator: Any = None
+
+    def __enter__(self) -> None:
+        if self._order is not None and not self._order.is_separate:
+            self._saved.append(())
+            return
+        seed = _mixed(self._seeds, self._num_uses)
+        self._num_uses += 1
+        others = () if self._only_torch else (random.getstate(), get_bit_generator())
+        # An inner block continues with the random numbers of the outer one. Worker processes get their first batches in such a block.
+        is_inner = self._order is not None and any(self._saved)
+        self._saved.append((None if is_inner else torch.default_generator.get_state(), *others))
+        if self._order is None:
+            torch.default_generator.manual_seed(seed)
+        elif not is_inner:
+            self._order.enter()
+        if others:
+            random.seed(seed)
+            # Much faster than to read and write the state. numpy then forgets a normal number that it has in reserve.
+            self._numpy_generator = self._numpy_generator or numpy.random.MT19937(seed)
+            set_bit_generator(self._numpy_generator)
+
+    def __exit__(self, *_: object) -> None:
+        saved = self._saved.pop()
+        if not saved:
+            return
+        for_torch, *others = saved
+        if for_torch is not None:
+            if self._order is not None:
+                self._order.leave()
+            torch.default_generator.set_state(for_torch)
+        if others:
+            random.setstate(others[0])
+            set_bit_generator(others[1])
+
+
+class StepRandom:
+    """Gives each machine random numbers of its own while it computes its parts, and all machines the same ones in between.
+
+    So they agree when the script shuffles or splits its data, evaluates with noise, or creates another model. All these numbers depend
+    on the last seed that the script has set, so that a run can be repeated."""
+
+    def __init__(self) -> None:
+        self._seed = 0
+        self._between = -1  # the seed of the last `leave_pass`
+        self._num_entered = self._num_left = 0
+        self._own = -1  # the seed of the last `enter`
+        self._common: Tensor | None = None  # the state of torch's generator at `enter`; None after `leave`
+        self._others: object = None  # the states of `random` and numpy at `enter`
+
+    def enter(self, own_seed: int, *, is_pass: bool = True) -> None:
+        """Use this machine's own random numbers. is_pass: for a pass over a loader, and not for one batch."""
+        if self._common is None:
+            if torch.initial_seed() not in (self._own, self._between):
+                self._seed = torch.initial_seed()
+            self._common = torch.default_generator.get_state()
+            self._others = _other_states() if is_pass else None
+            self._num_entered, self._num_left = self._num_entered + 1, 0
+            self._own = _mixed(self._seed, own_seed, "own", self._num_entered)
+            torch.default_generator.manual_seed(self._own)
+
+    @property
+    def is_own(self) -> bool:
+        """Whether the random numbers are still those from `enter`. The script may have set a seed since then."""
+        return torch.initial_seed() == self._own
+
+    def leave_batch(self) -> None:
+        """Continue with the random numbers from before a single batch."""
+        if self._common is not None and self._others is None:
+            torch.default_generator.set_state(self._common)
+            self._common = None
+
+    def leave_pass(self, number: int) -> None:
+        """Continue with random numbers that depend only on the number of the pass. Generators that it has not used stay as they are."""
+        if self._others is not None:
+            self._common, self._num_left = None, self._num_left + 1
+            seed = self._between = _mixed(self._seed, number, self._num_left)
+            torch.default_generator.manual_seed(seed)
+            if _other_states() != self._others:
+                random.seed(seed)
+                numpy.random.seed(seed)
+
+
+def _mixed(*values: object) -> int:
+    return crc32(repr(values).encode())
+
+
+def _other_states() -> object:
+    return random.getstate(), [numpy.asarray(field).tobytes() for field in numpy.random.get_state()]
+
+
+def samplers(loader: DataLoader[Any]) -> Iterator[Any]:
+    """Yield the sampler of a loader, and the samplers in it."""
+    found: Any = loader._index_sampler
+    while found is not None:
+        yield found
+        found = getattr(found, "batch_sampler", getattr(found, "sampler", None))
+
+
+def draws_at_start(loader: DataLoader[Any]) -> bool:
+    """Return whether the samplers draw all random numbers before the first batch, and only from torch."""
+    return all(type(sampler).__module__.partition(".")[0] in KNOWN_PACKAGES for sampler in samplers(loader))
+
+
+def has_drawn(indices: Iterator[Any]) -> bool:
+    """Return whether the indices of a pass that has begun come from a finished list, so that no code of the script draws more of them."""
+    if isinstance(indices, GeneratorType) and indices.gi_code is BatchSampler.__iter__.__code__:
+        indices = getgeneratorlocals(indices).get("sampler_iter", indices)
+    return type(indices) in FINISHED
+
+
+def rotate(iterator: Any, start: float) -> None:
+    """Let the iterator of a loader begin at a fraction of its batches. The first ones then follow at the end.
+
+    So machines that compute whole batches read different ones, with any sampler. A sampler without an end is read only up to a limit."""
+    batches = iterator._sampler_iter
+    found = list(islice(batches, MAX_ROTATED))
+    first = round(start * len(found))
+    iterator._sampler_iter = chain(found[first:], found[:first], batches)
+
+
+def has_epochs(owner: Any) -> bool:
+    """Return whether a sampler or a data set gets its random order from the number of the epoch."""
+    return hasattr(owner, "set_epoch") and isinstance(getattr(owner, "epoch", None), int)
+
+
+def remembers(loader: DataLoader[Any]) -> bool:
+    """Return whether the order of an epoch depends on earlier epochs, because a sampler has a random generator of its own."""
+    found = list(samplers(loader))
+    if any(has_epochs(sampler) for sampler in found):
+        return False
+    generators = [loader.generator, *(getattr(sampler, "generator", None) for sampler in found)]
+    return not draws_at_start(loader) or any(generator is not None for generator in generators)
+
+
+def seed_generators(seed: int) -> None:
+    """Give the random generators the same first state on all machines, for scripts that set no seed."""
+    torch.manual_seed(seed % 2**63)
+    random.seed(seed)
+    numpy.random.seed(seed % 2**32)
+
+
+class _SortedEntries:
+    """The entries of a folder in the order of their names. Works like the result of `os.scandir`."""
+
+    def __init__(self, entries: Any) -> None:
+        with entries:
+            self._entries = iter(sorted(entries, key=lambda entry: entry.name))
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._entries
+
+    def __next__(self) -> Any:
+        return next(self._entries)
+
+    def __enter__(self) -> _SortedEntries:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        self._entries = iter(())
+
+
+@contextmanager
+def sorted_folders() -> Iterator[None]:
+    """Inside a `with` block, list the files of each folder in the order of their names. Otherwise, each machine has its own order, and
+    scripts number their samples in this order."""
+    with (
+        patched(os, "listdir", lambda old: lambda path=".": sorted(old(path))),
+        patched(os, "scandir", lambda old: lambda path=".": _SortedEntries(old(path))),
+    ):
+        yield
+
+
+@contextmanager
+def seeded_numpy() -> Iterator[None]:
+    """Inside a `with` block, give each new generator of numpy that has no seed one from the global generator, so that it is the same on all
+    machines."""
+
+    def replace(make: Method) -> Method:
+        return lambda seed=None: make(numpy.random.randint(1 << 31) if seed is None else seed)
+
+    with patched(numpy.random, "default_rng", replace):
+        yield
+
+
+def advance_generators(seed: int, makes_own_batches: bool) -> None:
+    """Use some random numbers. So machines with the same seed do not drop the same units of their samples on a GPU.
+
+    makes_own_batches: the script draws its batches itself, so the machines should not draw the same ones."""
+    count = seed % 1_000_003
+    if torch.cuda.is_available():
+        for device in range(torch.cuda.device_count()):
+            torch.rand(count % 1009, device=f"cuda:{device}")
+    if makes_own_batches:
+        torch.rand(count)
+        random.seed(random.getrandbits(32) + seed)
+        numpy.random.random(count)

@@ -1,0 +1,198 @@
+"""Runs an unmodified PyTorch script as a part of a cluster. `grapevine run` starts this module as a process for each copy of the script:
+
+    python -P -m grapevine.script.script_process NUMBER MIN_PEERS LOCAL_STEPS parts|whole path|module SCRIPT ARGS...
+
+For the script, everything is the same as with `python SCRIPT`, except that its batches and gradients are shared.
+"""
+
+from __future__ import annotations
+
+import builtins
+import gc
+import os
+import runpy
+import signal
+import sys
+import time
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
+from functools import partial
+from importlib.machinery import SourceFileLoader
+from itertools import count
+from pathlib import Path
+from tempfile import mkdtemp
+from types import CodeType, FrameType, ModuleType, TracebackType
+from typing import Final, NoReturn
+
+# The imports take seconds. If the user presses ctrl-C during that time, this ends the process without a traceback.
+if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
+
+import torch
+
+from grapevine.script.batches import TrainingComplete
+from grapevine.script.daemon_connection import ClusterError, connect
+from grapevine.script.files import OwnFiles, common_folders, own_files, place_of_model, recorded_files
+from grapevine.script.model_buffers import models_of
+from grapevine.script.passes import OWN_FOLDER
+from grapevine.script.shared_loop import Cluster
+from grapevine.sharing.channel import CORES, FILES, SEED, STARTED, VARIABLE
+from grapevine.system.own_process import print_notice
+from grapevine.system.user_modules import search_as_script
+
+#: If ctrl-C arrives again within so many seconds, it is the same one.
+SAME_SIGNAL_SECONDS: Final = 1.0
+#: Tracebacks never contain calls in the files that start the script.
+STARTING: Final = {"<frozen runpy>", runpy.__file__, __file__}
+#: The name of the file for a model that the script could not save.
+RESCUED: Final = "grapevine-model"
+FIXED_SIZE: Final = (
+    "this error came with the first batch of which this machine got only a part; if the script expects a fixed batch size, use len(batch) "
+    "instead, or --whole-batches"
+)
+
+
+def run(words: Sequence[str], *, is_module: bool) -> None:
+    """Run a script as `__main__`. words: its path, or the name of its module, and its arguments. Raises the exceptions of the script."""
+    name, *_ = sys.argv = list(words)
+    gc.freeze()  # the cluster searches the objects of the script, and torch has ten times as many
+    if is_module:
+        search_as_script(Path.cwd())
+        runpy.run_module(name, run_name="__main__", alter_sys=True)
+        return
+    path = Path(name).resolve()
+    search_as_script(path.parent)
+    main = ModuleType("__main__")
+    main.__file__ = str(Path(name).absolute())
+    main.__dict__.update(__builtins__=builtins, __cached__=None, __loader__=SourceFileLoader("__main__", main.__file__))
+    sys.modules["__main__"] = main  # worker processes of a DataLoader find the script there
+    code: CodeType = compile(path.read_bytes(), main.__file__, "exec", dont_inherit=True)
+    exec(code, main.__dict__)
+
+
+def _summarize(cluster: Cluster, script: str, model: Path | None) -> None:
+    """Print how many steps the machines have made, how fast they were, and where the model is."""
+    if not cluster.pace.num_steps:
+        print_notice(f"{script} ended without a step that machines could share")
+        return
+    for sentence in cluster.pace.summary():
+        print_notice(sentence)
+    if losses := cluster.gradients.whole_loss:
+        print_notice(f"the loss of the last step is {sum(map(float, losses)):.4g}")
+    if cluster.pace.has_shared and cluster.batches.num_whole:
+        print_notice("sums over training batches that the script has printed contain only the samples of this machine")
+    if model is not None:
+        print_notice(f"the model is in {model}")
+
+
+def _rescue(cluster: Cluster) -> list[Path]:
+    """Save the final model, because the only process that writes results has missed steps and does not reach its last lines."""
+    states = [model.state_dict() for model in models_of(cluster.gradients.float_tensors())]
+    names = (f"{RESCUED}-{number}.pt" if number else f"{RESCUED}.pt" for number in count())
+    path = next(Path(name) for name in names if not os.path.lexists(name))
+    try:
+        torch.save(states[0] if len(states) == 1 else states or cluster.gradients.float_tensors(), path)
+    except (OSError, RuntimeError) as error:
+        print_notice(f"can't save the model in {path}: {error}")
+        return []
+    print_notice("this process has missed steps, so the training was complete before the script could save the model")
+    return [path]
+
+
+def _interrupt_once() -> Callable[[int, FrameType | None], None]:
+    """Return a handler of ctrl-C. This process can get the signal twice: from the terminal, and from the process that has started it."""
+    last = -SAME_SIGNAL_SECONDS
+
+    def interrupt(number: int, frame: FrameType | None) -> None:
+        nonlocal last
+        before, last = last, time.monotonic()
+        if last - before >= SAME_SIGNAL_SECONDS:
+            signal.default_int_handler(number, frame)
+
+    return interrupt
+
+
+def print_error(error: BaseException) -> None:
+    """Print an error and those that have caused it."""
+    chained: BaseException | None = error
+    seen: set[int] = set()
+    while chained is not None and id(chained) not in seen:
+        seen.add(id(chained))
+        chained.__traceback__ = _without_own_calls(chained.__traceback__)
+        chained = chained.__cause__ or chained.__context__
+    sys.excepthook(type(error), error, error.__traceback__)
+
+
+def _without_own_calls(calls: TracebackType | None) -> TracebackType | None:
+    """Return a traceback without the calls inside Grapevine. If the error comes from there, the last one stays."""
+    found = []
+    while calls is not None:
+        path = calls.tb_frame.f_code.co_filename
+        is_last = calls.tb_next is None
+        if path not in STARTING and (is_last or not path.startswith(OWN_FOLDER)):
+            found.append(calls)
+        calls = calls.tb_next
+    rest = None
+    for each in reversed(found):
+        rest = TracebackType(rest, each.tb_frame, each.tb_lasti, each.tb_lineno)
+    return rest
+
+
+def main() -> NoReturn:
+    """Run the script, and exit like it."""
+    number, min_peers, local_steps, batches, kind, *words = sys.argv[1:]
+    signal.signal(signal.SIGINT, _interrupt_once())
+    variable = os.environ.pop(VARIABLE)
+    started_at, folder = float(os.environ.pop(STARTED, 0)), os.environ.pop(FILES, None)
+    cluster, code, written = None, 1, None
+    writes_for_all = bool(started_at) and not int(number)
+    try:
+        cluster = Cluster(
+            connect(variable, int(number)),
+            int(min_peers),
+            int(local_steps),
+            whole_batches=batches == "whole",
+            seed=int(os.environ.pop(SEED)) if SEED in os.environ else None,
+        )
+        cluster.num_cores = int(os.environ.pop(CORES, 0))
+        cluster.gradients.is_whole_process = True
+        cluster.activate()
+        has_trained = partial(getattr, cluster, "has_trained")
+        with (
+            own_files(Path(mkdtemp(dir=folder)), has_trained, started_at) if int(number) else recorded_files() as files,
+            common_folders(started_at) if started_at else nullcontext(),
+        ):
+            if isinstance(files, OwnFiles):
+                cluster.on_first_step = files.begin
+            else:
+                written = files
+            run(words, is_module=kind == "module")
+        code = 0
+    except ClusterError as error:
+        print_notice(str(error))
+        code = error.code
+    except TrainingComplete:
+        code, written = 0, _rescue(cluster) if cluster is not None and writes_for_all else written
+    except SystemExit as ended:
+        code = ended.code if isinstance(ended.code, int) else int(ended.code is not None)
+        if not isinstance(ended.code, int | None):
+            print(ended.code, file=sys.stderr)  # noqa: T201
+    except KeyboardInterrupt:
+        print_notice("interrupted")
+        code = 130
+    except BaseException as error:
+        if cluster is not None and cluster.has_run_out(error):
+            code, written = 0, _rescue(cluster) if writes_for_all else written
+        else:
+            print_error(error)
+            if cluster is not None and cluster.batches.is_first_part:
+                print_notice(FIXED_SIZE)
+    if cluster is not None:
+        cluster.close(is_complete=not code)
+        if not code:
+            _summarize(cluster, words[0], place_of_model(written or ()))
+    sys.exit(code)
+
+
+if __name__ == "__main__":
+    main()

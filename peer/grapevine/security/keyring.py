@@ -1,0 +1,176 @@
+"""Find the secret or the certificates that a process needs to connect to the peers of a cluster.
+
+They come from the first of these sources that the user has set: `--certificates`, `--secret-file`, the variable GRAPEVINE_SECRET. If the
+user has set none of them, and all peers run on this machine, Grapevine keeps a secret in a private file of the user. All peers that were
+started with `grapevine peer` share one permanent file. Each run of `grapevine up` has its own file, and deletes it at its end. With these
+files, the commands `status` and `top` of the same user can connect to the peers.
+
+There is no option for the secret itself, because other users of the machine can read command lines.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import os
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from grapevine.security.certificates import Credentials, issue
+from grapevine.security.secret import (
+    VARIABLE,
+    InvalidSecret,
+    check_secret,
+    new_secret,
+    private_file,
+    read_token,
+    split_secrets,
+    state_folder,
+)
+from grapevine.system.exit_codes import ConfigError
+from grapevine.system.text_file import read_text
+
+#: The files in the folder of `--certificates`. The Kubernetes tool cert-manager uses these names.
+FILES: Final = ("ca.crt", "tls.crt", "tls.key")
+#: The largest number of secrets that a process accepts. There are two while a cluster changes its secret: the old and the new one.
+MAX_SECRETS: Final = 2
+
+
+@dataclass(frozen=True, slots=True)
+class Keyring:
+    """The secrets of a cluster that a process accepts. Its certificate is derived from the first one, unless there are `certificates`."""
+
+    secrets: tuple[str, ...] = field(repr=False)
+    certificates: Credentials | None = None
+
+    def credentials(self, slot: int | None = None) -> Credentials:
+        """Return the certificate and the key of a process. slot: see `issue`."""
+        return self.certificates or issue(self.secrets, slot)
+
+    def read_tokens(self) -> tuple[str, ...]:
+        """Return the tokens with which a browser can read the web pages of the peers. There is one token for each secret. With certificates
+        instead of a secret, each peer has its own token."""
+        if self.secrets:
+            return tuple(map(read_token, self.secrets))
+        assert self.certificates is not None, "a keyring has secrets or certificates"
+        return (read_token(self.certificates.key.decode()),)
+
+
+def is_loopback(host: str) -> bool:
+    """Return whether a host is a loopback address such as 127.0.0.1, which only processes on this machine can reach. Names such as
+    "localhost" do not count."""
+    try:
+        return ipaddress.ip_address(host.partition("%")[0]).is_loopback
+    except ValueError:
+        return False
+
+
+def is_local(address: str) -> bool:
+    """Return whether only processes on this machine can reach an address HOST:PORT."""
+    host = address.rpartition(":")[0].strip("[]")
+    return host == "localhost" or is_loopback(host)
+
+
+def new_keyring() -> Keyring:
+    return Keyring((new_secret(),))
+
+
+def find_keyring(certificates: Path | None, secret_file: Path | None, environment: Mapping[str, str]) -> Keyring | None:
+    """Return the secret or certificates that the user has set with options or in the environment. Return None if there are none. Raise
+    ConfigError if they are invalid or can't be read."""
+    if secret_file is not None:
+        accepted = _parsed(_read(secret_file, "--secret-file"), f"--secret-file: {secret_file}")
+    elif text := environment.get(VARIABLE):
+        accepted = _parsed(text, VARIABLE)
+    else:
+        accepted = ()
+    if certificates is not None:
+        authorities, certificate, key = (_read(certificates / name, "--certificates").encode() for name in FILES)
+        return Keyring(accepted, Credentials(authorities, certificate, key))
+    return Keyring(accepted) if accepted else None
+
+
+def keyring_for(addresses: Iterable[str], chosen: Keyring | None) -> Keyring:
+    """Return the keyring of a peer that was started with `grapevine peer`: `chosen`, that of the user, or else the private one. Raise
+    ConfigError if the user has set none, but one of the addresses of the peers is on another machine."""
+    if chosen is not None:
+        return chosen
+    remote = next((address for address in addresses if not is_local(address)), None)
+    if remote is not None:
+        raise ConfigError(
+            f"--secret-file: {remote} is not a loopback address, so the peers need a common secret; create a file with "
+            "`grapevine secret FILE` and copy it to every peer"
+        )
+    return private_keyring()
+
+
+def private_keyring() -> Keyring:
+    """Return the secret that all peers of this user on this machine share if the user has set none. Raise ConfigError."""
+    try:
+        path = private_file()
+        return Keyring(_parsed(path.read_text(), str(path)))
+    except OSError as error:
+        place = "" if error.filename is None else f"{error.filename}: "
+        raise ConfigError(f"{place}{error.strerror}; set a secret with --secret-file") from None
+
+
+@contextmanager
+def shared_with_user(keyring: Keyring) -> Iterator[None]:
+    """While this context is active, keep the secret of a run of `grapevine up` in a private file of the user. So the commands `status` and
+    `top` can connect to the run without `--secret-file`. This does nothing if the file can't be written."""
+    path = None
+    with suppress(OSError):
+        path = state_folder() / "runs" / str(os.getpid())
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        path.touch(mode=0o600)
+        path.write_text("\n".join(keyring.secrets))
+    try:
+        yield
+    finally:
+        if path is not None:
+            with suppress(OSError):
+                path.unlink()
+
+
+def keyrings_for(address: str, chosen: Keyring | None) -> list[Keyring]:
+    """Return the keyrings that a running peer at this address may accept: `chosen`, or else those of all peers of this user on this
+    machine. Raise ConfigError if the user has set none, but the address is on another machine."""
+    if chosen is not None:
+        return [chosen]
+    if not is_local(address):
+        raise ConfigError(
+            f"--secret-file: {address} is not a loopback address; use the secret file of the cluster (--secret-file FILE)"
+        )
+    found = [private_keyring()]
+    for path in (state_folder() / "runs").glob("*"):
+        try:
+            if os.name != "nt":  # there, this would end the process
+                os.kill(int(path.name), 0)
+            found.append(Keyring(_parsed(path.read_text(), str(path))))
+        except ProcessLookupError:
+            path.unlink(missing_ok=True)  # the run was killed before it could delete its file
+        except (OSError, ValueError):
+            continue
+    return found
+
+
+def _read(path: Path, option: str) -> str:
+    try:
+        return read_text(path, errors="replace")
+    except OSError as error:
+        raise ConfigError(f"{option}: can't read {path}: {error.strerror}") from None
+
+
+def _parsed(text: str, source: str) -> tuple[str, ...]:
+    """Return the secrets in a text. Raise ConfigError, which names the source of the text, but never contains a secret."""
+    accepted = split_secrets(text)
+    if not 1 <= len(accepted) <= MAX_SECRETS:
+        raise ConfigError(
+            f"{source} has {len(accepted)} secrets; write one, or both the old and the new one while the cluster changes its secret"
+        )
+    try:
+        return tuple(map(check_secret, accepted))
+    except InvalidSecret as error:
+        raise ConfigError(f"{source}: {error}") from None

@@ -1,0 +1,213 @@
+"""Transfers the vectors of a simulated peer, with the rules of a real link (grapevine/transport/link.py).
+
+An atomic exchange counts at both ends or at neither. It counts when each end has received the vector of the other end, and also a vote: the
+confirmation that the other end has received its vector. An exchange that is not atomic ends as soon as the expected vector has arrived.
+
+Votes need no events. A peer records its vote at the other end at once, with the time at which it will arrive. So an exchange can have an
+end that is still in the future.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Final
+
+from torch import Tensor
+
+from grapevine.gossip.effects import Exchange
+
+if TYPE_CHECKING:
+    from grapevine.sim.driver import SimPeer
+    from grapevine.sim.simulator import Simulation
+
+Key = tuple[int, int]  # the round, and the number of the exchange within the round (phase)
+
+#: The parts of an exchange that can be missing, as bit flags. REPLY is the vector of this peer in the exchange for a request.
+VECTOR: Final = 1
+VOTE: Final = 2
+REPLY: Final = 4
+
+
+class SimExchange:
+    """An exchange of a simulated peer with one neighbour. It is a `PeerExchange`.
+
+    missing: the parts that have not arrived; 0 after the end. buffer: the memory for the received vector, or None."""
+
+    __slots__ = (
+        *("_latest", "_carrier", "atomic", "buffer", "ended_at"),
+        *("key", "lost", "missing", "peer", "round", "vector"),
+    )
+
+    def __init__(self, carrier: SimCarrier, peer: int, key: Key, missing: int, buffer: Tensor | None) -> None:
+        self.peer = peer
+        self.key = key
+        self.round = key[0]
+        self.missing = missing
+        self.atomic = missing & VOTE
+        self.buffer = buffer
+        self.vector: Tensor | None = None
+        self.lost = ""
+        self.ended_at = math.inf
+        self._carrier = carrier
+        self._latest = 0.0  # when the latest part arrives
+
+    def add(self, part: int, when: float) -> None:
+        """Record that a part of the exchange arrives at this time."""
+        self.missing &= ~part
+        if when > self._latest:
+            self._latest = when
+        if not self.missing:
+            self.ended_at = self._latest
+        if not self.missing or self.missing & REPLY:
+            self._carrier.on_change(self)
+
+    def fail(self, reason: str) -> None:
+        if self.missing:
+            self.missing, self.lost, self.ended_at = 0, reason, self._carrier.events.now
+            self._carrier.on_change(self)
+
+    def reply(self, vector: Tensor) -> None:
+        if self.missing:
+            self._carrier.send(self.peer, self.key, vector.clone())
+            self.add(REPLY, self._carrier.events.now)
+
+    def cancel(self, reason: str) -> None:
+        if self.missing:
+            self._carrier.refuse(self.peer, self.key, "left" if reason == "left" else "declined")
+            self.fail(reason)
+
+
+class SimCarrier:
+    """Opens the exchanges of one simulated peer. It is the `Carrier` of its host.
+
+    num_members: how many peers form the ring of this peer; 0 until the peers have agreed on a ring."""
+
+    def __init__(self, owner: SimPeer, simulation: Simulation) -> None:
+        self.events = simulation.event_queue
+        self.num_members = 0
+        self.on_change = owner.exchange_changed
+        self._owner = owner
+        self._simulation = simulation
+        self._network = simulation.network
+        self._peers = simulation.peers
+        self._linked = simulation.linked_peers(owner.peer)
+        self._newest: dict[int, SimExchange] = {}  # the newest exchange with each neighbour
+        self._early: dict[tuple[int, Key], Tensor] = {}  # vectors that have arrived before their exchange was opened
+        self._oldest_round = 0  # the exchanges of earlier rounds are over
+        self._kept: tuple[Tensor, Tensor] | None = None  # a vector of the present exchanges, and its copy
+
+    # `Carrier`
+
+    def open_exchanges(self, round: int, effect: Exchange, peers: Iterable[int]) -> list[SimExchange]:
+        key, missing = (round, effect.phase), VECTOR | VOTE if effect.atomic else VECTOR
+        self._kept = None
+        exchanges, buffers = [], effect.buffers or {}
+        for peer in peers:
+            exchange = self._newest[peer] = SimExchange(self, peer, key, missing, buffers.get(peer))
+            exchanges.append(exchange)
+            if peer not in self._linked:
+                exchange.fail("link_down")
+                continue
+            if (vector := effect.send.get(peer)) is not None:
+                # The vector of an atomic exchange does not change before the exchange is decided. Others may change at once.
+                self.send(peer, key, vector if effect.atomic or not vector.numel() else vector.clone())
+            if peer not in effect.receive:
+                exchange.missing, exchange.ended_at = 0, self.events.now
+        if self._early:
+            for exchange in exchanges:
+                self._accept_early(exchange)
+        return exchanges
+
+    def open_request(self, peer: int, round: int, size: int, *, atomic: bool) -> SimExchange:
+        missing = VECTOR | REPLY | VOTE if atomic else VECTOR | REPLY
+        request = self._newest[peer] = SimExchange(self, peer, (round, 0), missing, None)
+        if peer not in self._linked:
+            request.fail("link_down")
+        self._accept_early(request)
+        return request
+
+    def report_loss(self, peer: int, reason: str, *, is_new_suspect: bool) -> None:
+        """Do nothing, because a simulated peer has no log."""
+
+    # events of this peer
+
+    def advance(self, round: int) -> None:
+        """Begin a round: refuse the vectors of earlier rounds whose exchanges this peer has not opened."""
+        self._oldest_round = round
+        if self._early:
+            self.refuse_early(round, "stale")
+
+    def refuse_early(self, before_round: float, reason: str) -> None:
+        """Refuse the vectors that wait for an exchange of a round before this one."""
+        for peer, key in [(peer, key) for peer, key in self._early if key[0] < before_round]:
+            del self._early[peer, key]
+            self.refuse(peer, key, reason)
+
+    def link_down(self, peer: int) -> None:
+        self._early = {edge: vector for edge, vector in self._early.items() if edge[0] != peer}
+        if (exchange := self._newest.pop(peer, None)) is not None:
+            exchange.fail("link_down")
+
+    # messages
+
+    def send(self, to: int, key: Key, vector: Tensor) -> None:
+        owner, num_bytes = self._owner, self._simulation.vector_bytes(vector, self.num_members)
+        owner.bytes_sent += num_bytes
+        arrives_at = self._network.vector_arrival(owner.peer, to, num_bytes, self.events.now)
+        self.events.call_at(arrives_at, self._peers[to].carrier._receive, owner.peer, key, vector, num_bytes)
+
+    def refuse(self, to: int, key: Key, reason: str) -> None:
+        """Send a neighbour the message that this peer does not complete an exchange."""
+        arrives_at = self.events.now + self._network.latency(self._owner.peer, to)
+        self.events.call_at(arrives_at, self._peers[to].carrier._receive_refusal, self._owner.peer, key, reason)
+
+    def _receive(self, sender: int, key: Key, vector: Tensor, num_bytes: int) -> None:
+        """Handle a vector that arrives: use it, keep it until its exchange is opened, or refuse it."""
+        if sender not in self._linked:
+            return
+        if self._owner.has_stopped:
+            self.refuse(sender, key, "left")
+            return
+        self._owner.vector_arrives(sender, key[0], num_bytes)
+        exchange = self._newest.get(sender)
+        if exchange is not None and exchange.key == key and exchange.missing:
+            self._accept(exchange, vector)
+        elif key[0] >= self._oldest_round and (exchange is None or exchange.key < key):
+            self._early[sender, key] = vector
+        else:
+            self.refuse(sender, key, "stale")
+
+    def _receive_refusal(self, sender: int, key: Key, reason: str) -> None:
+        exchange = self._newest.get(sender)
+        if exchange is not None and exchange.key == key:
+            exchange.fail(reason)
+
+    def _accept_early(self, exchange: SimExchange) -> None:
+        vector = self._early.pop((exchange.peer, exchange.key), None)
+        if vector is not None and exchange.missing:
+            self._accept(exchange, vector)
+
+    def _accept(self, exchange: SimExchange, vector: Tensor) -> None:
+        """Store the vector of an open exchange. If the exchange is atomic, vote for it, unless the sender has given it up."""
+        now, own = self.events.now, self._owner.peer
+        if not exchange.atomic:
+            exchange.vector = vector if exchange.buffer is None else exchange.buffer.copy_(vector)
+            exchange.add(VECTOR, now)
+            return
+        sender = self._peers[exchange.peer].carrier
+        other_end = sender._newest.get(own)
+        if other_end is None or other_end.key != exchange.key or not other_end.missing:
+            exchange.fail("stale" if sender._oldest_round > exchange.round else "declined")
+            return
+        # The algorithm may change a request, so a request gets its own copy.
+        exchange.vector = vector.clone() if exchange.missing & REPLY else sender._copy_of(vector)
+        other_end.add(VOTE, now + self._network.latency(own, exchange.peer))
+        exchange.add(VECTOR, now)
+
+    def _copy_of(self, vector: Tensor) -> Tensor:
+        """Return a copy of a vector that this peer sends, because the receivers may still need the vector after this peer has changed it.
+        All receivers of the same vector get the same copy."""
+        if self._kept is None or self._kept[0] is not vector:
+            self._kept = vector, vector.clone() if vector.numel() else vector
+        return self._kept[1]

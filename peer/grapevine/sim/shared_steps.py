@@ -1,0 +1,361 @@
+"""Simulated peers that make the same steps, each with a part of every batch. They use the protocol of real peers (grapevine/sharing).
+
+This module only carries out what the protocol demands, in virtual time.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
+
+import torch
+from torch import Tensor
+
+from grapevine.gossip.algorithms.shared_batch import SharedBatch
+from grapevine.gossip.closing import CloseReason
+from grapevine.gossip.effects import Accumulated, AddUp, BatchGradient, ComputePart
+from grapevine.sharing.events import Begin, Copy, Donate, Ended, Load, Result, Transfer
+from grapevine.sharing.lead import SMALL_BYTES, weighted_mean
+from grapevine.sharing.messages import Close, Done, Message, Origin
+from grapevine.sharing.rounding import Rounded, num_bytes_of
+from grapevine.sharing.steps import Steps
+from grapevine.sim.device import Device
+
+if TYPE_CHECKING:
+    from grapevine.sim.driver import SimPeer
+    from grapevine.sim.simulator import Simulation
+
+#: So many of the last sums of large vectors are kept, for peers that are late.
+KEPT_SUMS: Final = 16
+
+
+class PartDevice(Device):
+    """A device that computes parts of batches. A part with as many samples as a chunk takes as long as a chunk."""
+
+    __slots__ = ("_chunk_samples",)
+
+    def time_of(self, now: float, round: int, num_samples: int, chunk_samples: int) -> float:
+        """Return the time at which a part with so many samples is finished if it begins now."""
+        size = num_samples / chunk_samples
+        seconds = self._slowness.chunk_seconds(size * self._chunk_seconds, round, self._num_started, size)
+        return self._slowness.finish(now, seconds)
+
+    def compute_part(
+        self, round: int, effect: ComputePart, part: slice, params: Tensor, began: float, now: float
+    ) -> Accumulated:
+        """Compute the gradient of a part that has begun at the time `began` and is finished now. params: the parameters [d]."""
+        self._num_started += 1
+        self.seconds_computing += now - began
+        self.accumulator.open(round, params)
+        num_samples = part.stop - part.start
+        self._gradients.take_part(effect.position + part.start, num_samples)
+        self.accumulator.start_chunk(num_samples)
+        self.accumulator.finish(self._gradients.next_chunk(params))
+        return self.accumulator.close(round, str(CloseReason.QUOTA))
+
+
+class CopiedState(NamedTuple):
+    """The training state that one peer copies from another. The fields are those of `grapevine.state.snapshot.Snapshot`."""
+
+    round: int
+    samples_clock: int
+    position: int
+    model: Tensor
+    optimizer: dict[str, Any]
+
+
+class PendingSum:
+    """The sum of the gradients of a large model. It ends when all members have begun it and exchanged their vectors.
+
+    vectors: the gradients [d] that have arrived so far, by the number of the peer. mean, ends_at: the result, and when all have it."""
+
+    def __init__(self) -> None:
+        self.vectors: dict[int, Tensor] = {}
+        self.waiting: list[SharedSteps] = []
+        self.mean: Tensor | None = None
+        self.ends_at = 0.0
+
+
+class SharedSteps:
+    """Makes the steps of one simulated peer together with the others.
+
+    all_steps: the objects of all peers, by number. sums: the sums of large vectors, which all peers share."""
+
+    def __init__(
+        self,
+        host: SimPeer,
+        environment: Simulation,
+        all_steps: Sequence[SharedSteps],
+        sums: dict[tuple[int, int, int], PendingSum],
+        chunk_samples: int,
+    ) -> None:
+        can_rest = not host.algorithm.state.different_data
+        self.steps = Steps(host.peer, len(environment.peers), can_rest=can_rest)
+        self._host = host
+        self._environment = environment
+        self._events = environment.event_queue
+        self._all = all_steps
+        self._sums = sums
+        self._chunk_samples = chunk_samples
+        self._has_begun = False
+        self._arrived: dict[
+            int, float
+        ] = {}  # when the last message to each peer arrives, because they keep their order
+        self._tick_at: float | None = None
+        self._computed = 0  # samples of the present part
+        self._seconds = 0.0  # how long it took
+        self._effect: AddUp | None = None
+        self._closes: deque[Close] = deque(maxlen=KEPT_SUMS)  # `Steps` knows which of these sums have ended
+        self._rounded: dict[bool, Rounded] = {}  # for the own gradient, and for the mean
+        self._donates_to: tuple[int, ...] = ()
+        self._copies_from: tuple[int, int | None] | None = None  # the peer, and the step of its state
+        self._states: dict[int, tuple[int, CopiedState]] = {}  # received states with their steps, by sender
+        self._copied: CopiedState | None = None
+
+    @property
+    def _algorithm(self) -> SharedBatch:
+        return cast(SharedBatch, self._host.algorithm)
+
+    # the rounds of the host
+
+    def has_begun(self) -> bool:
+        """Return whether the host may begin its rounds. The first call begins to look for the other peers."""
+        if self._has_begun:
+            return True
+        self._has_begun = True
+        self.steps.begin(self._events.now, origin=Origin())
+        self._handle()
+        return False
+
+    def compute(self, effect: ComputePart) -> None:
+        """Compute the part of this peer, and then continue the algorithm."""
+        now, host = self._events.now, self._host
+        part = self.steps.part(effect.num_samples)
+        self._computed, self._seconds = part.stop - part.start, 0.0
+        if not self._computed:
+            host.resume_round(Accumulated(torch.zeros(0), 0, 0, 0.0, (), str(CloseReason.QUOTA)))
+            return
+        device = cast(PartDevice, host.device)
+        ends_at = device.time_of(now, host.round, self._computed, self._chunk_samples)
+        self._events.call_at(ends_at, self._finish_part, host.round, effect, part, now)
+
+    def _finish_part(self, round: int, effect: ComputePart, part: slice, began: float) -> None:
+        host = self._host
+        if host.has_stopped or host.round != round:
+            return
+        now = self._events.now
+        self._seconds = now - began
+        params = host.algorithm.state.params
+        done = cast(PartDevice, host.device).compute_part(round, effect, part, params, began, now)
+        if not (host.device.nonfinite_in_a_row and self._environment.diverged(host)):
+            host.resume_round(done)
+
+    def add_up(self, effect: AddUp) -> None:
+        """Add up the gradients of all peers, and then continue the algorithm."""
+        self._effect, vector = effect, effect.gradient
+        num_bytes = self._environment.vector_bytes(vector)
+        gradient = self.steps.task_gradient(effect.weight, self._computed, self._seconds, num_bytes // 4)
+        self.steps.add(gradient._replace(vector=vector if num_bytes <= SMALL_BYTES else None), self._events.now)
+        self._handle()
+
+    def round_ended(self) -> None:
+        """Send the present state to the peers that join after this step."""
+        machines, self._donates_to = self._donates_to, ()
+        for machine in machines:
+            self._donate(machine)
+
+    def end(self) -> None:
+        """Handle that this peer has reached the end of the training. The others end too."""
+        self.steps.end(self._events.now)
+        self._handle()
+
+    # messages and links
+
+    def link_up(self, peer: int) -> None:
+        self.steps.link_up(peer, self._events.now)
+        self._handle()
+
+    def link_down(self, peer: int) -> None:
+        self.steps.link_down(peer, self._events.now)
+        for close in self._closes:
+            if peer in close.owners:
+                self.steps.transferred(close, None, peer, self._events.now)
+        self._handle()
+
+    def _receive(self, sender: int, message: Message, num_bytes: int) -> None:
+        if self._is_reachable(sender):
+            self._host.bytes_received += num_bytes
+            self.steps.receive(sender, message, self._events.now)
+            self._handle()
+
+    def _is_reachable(self, peer: int) -> bool:
+        return not self._host.has_stopped and peer in self._environment.linked_peers(self._host.peer)
+
+    def _handle(self) -> None:
+        """Send the messages of the protocol, and do what it demands."""
+        if self._host.has_stopped:
+            return
+        self.steps.drain(self._send, self._carry_out)
+        when = self.steps.next_at()
+        if when is not None and (self._tick_at is None or when < self._tick_at):
+            self._tick_at = max(when, self._events.now)
+            self._events.call_at(self._tick_at, self._tick, self._tick_at)
+
+    def _tick(self, when: float) -> None:
+        if when == self._tick_at and not self._host.has_stopped:
+            self._tick_at = None
+            self.steps.tick(when)
+            self._handle()
+
+    def _send(self, peer: int, message: Message) -> None:
+        vector = getattr(message, "vector", None)
+        num_bytes = 0 if vector is None else self._environment.vector_bytes(vector)
+        arrives_at = max(self._arrival(peer, num_bytes), self._arrived.get(peer, 0.0))
+        if arrives_at == math.inf:
+            return  # the network is interrupted
+        self._arrived[peer] = arrives_at
+        self._events.call_at(arrives_at, self._all[peer]._receive, self._host.peer, message, num_bytes)
+
+    def _arrival(self, peer: int, num_bytes: int) -> float:
+        network, now, own = self._environment.network, self._events.now, self._host.peer
+        if not num_bytes:
+            return network.control_arrival(own, peer, now)
+        self._host.bytes_sent += num_bytes
+        return network.vector_arrival(own, peer, num_bytes, now)
+
+    def _carry_out(self, event: object) -> None:
+        if self._host.has_stopped:
+            return
+        match event:
+            case Begin(donates_to):
+                self._donates_to = donates_to
+                self.round_ended()
+                self._host.begin()
+            case Result(done):
+                self._finish_step(done)
+            case Transfer(close):
+                self._exchange(close)
+            case Copy(donor, origin):
+                self._copies_from = donor, None if origin is None else origin.step
+                self._take_state()
+            case Load():
+                self._load()
+            case Donate(to):
+                self._donate(to)
+            case Ended():
+                self._environment.training_ended(self._host)
+
+    def _finish_step(self, done: Done) -> None:
+        effect, self._effect, self._donates_to = self._effect, None, done.donates_to
+        assert effect is not None
+        if done.vector is not None:
+            effect.gradient.copy_(done.vector)
+        self._host.resume_round(BatchGradient(effect.gradient, done.sum.weight, self.steps.has_used(done)))
+
+    # large vectors
+
+    def _exchange(self, close: Close) -> None:
+        """Add up the gradients of a large model. Each peer adds up one part, and sends it to all others."""
+        self._closes.append(close)
+        for owner in close.owners:
+            if owner != self._host.peer and not self._is_reachable(owner):
+                self.steps.transferred(close, None, owner, self._events.now)
+                return
+        key = self.steps.term, close.step, close.attempt
+        total = self._sums.setdefault(key, PendingSum())
+        if len(self._sums) > KEPT_SUMS:
+            del self._sums[next(iter(self._sums))]
+        if self._effect is not None and self._host.peer in close.owners:
+            total.vectors[self._host.peer] = self._as_sent(self._effect.gradient, close, is_mean=False)
+        total.waiting.append(self)
+        if total.mean is None and total.vectors.keys() >= set(close.owners):
+            total.mean = torch.empty_like(next(iter(total.vectors.values())))
+            weighted_mean(total.vectors, {owner: close.weights[owner] for owner in close.owners}, total.mean)
+            total.mean = self._all[close.owners[0]]._as_sent(total.mean, close, is_mean=True)
+            total.ends_at = self._time_of_exchanges(close)
+        if total.mean is not None:
+            for steps in total.waiting:
+                self._events.call_at(max(total.ends_at, self._events.now), steps._transferred, close, total.mean)
+            total.waiting.clear()
+
+    def _as_sent(self, vector: Tensor, close: Close, *, is_mean: bool) -> Tensor:
+        """Return the values that the receivers of a vector get."""
+        if close.wire == "fp32":
+            return vector
+        if is_mean not in self._rounded:
+            self._rounded[is_mean] = Rounded(vector.numel(), 0)
+        self._rounded[is_mean].encode(sent := vector.clone(), reads_back=True)
+        return sent
+
+    def _time_of_exchanges(self, close: Close) -> float:
+        """Return when all peers have the sum. Each sends its vector in parts to the others, and then the sum of one part to all."""
+        owners, num_bytes, network = close.owners, num_bytes_of(close.wire, close.size[0]), self._environment.network
+        num_receivers = len(close.weights) + len(close.receivers)
+        ends_at = self._events.now
+        for num_parts in (len(owners) - 1, num_receivers - 1):
+            sent = num_bytes * num_parts // len(owners)
+            pairs = zip(owners, [*owners[1:], owners[0]], strict=True)
+            if sent and ends_at < math.inf:  # otherwise a link breaks, and the other ones must stay usable
+                ends_at = max(network.vector_arrival(i, j, sent, ends_at) for i, j in pairs)
+            for owner in owners:
+                self._environment.peers[owner].bytes_sent += sent
+        return ends_at
+
+    def _transferred(self, close: Close, mean: Tensor) -> None:
+        if not self._host.has_stopped:
+            self.steps.transferred(close, mean, None, self._events.now)
+            self._handle()
+
+    # states
+
+    def _donate(self, peer: int) -> None:
+        state, algorithm = self._algorithm.state, self._algorithm
+        optimizer: dict[str, Any] = getattr(state.optimizer, "state_dict", dict)()
+        copy = CopiedState(
+            self._host.round, state.samples_clock, algorithm.position, state.params.clone(), _cloned(optimizer)
+        )
+        arrives_at = self._arrival(peer, max(self._environment.vector_bytes(state.params), 1))
+        self._events.call_at(arrives_at, self._all[peer]._receive_state, self._host.peer, self.steps.next_step, copy)
+
+    def _receive_state(self, sender: int, step: int, state: CopiedState) -> None:
+        if self._is_reachable(sender):
+            self._states[sender] = step, state
+            self._take_state()
+
+    def _take_state(self) -> None:
+        """Continue the protocol if the state for which this peer waits has arrived."""
+        if self._copies_from is None:
+            return
+        donor, step = self._copies_from
+        if donor in self._states and step in (None, self._states[donor][0]):
+            self._copies_from = None
+            self._copied = self._states.pop(donor)[1]
+            self.steps.copied(True, self._events.now)
+            self._handle()
+
+    def _load(self) -> None:
+        """Continue with the state that has arrived, in the next round."""
+        assert self._copied is not None
+        copied, self._copied = self._copied, None
+        algorithm, state = self._algorithm, self._algorithm.state
+        self._effect = None
+        state.samples_clock, algorithm.position = copied.samples_clock, copied.position
+        state.params.copy_(copied.model)
+        if copied.optimizer:
+            cast(Any, state.optimizer).load_state_dict(copied.optimizer)
+        self._host.coordination.round = copied.round
+        if self.steps.has_ended:
+            self._environment.training_ended(self._host)
+        else:
+            self._host.begin()
+
+
+def _cloned(tree: Any) -> Any:
+    """Return a copy of nested dicts and lists with tensors."""
+    if isinstance(tree, Tensor):
+        return tree.clone()
+    if isinstance(tree, dict):
+        return {key: _cloned(value) for key, value in tree.items()}
+    return [_cloned(value) for value in tree] if isinstance(tree, list) else tree

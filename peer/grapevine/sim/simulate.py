@@ -1,0 +1,71 @@
+"""Simulates a training run and returns its report. `grapevine simulate`, `grapevine compare` and the benchmarks call this."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Any
+
+import torch
+
+from grapevine.assembly.parts import BAD_INPUT
+from grapevine.options.config import TIMING, Config
+from grapevine.report.report import Run, make_report
+from grapevine.sim.simulator import Simulation
+from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
+
+
+def simulate(
+    config: Config,
+    *,
+    exact: bool = False,
+    num_parameters: int = 50_826,
+    on_start: Callable[[], object] = lambda: None,
+    progress: Callable[[Simulation], None] = lambda simulation: None,
+) -> dict[str, Any]:
+    """Simulate a training run, and return its report. It has the fields of a real run, but its times are virtual. One more field,
+    `simulation`, contains the real seconds that the simulation took, the number of its events, and the exit code.
+
+    on_start: called when the options have been checked. For the other parameters, see `Simulation`. Raises Fatal if the options are
+    invalid."""
+    torch.set_num_threads(1)
+    started = time.monotonic()
+    try:
+        _check(config)
+        simulation = Simulation(config, exact=exact, num_parameters=num_parameters, progress=progress)
+        on_start()
+        simulation.run()
+    except BAD_INPUT as error:
+        raise Fatal(ExitCode.CONFIG, str(error)) from None
+    took = time.monotonic() - started
+    code = simulation.failure.code if simulation.failure is not None else ExitCode.OK
+    cost = {"seconds": took, "events": simulation.event_queue.num_events, "exit_code": int(code)}
+    return {**_report(config, simulation), "simulation": cost}
+
+
+def _check(config: Config) -> None:
+    if config.max_rounds is None and config.max_samples is None and config.max_seconds is None:
+        if config.task == TIMING:
+            raise ConfigError(
+                "--task timing has no loss, so --target-loss cannot end the run: give --max-rounds or --max-seconds"
+            )
+        if config.target_loss is None:
+            raise ConfigError("a simulation needs an end: give --target-loss, --max-rounds or --max-seconds")
+
+
+def _report(config: Config, simulation: Simulation) -> dict[str, Any]:
+    run = Run(
+        config=config,
+        error=simulation.failure.sentence if simulation.failure is not None else None,
+        seconds_to_target=simulation.seconds_to_target,
+        wall_seconds=simulation.event_queue.now,
+        start_seconds=0.0,
+        stop_reason=simulation.stop_reason,
+        curve=simulation.curve,
+        summaries=simulation.summaries(),
+        models=dict(zip(simulation.alive(), simulation.models(), strict=True))
+        if simulation.evaluator is not None
+        else {},
+        lost=dict.fromkeys(simulation.crashed, "crashed"),
+    )
+    return make_report(run, simulation.evaluator)

@@ -1,0 +1,398 @@
+"""Simulates a whole cluster in virtual time: creates and connects its peers, carries out the crashes and interruptions of the scenario, and
+evaluates the mean model."""
+
+from __future__ import annotations
+
+import gc
+import math
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import cache, partial
+from typing import Final
+
+import torch
+from torch import Tensor
+
+from grapevine.assembly.parts import (
+    make_accumulator,
+    make_algorithm,
+    make_model,
+    make_optimizer,
+    make_policy,
+    make_round_settings,
+    make_scenario,
+    make_schedule,
+    make_shares,
+    make_stragglers,
+    make_stream,
+    make_wire,
+    max_rounds,
+    nominal_chunk_seconds,
+    parameter_server_of,
+    steps_locally,
+)
+from grapevine.gossip.algorithm import Optimizer, RoundBroken
+from grapevine.gossip.algorithms import ALGORITHMS
+from grapevine.gossip.gossip_round import payload_bytes
+from grapevine.gossip.round import RoundReport
+from grapevine.options.config import TIMING, Config
+from grapevine.options.scenario import Network
+from grapevine.report.figures import Measured, PeerSummary
+from grapevine.report.observation import Observation, consensus_distance, model_of, time_at_loss
+from grapevine.sim.device import Device, NoGradients, TaskGradients
+from grapevine.sim.driver import SimPeer
+from grapevine.sim.event_queue import EventQueue
+from grapevine.sim.network import NetworkModel
+from grapevine.sim.prefetching import Prefetcher, start_prefetcher
+from grapevine.sim.shared_steps import PartDevice, PendingSum, SharedSteps
+from grapevine.system.exit_codes import ExitCode, Fatal
+from grapevine.training.accumulator import NONFINITE_LIMIT
+from grapevine.training.chunk import LocalGradientWorker
+from grapevine.training.evaluate import Evaluator
+from grapevine.training.task import load_task
+
+CHUNK_SECONDS: Final = 0.01
+"""How long a chunk takes on a device of normal speed, if neither the options nor the scenario say it."""
+
+#: For one peer: its model [d], a function that creates an optimizer for such a vector, and the source of its gradients.
+_Training = tuple[Tensor, Callable[[Tensor], Optimizer], TaskGradients | NoGradients]
+
+
+@contextmanager
+def _without_garbage_collection() -> Iterator[None]:
+    """Switch off the part of Python's memory management that searches for unused cycles of objects. A simulation has millions of objects
+    and creates hardly any cycles, so the search would only take time."""
+    was_on = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_on:
+            gc.enable()
+
+
+class _NoOptimizer:
+    """An optimizer that does nothing. For simulations without a model."""
+
+    def step(self, gradient: Tensor, samples_clock: int, scale: float = 1.0) -> None:
+        return None
+
+    def learning_rate(self, samples_clock: int) -> float:
+        return 1.0
+
+
+class Simulation:
+    """One simulated training run. Raises the errors in `grapevine.assembly.parts.BAD_INPUT`.
+
+    exact: compute the gradients in the same chunks as a real peer, so that the result has the same bits. Otherwise, all samples of a round
+    are computed in one pass if the model has no buffers. This is faster.
+    num_parameters: the assumed size of the model with `--task timing`, which has no model. The size of messages depends on it.
+    progress: called after each evaluation.
+    rounds: how many rounds the fastest peer has finished."""
+
+    @_without_garbage_collection()
+    def __init__(
+        self,
+        config: Config,
+        *,
+        exact: bool = False,
+        num_parameters: int = 50_826,
+        progress: Callable[[Simulation], None] = lambda simulation: None,
+    ) -> None:
+        self.config = config
+        self.event_queue = EventQueue()
+        self.scenario = make_scenario(config)
+        self.schedule = make_schedule(config)
+        self.network = NetworkModel(
+            self.scenario.network or Network(), config.peers, self.scenario.partition, config.seed
+        )
+        self.curve: list[Observation] = []
+        self.stop_reason = ""
+        self.seconds_to_target: float | None = None
+        self.failure: Fatal | None = None
+        self.evaluator: Evaluator | None = None
+        self.rounds = 0
+        self._progress = progress
+        self._max_rounds = [max_rounds(config, peer) for peer in range(config.peers)]
+        self._redraws_graph = config.method.redraws_graph
+        self._linked: list[set[int]] = [set() for _ in range(config.peers)]
+        self._num_running = config.peers
+        self._params = torch.zeros(config.peers, 0)
+        self._num_parameters = num_parameters
+        kind, wire = ALGORITHMS[config.algorithm], make_wire(config)
+        self._full_bytes = kind.vectors_in_payload * payload_bytes(wire, num_parameters)
+        self._num_shards = cache(partial(kind.num_shards, num_elements=num_parameters, wire=wire))
+        self._sized = config.task != TIMING
+        self._prefetcher: Prefetcher | None = None
+        self.crashed: set[int] = set()
+        # For each pair of peers: how many interruptions of the network separate them now. Several can overlap.
+        self._num_cuts: Counter[tuple[int, int]] = Counter()
+        self.peers: list[SimPeer] = []  # each peer keeps this list, so it exists before them
+        self._add_peers(self._with_model(exact) if self._sized else self._without_model())
+        if config.method.shares_batches:
+            self._share_batches()
+
+    # building
+
+    def _share_batches(self) -> None:
+        made: list[SharedSteps] = []
+        sums: dict[tuple[int, int, int], PendingSum] = {}
+        made += [SharedSteps(peer, self, made, sums, self.config.chunk_samples) for peer in self.peers]
+        for peer, steps in zip(self.peers, made, strict=True):
+            peer.sharing = steps
+
+    def _add_peers(self, trainings: Iterable[_Training]) -> None:
+        config, settings = self.config, make_round_settings(self.config)
+        stragglers = make_stragglers(config, self.scenario)
+        chunk_seconds = nominal_chunk_seconds(config, self.scenario) or CHUNK_SECONDS
+        kind = PartDevice if config.method.shares_batches else Device
+        stands_for = None if self._sized else self._num_parameters
+        for i, (params, optimizer, gradients) in enumerate(trainings):
+            device = kind(gradients, make_accumulator(config, params, optimizer), stragglers[i], chunk_seconds)
+            algorithm = make_algorithm(config, i, params, optimizer(params), stands_for)
+            self.peers.append(SimPeer(i, self, algorithm, device, make_policy(config, i), settings))
+
+    def _without_model(self) -> Iterator[_Training]:
+        for _ in range(self.config.peers):
+            yield torch.zeros(0), lambda params: _NoOptimizer(), NoGradients(self.config.chunk_samples)
+
+    def _with_model(self, exact: bool) -> Iterator[_Training]:
+        config = self.config
+        task = load_task(config.task)
+        model = make_model(config, task)
+        data = task.train_data()
+        gradient_worker = LocalGradientWorker(task, make_model(config, task), data)
+        shares = make_shares(config, task, data)
+        fuse = not exact and model.layout.num_buffers == 0
+        if fuse and not (steps_locally(config) or config.method.shares_batches):
+            self._prefetcher = start_prefetcher(task, make_model(config, task).module, data)
+        self._params = model.vector.repeat(config.peers, 1)
+        self.evaluator = Evaluator(task, config.seed, config.eval_samples)
+        for i in range(config.peers):
+            stream = make_stream(config, shares, i)
+            gradients = TaskGradients(gradient_worker, stream, fuse=fuse, prefetcher=self._prefetcher)
+            yield self._params[i], partial(make_optimizer, config, task, model), gradients
+
+    # for the peers
+
+    def linked_peers(self, peer: int) -> set[int]:
+        """Return the peers that are connected with this peer. The set is updated when connections break or return."""
+        return self._linked[peer]
+
+    def vector_bytes(self, vector: Tensor, num_members: int = 0) -> int:
+        """Return how many bytes a vector takes in a message. With the task `timing`, all vectors are empty, so the size is computed from
+        num_parameters. num_members: how many peers form the ring of the sender, if not all."""
+        if self._sized:
+            return vector.numel() * vector.element_size()
+        return self._full_bytes // self._num_shards(num_members or len(self.peers))
+
+    def model_bytes(self) -> int:
+        return self._params[0].nbytes if self._sized else 4 * self._num_parameters
+
+    def round_ended(self, peer: SimPeer, report: RoundReport) -> bool:
+        """Handle the report of a round that this peer has finished. Return whether the peer must begin another round."""
+        if peer.round > self.rounds:
+            self.rounds = peer.round
+        most, samples = self._max_rounds[peer.peer], peer.algorithm.state.samples_clock
+        is_last_sample = samples >= (self.config.max_samples or math.inf)
+        if is_last_sample or (most is not None and peer.round >= most):
+            reason = f"{samples:,} samples are done" if is_last_sample else f"{peer.round} rounds are done"
+            self.stop_reason = self.stop_reason or reason
+            if peer.sharing is not None:
+                self.training_ended(peer)
+            else:
+                peer.leave()
+                self._count_stopped_peer()
+            return False
+        if self._redraws_graph:
+            self._link_up(peer.peer, peer.round)
+        return True
+
+    def training_ended(self, peer: SimPeer) -> None:
+        """End the rounds of this peer, because the peers that share their batches have completed the training."""
+        if not peer.has_finished:
+            assert peer.sharing is not None
+            peer.has_finished, peer.ended_at = True, self.event_queue.now
+            peer.sharing.end()
+            self._count_stopped_peer()
+
+    def broken(self, peer: SimPeer, error: RoundBroken | Fatal) -> None:
+        """End the run, because a peer can't finish a round. If it needs another peer that has left in order, the run has only ended.
+        Otherwise the run counts as failed. Real runs have the same rule."""
+        if isinstance(error, Fatal):
+            self._fail(error)
+        elif error.reason == "left" or peer.coordination.members.has_left(error.peer):  # its record may still travel
+            self._end(f"peer {error.peer} left, and {self.config.algorithm} needs {error.needs}")
+        else:
+            self._fail(Fatal(ExitCode.LOST, error.sentence(self.config.algorithm)))
+
+    def diverged(self, peer: SimPeer) -> bool:
+        """End the run if this peer has computed too many NaN or infinite gradients in a row. Return whether it ends."""
+        in_a_row = peer.device.nonfinite_in_a_row
+        if in_a_row < NONFINITE_LIMIT:
+            return False
+        reason = f"peer {peer.peer}: {in_a_row} chunks in a row had NaN or infinite gradients; lower --lr or look at the data"
+        self._fail(Fatal(ExitCode.NONFINITE, reason))
+        return True
+
+    # the run
+
+    @_without_garbage_collection()
+    def run(self) -> None:
+        """Run until the target loss or a limit is reached, or until all peers have stopped. Raises TraceEnded."""
+        config, event_queue = self.config, self.event_queue
+        for i in range(config.peers):
+            self._link_up(i, 0)
+        for crash in self.scenario.crash:
+            event_queue.call_at(crash.at, self._crash, crash.peer)
+        for down, up, pairs in self.network.cuts():
+            event_queue.call_at(down, self._cut, pairs)
+            event_queue.call_at(up, self._heal, pairs)
+        for peer in self.peers:
+            event_queue.call_at(0.0, peer.begin)
+        if self.evaluator is not None:
+            event_queue.call_at(0.0, self._observe)
+        if config.max_seconds is not None:
+            event_queue.call_at(config.max_seconds, self._end, f"{config.max_seconds:g} s are over")
+        try:
+            event_queue.run()
+        finally:
+            if self._prefetcher is not None:
+                self._prefetcher.close()
+        for peer in self.peers:
+            if not peer.has_stopped:
+                peer.stop()
+            # Some gradients were returned for a round that did not end, so no update of the model contains their samples.
+            peer.device.accumulator.revoke(peer.device.accumulator.samples.applied - peer.totals.samples)
+        if len(self.crashed) == config.peers:
+            self._fail(Fatal(ExitCode.LOST, "all peers have crashed"))
+        elif self.evaluator is not None and (not self.curve or self.curve[-1].seconds < event_queue.now):
+            self._evaluate()
+
+    def _observe(self) -> None:
+        """Evaluate the mean of all models. End the run if the target loss is reached, otherwise schedule the next evaluation. The observer
+        of a real run does the same."""
+        before = self.curve[-1] if self.curve else None
+        if before is None or self._mean_round() != before.rounds:
+            observation = self._evaluate()
+        else:  # no model has changed
+            observation = replace(before, seconds=self.event_queue.now)
+        if self.config.target_loss is not None and observation.loss <= self.config.target_loss:
+            self.seconds_to_target = time_at_loss(before, observation, self.config.target_loss)
+            self._end(f"target loss {self.config.target_loss:g} reached")
+        elif self._num_running:
+            self.event_queue.call_at(self.event_queue.now + self.config.eval_every, self._observe)
+
+    def _evaluate(self) -> Observation:
+        assert self.evaluator is not None
+        models = self.models()
+        mean = model_of(models, self.alive(), parameter_server_of(self.config))
+        observation = Observation(
+            self.event_queue.now,
+            self._mean_round(),
+            self.evaluator.loss(mean),
+            consensus_distance(models, mean),
+            self.samples(),
+        )
+        self.curve.append(observation)
+        self._progress(self)
+        return observation
+
+    def _mean_round(self) -> float:
+        """Return the mean round number of the peers that have not crashed. If one of them has the model of the run, return its number."""
+        rounds = {i: self.peers[i].round for i in self.alive()}
+        if self.config.method.shares_batches:
+            return max(rounds.values())
+        server = parameter_server_of(self.config)
+        return rounds[server] if server in rounds else sum(rounds.values()) / len(rounds)
+
+    def alive(self) -> list[int]:
+        """Return the peers to which the rows of `models` belong."""
+        return [peer.peer for peer in self.peers if peer.peer not in self.crashed]
+
+    def models(self) -> Tensor:
+        """Return the models [n, d] of all peers that have not crashed. If the peers share their batches, all have the model of the peer
+        with the most steps, because others may only be late."""
+        alive = self.alive()
+        if alive and self.config.method.shares_batches:
+            return self._params[max(alive, key=lambda i: self.peers[i].round)].expand(len(alive), -1)
+        return self._params[alive] if len(alive) < len(self.peers) else self._params
+
+    def samples(self) -> int:
+        """Return how many samples the updates of the model contain so far, summed over all peers."""
+        return sum(peer.totals.samples for peer in self.peers)
+
+    def _end(self, reason: str) -> None:
+        self.stop_reason = self.stop_reason or reason
+        self.event_queue.stopped = True
+
+    def _fail(self, failure: Fatal) -> None:
+        self.failure = failure
+        self._end(failure.sentence)
+
+    def _count_stopped_peer(self) -> None:
+        self._num_running -= 1
+        self.event_queue.stopped |= self._num_running == 0
+
+    # links, crashes, cuts
+
+    def _link_up(self, i: int, round: int) -> None:
+        for j in self.schedule.links(round, i):
+            if j in self._linked[i] or {i, j} & self.crashed or self._num_cuts[min(i, j), max(i, j)]:
+                continue
+            self._linked[i].add(j)
+            self._linked[j].add(i)
+            self.peers[i].link_up(j)
+            self.peers[j].link_up(i)
+
+    def _unlink(self, i: int, j: int) -> None:
+        if j not in self._linked[i]:
+            return
+        self._linked[i].discard(j)
+        self._linked[j].discard(i)
+        self.peers[i].link_down(j)
+        self.peers[j].link_down(i)
+
+    def _crash(self, peer: int) -> None:
+        """Stop a peer as if its process was killed. It sends no message, and the other peers lose their connections to it at once."""
+        if self.peers[peer].has_stopped or self.peers[peer].has_finished:
+            return
+        self.peers[peer].stop()
+        self.crashed.add(peer)
+        self._count_stopped_peer()
+        for j in sorted(self._linked[peer]):
+            self._unlink(j, peer)
+
+    def _cut(self, pairs: Sequence[tuple[int, int]]) -> None:
+        self._num_cuts.update(pairs)
+        for i, j in pairs:
+            self._unlink(i, j)
+
+    def _heal(self, pairs: Sequence[tuple[int, int]]) -> None:
+        self._num_cuts.subtract(pairs)
+        for i in range(self.config.peers):
+            self._link_up(i, self.peers[i].round)
+
+    # results
+
+    def summaries(self) -> list[dict[str, object]]:
+        """Return a summary of each peer, with the same fields as that of a real peer."""
+        made = [PeerSummary.of(self._measured(peer)) for peer in self.peers]
+        return [{**summary.as_dict(), "pid": None, "cpu_seconds": None} for summary in made]
+
+    def _measured(self, peer: SimPeer) -> Measured:
+        samples, computing = peer.device.accumulator.samples, peer.device.seconds_computing
+        return Measured(
+            peer.peer,
+            "crashed" if peer.peer in self.crashed else self.stop_reason,
+            peer.ended_at,
+            peer.totals,
+            samples,
+            computing if samples.started else 0.0,  # a real trainer without an open round reports zeros too
+            max(peer.ended_at - computing, 0.0) if samples.started else 0.0,
+            peer.bytes_sent,
+            peer.bytes_received,
+            peer.algorithm.samples_of_workers,
+        )

@@ -1,0 +1,39 @@
+"""The exit codes of the commands, and the exceptions that end a command with one of them (docs/reference/exit-codes.md)."""
+
+from __future__ import annotations
+
+import enum
+
+
+class ExitCode(enum.IntEnum):
+    OK = 0  # the run reached its target loss or a limit, or was stopped by SIGINT or SIGTERM
+    BUG = 1  # a bug in Grapevine; the log has a traceback
+    CONFIG = 2  # invalid configuration, topology, task or command line
+    PORT = 3  # the process can't listen on an address
+    ABSENT = 4  # a peer did not connect or answer in time
+    LOST = 5  # a peer was lost without which the algorithm can't continue
+    REFUSED = 6  # other peers refused the connection, because they have another run, model or options
+    NONFINITE = 7  # too many chunks in a row had NaN or infinite gradients
+    TASK = 8  # the code of the user's task failed
+    INTERRUPTED = 130  # Ctrl-C ended the command immediately
+
+
+class ConfigError(ValueError):
+    """The configuration is invalid. The message is one sentence, which names the option and the correction."""
+
+
+class Fatal(Exception):
+    """An error that ends the process. sentence: the message for the user. code: the exit code of the process."""
+
+    def __init__(self, code: ExitCode, sentence: str) -> None:
+        super().__init__(sentence)
+        self.code = code
+        self.sentence = sentence
+
+    def __reduce__(self) -> tuple[type[Fatal], tuple[ExitCode, str]]:
+        """Make the exception picklable, because a worker process may raise it."""
+        return Fatal, (self.code, self.sentence)
+
+
+class SlotTaken(Fatal):
+    """Another process that still runs has the id of this peer."""

@@ -1,0 +1,102 @@
+"""Keeps the module paths of earlier releases importable. A module exists only once, whichever name a program uses.
+
+Grapevine itself never uses a former name, so a user's own `peer.py` is no problem. `import grapevine` runs this module while the user's
+folder is still first on the path. It therefore imports only modules that a file of the user is unlikely to hide.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from importlib import import_module
+from importlib.machinery import ModuleSpec
+from types import MappingProxyType, ModuleType
+from typing import Any, Final
+
+#: Former path -> present path. A package stands for all modules in it that have no row of their own.
+MOVED: Final = MappingProxyType(
+    {
+        "peer": "grapevine",
+        "topology": "grapevine_topology",
+        "grapevine.topology": "grapevine_topology",
+        "grapevine_topology.mixing": "grapevine_topology.schedule",
+        "grapevine.certificates": "grapevine.security.certificates",
+        "grapevine.cluster": "grapevine.launch",
+        "grapevine.cluster.console": "grapevine.terminal.console",
+        "grapevine.cluster.crawl": "grapevine.terminal.crawl",
+        "grapevine.cluster.live": "grapevine.terminal.live",
+        "grapevine.cluster.table": "grapevine.terminal.table",
+        "grapevine.config": "grapevine.options.config",
+        "grapevine.event_loop": "grapevine.system.event_loop",
+        "grapevine.exit_codes": "grapevine.system.exit_codes",
+        "grapevine.former_names": "grapevine.system.former_names",
+        "grapevine.gossip.compression": "grapevine.wire.compression",
+        "grapevine.gossip.deadlines": "grapevine.members.deadlines",
+        "grapevine.gossip.digest": "grapevine.members.digest",
+        "grapevine.gossip.members": "grapevine.members.records",
+        "grapevine.gossip.wire_dtype": "grapevine.wire.wire_dtype",
+        "grapevine.keyring": "grapevine.security.keyring",
+        "grapevine.latency_file": "grapevine.options.latency_file",
+        "grapevine.logs": "grapevine.system.logs",
+        "grapevine.loop": "grapevine.sharing",
+        "grapevine.loop.gradient_process": "grapevine.training.gradient_process",
+        "grapevine.methods": "grapevine.options.methods",
+        "grapevine.output": "grapevine.system.output",
+        "grapevine.own_process": "grapevine.system.own_process",
+        "grapevine.scenario": "grapevine.options.scenario",
+        "grapevine.secret": "grapevine.security.secret",
+        "grapevine.session": "grapevine.script",
+        "grapevine.session.copies": "grapevine.launch.copies",
+        "grapevine.session.door": "grapevine.launch.door",
+        "grapevine.session.loop_daemon": "grapevine.launch.loop_daemon",
+        "grapevine.sources": "grapevine.options.sources",
+        "grapevine.statistics": "grapevine.report",
+        "grapevine.text_file": "grapevine.system.text_file",
+        "grapevine.trackers": "grapevine.report.trackers",
+        "grapevine.user_modules": "grapevine.system.user_modules",
+    }
+)
+
+
+def present_name(name: str) -> str:
+    """Return the path that the module `name` has today."""
+    former = max((each for each in MOVED if f"{name}.".startswith(f"{each}.")), key=len, default=None)
+    return name if former is None else present_name(MOVED[former] + name.removeprefix(former))
+
+
+class _FormerNames:
+    """A finder and loader for the former paths below one top-level package."""
+
+    def __init__(self, package: str) -> None:
+        self._prefix = f"{package}."
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        # grapevine.topology is a real module, so that type checkers find it. Only the modules below it have moved.
+        if not name.startswith(self._prefix) or name.endswith(".__main__") or name == "grapevine.topology":
+            return None
+        if (present := present_name(name)) == name:
+            return None
+        module = import_module(present)
+        loader: Any = self
+        return ModuleSpec(name, loader, loader_state=(module, module.__spec__))
+
+    def create_module(self, spec: ModuleSpec) -> ModuleType:
+        module: ModuleType = spec.loader_state[0]
+        return module
+
+    def exec_module(self, module: ModuleType) -> None:
+        assert module.__spec__ is not None
+        module.__spec__ = module.__spec__.loader_state[1]  # Python has replaced it by that of the former name
+
+
+def install(package: str) -> None:
+    """Let `import` find the former paths below a top-level package."""
+    sys.meta_path.insert(0, _FormerNames(package))
+
+
+def keep(name: str) -> None:
+    """Give the top-level module `name`, which is being imported, the content of the package that has replaced it."""
+    module, package = sys.modules[name], import_module(MOVED[name])
+    module.__dict__.update(__all__=package.__all__, __getattr__=lambda attribute: getattr(package, attribute))
+    module.__dict__.setdefault("__path__", [])
+    install(name)

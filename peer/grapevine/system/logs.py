@@ -1,0 +1,140 @@
+"""Write log messages to standard error: lines for people, or with `--log-format json` one JSON object per line.
+
+    {"time": "2026-11-21T18:25:19.123456+00:00", "level": "warning", "logger": "grapevine.conversation", "peer": 3,
+     "event": "link-lost", "message": "peer 3 lost its link to peer 2: ...", "neighbor": 2, "reason": "..."}
+
+`peer` is the id of the peer that writes the line, null for the launcher. `event` is the kind of the event, or "log" for messages without
+one. `traceback` contains the traceback of an exception.
+
+This module has its own formatter, because the formatters of libraries do not guarantee two things. First, NaN and infinite values must
+become null, because they are not valid JSON. Second, no line may be longer than LINE_BYTES. Otherwise the lines of several processes that
+write to the same pipe could mix.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+import sys
+import threading
+from collections.abc import Mapping
+from datetime import UTC, datetime
+from typing import Any, Final
+
+#: The length of the longest line, with its line end. Linux writes so many bytes to a pipe in one piece (PIPE_BUF).
+LINE_BYTES: Final = 4096
+KEYS: Final = ("time", "level", "logger", "peer", "event", "message")
+#: If a line is too long, its texts are cut to the first of these numbers of characters with which the line fits.
+_LONGEST: Final = (2048, 1024, 512, 128)
+_TEXT = "%(asctime)s %(levelname)s %(name)s %(message)s"
+log = logging.getLogger("grapevine.run")
+
+
+def configure_logs(format: str, level: str, peer: int | None = None) -> None:
+    """Write the log messages of this process to standard error. format: "text" or "json". After a call with "json", later calls do not
+    change the format any more. level: the lowest level of the messages that are written.
+
+    peer: the id of the peer that this process runs, which each line in JSON contains; None for the launcher."""
+    root = logging.getLogger()
+    if format != "json":
+        logging.basicConfig(level=level.upper(), format=_TEXT, stream=sys.stderr)
+        return
+    handler = _json_handler()
+    if handler is None:
+        handler = logging.StreamHandler(sys.stderr)
+        root.addHandler(handler)
+    handler.setFormatter(JsonLines(peer))
+    root.setLevel(level.upper())
+    log.setLevel(logging.INFO)  # these events replace the text on standard output, so --log-level does not hide them
+    logging.captureWarnings(True)
+    threading.excepthook = _thread_failed
+
+
+def as_json() -> bool:
+    return _json_handler() is not None
+
+
+def _json_handler() -> logging.Handler | None:
+    return next((h for h in logging.getLogger().handlers if isinstance(h.formatter, JsonLines)), None)
+
+
+def event(name: str, **fields: object) -> dict[str, object]:
+    """Return the argument `extra` for a call such as `log.warning(...)`. It adds the name of an event and facts about it to the JSON line.
+    name: as in "link-lost". fields: the facts."""
+    return {"event": {"event": name, **fields}}
+
+
+class JsonLines(logging.Formatter):
+    """Formats each log record as one JSON object. peer: the id of the peer that logs."""
+
+    def __init__(self, peer: int | None = None) -> None:
+        super().__init__()
+        self._peer = peer
+
+    def format(self, record: logging.LogRecord) -> str:
+        given = getattr(record, "event", None)
+        fields = given if isinstance(given, Mapping) else {}
+        entry: dict[str, Any] = {
+            "time": datetime.fromtimestamp(record.created, UTC).isoformat(timespec="microseconds"),
+            "level": record.levelname.lower(),
+            "logger": record.name,
+            "peer": self._peer,
+            "event": "log",
+            "message": record.getMessage(),
+        }
+        entry.update({name: value for name, value in fields.items() if name == "event" or name not in entry})
+        if record.exc_info:
+            entry["traceback"] = self.formatException(record.exc_info)
+        return line(entry)
+
+
+def line(entry: Mapping[str, Any]) -> str:
+    """Return a log entry as JSON in one line, which is shorter than LINE_BYTES. The line end is not included.
+
+    If the entry is too long, this function first removes the middle of long texts. If that is not enough, it also removes all fields except
+    KEYS."""
+    full = {name: plain(value) for name, value in entry.items()}
+    text = _dumped(full)
+    for longest in _LONGEST:
+        if len(text) < LINE_BYTES:
+            return text
+        text = _dumped({name: _cut(value, longest) for name, value in full.items()})
+    if len(text) < LINE_BYTES:
+        return text
+    return _dumped({name: _cut(full[name], _LONGEST[-1]) for name in KEYS if name in full})
+
+
+def _cut(value: Any, longest: int) -> Any:
+    text = value if isinstance(value, str) else _dumped(value)
+    if len(text) <= longest:
+        return value
+    return f"{text[: longest // 2]} ... {text[-longest // 2 :]}"
+
+
+def plain(value: Any) -> Any:
+    """Convert a value to one that JSON can represent. NaN and infinite values become None, and other objects text."""
+    if isinstance(value, float):
+        return value if math.isfinite(value) else None
+    if value is None or isinstance(value, bool | int | str):
+        return value
+    if isinstance(value, Mapping):
+        return {str(key): plain(entry) for key, entry in value.items()}
+    if isinstance(value, list | tuple):
+        return [plain(entry) for entry in value]
+    return str(value)
+
+
+def _dumped(value: Any) -> str:
+    return json.dumps(value, allow_nan=False)
+
+
+def _thread_failed(failed: threading.ExceptHookArgs) -> None:
+    if failed.exc_type is not SystemExit and failed.exc_value is not None:
+        name = failed.thread.name if failed.thread is not None else "?"
+        log.critical(
+            "thread %s failed",
+            name,
+            exc_info=(failed.exc_type, failed.exc_value, failed.exc_traceback),
+            extra=event("thread-failed", thread=name),
+        )

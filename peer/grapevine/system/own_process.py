@@ -1,0 +1,51 @@
+"""Start and end a process of Grapevine, and use its standard streams. `__main__` imports this module first, so it imports no library."""
+
+from __future__ import annotations
+
+import io
+import os
+import sys
+from contextlib import suppress
+from importlib.util import find_spec
+from pathlib import Path
+
+
+def command(module: str, *arguments: str) -> list[str]:
+    """Return the command that runs a module in a new process, as `python -m` does.
+
+    The new process does not search the current folder for modules (-P), and searches the folders of Grapevine last. Otherwise it could find
+    a file that has the name of one of Python's modules, for instance a `queue.py` of the user."""
+    topology = find_spec("grapevine_topology")
+    assert topology is not None
+    homes = [str(Path(__file__).parents[2]), str(Path(str(topology.origin)).parents[1])]
+    run = f"runpy.run_module({module!r}, run_name='__main__', alter_sys=True)"
+    return [sys.executable, "-P", "-c", f"import runpy, sys; sys.path += {homes!r}; {run}", *arguments]
+
+
+def repair_streams() -> None:
+    """Open the standard streams that were closed when this process started, and let them print any character.
+
+    Without this, a file or socket that the process opens later would get the number of a closed stream. Libraries and child processes
+    would then read from it or write to it. Call this before any library opens a file."""
+    for name in ("stdin", "stdout", "stderr"):
+        if getattr(sys, name) is None:
+            descriptor = os.open(os.devnull, os.O_RDWR)  # gets the lowest free number, which is that of the stream
+            os.set_inheritable(descriptor, True)
+            setattr(sys, name, open(descriptor, "r" if name == "stdin" else "w", closefd=False))  # noqa: SIM115
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper):
+            stream.reconfigure(errors="backslashreplace")
+
+
+def exit_at_once(code: int) -> None:
+    """End this process without the shutdown of the interpreter."""
+    for stream in (sys.stdout, sys.stderr):
+        with suppress(Exception):  # the stream may be closed, or replaced by the code of the task
+            stream.flush()
+    os._exit(code)
+
+
+def print_notice(sentence: str) -> None:
+    """Print a line for the user to standard error, because standard output belongs to the results or to the user's script."""
+    with suppress(OSError):  # it may be closed, but the training goes on
+        print(f"grapevine: {sentence}", file=sys.stderr, flush=True)  # noqa: T201

@@ -1,0 +1,162 @@
+"""Print the messages of a command to the user: as text on standard output, or with `--log-format json` as JSON events."""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import IO, Any, Final, cast
+
+from rich.console import Console
+from rich.text import Text
+
+from grapevine.options.config import Config
+from grapevine.system.event_loop import Interrupted
+from grapevine.system.logs import as_json, event
+from grapevine.system.own_process import print_notice
+
+log = logging.getLogger("grapevine.run")
+
+#: The width of the console without a terminal. It is so large that no line is wrapped.
+UNLIMITED = 10_000
+#: A longer line of standard error is printed in parts.
+MAX_LINE_BYTES: Final = 1 << 16
+DRAIN_SECONDS: Final = 2.0
+#: The message that ends the thread which reads the pipe. Closing the pipe would not be enough, because other processes may keep it open.
+_END: Final = b"\0end\n"
+
+
+class Output:
+    """A file object for a rich console that writes to standard output. If it is closed, as by `grapevine up | head -1`, the run continues
+    without it."""
+
+    def write(self, text: str) -> int:
+        try:
+            return self._stream.write(text)
+        except OSError:
+            return self._discard()
+
+    def flush(self) -> None:
+        try:
+            self._stream.flush()
+        except OSError:
+            self._discard()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stream, name)
+
+    @property
+    def _stream(self) -> IO[str]:
+        """The current standard output. rich replaces sys.stdout while it shows a live view."""
+        return cast(IO[str], getattr(sys.stdout, "rich_proxied_file", sys.stdout))
+
+    def _discard(self) -> int:
+        """Connect the closed standard output to /dev/null, so that later output raises no error. Print a message to standard error."""
+        with suppress(OSError, ValueError):
+            nothing = os.open(os.devnull, os.O_WRONLY)
+            os.dup2(nothing, self._stream.fileno())
+            os.close(nothing)
+        print_notice("standard output is closed; the run continues without it")
+        return 0
+
+
+def make_console() -> Console:
+    """Return the console of all commands. Without a terminal, it does not wrap lines."""
+    width = None if sys.stdout.isatty() else UNLIMITED
+    return Console(file=cast(IO[str], Output()), highlight=False, width=width)
+
+
+class ProgressLine:
+    """Prints how far a long computation is, once a second. In a terminal, each line replaces the previous one."""
+
+    def __init__(self, console: Console) -> None:
+        self._console = console
+        self._next = time.monotonic() + 1
+
+    def show(self, text: str) -> None:
+        """Print a line, unless the last one was printed less than a second ago."""
+        now = time.monotonic()
+        if now >= self._next:
+            self._next = now + 1
+            end = "\r" if self._console.is_terminal else "\n"
+            self._console.print(text, end=end, highlight=False, markup=False)
+
+
+class Reporter:
+    """Prints each message of a command to the user as text, or logs it as a JSON event."""
+
+    def __init__(self, console: Console) -> None:
+        self.console = console
+        self.as_json = as_json()
+
+    def emit(self, sentence: str, name: str, *, style: str | None = None, **facts: object) -> None:
+        """Print a sentence, or with `--log-format json` log it as an event with these facts. style: a style of rich."""
+        if self.as_json:
+            log.info("%s", sentence, extra=event(name, **facts))
+        else:
+            self.console.print(sentence, style=style, markup=False, soft_wrap=True)
+
+    @contextmanager
+    def until_interrupted(self) -> Iterator[None]:
+        """A context that ctrl-C ends without an error. When the training has begun, the commands handle this signal themselves."""
+        try:
+            yield
+        except (Interrupted, KeyboardInterrupt):
+            self.emit("interrupted before training began", "interrupted")
+
+    def model(self, path: Path) -> None:
+        """Print the path of the final model and the Python code that loads it."""
+        self.emit(f"model: {path}; to load it into an instance of your model:", "model", path=str(path))
+        if not self.as_json:
+            load = f"model.load_state_dict(load_file({str(path)!r}))"
+            for line in ("from safetensors.torch import load_file", load):
+                self.console.print(line, style="cyan", markup=False, soft_wrap=True)
+
+
+def mention_default(config: Config) -> None:
+    """If the user has chosen an algorithm with which each peer computes whole batches, name the default, which shares them.
+
+    Call this only when the run has been checked, because an invalid option causes only one line on standard error."""
+    if "algorithm" in config.model_fields_set and not config.method.shares_batches and config.log_format == "text":
+        hint = f"{config.algorithm} gives each peer whole batches; the default algorithm shares them, except with --whole-batches"
+        print_notice(hint)
+
+
+@contextmanager
+def lines_above(console: Console) -> Iterator[None]:
+    """While this context is active, print the lines of standard error with `console`, so that they do not overwrite its live table. This
+    includes the lines of child processes that start later."""
+    reader, writer = os.pipe()
+    terminal = os.dup(2)
+    os.dup2(writer, 2)
+    thread = threading.Thread(target=_print_lines, args=(reader, console), name="lines above", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        sys.stderr.flush()
+        os.dup2(terminal, 2)
+        os.close(terminal)
+        os.write(writer, _END)
+        os.close(writer)
+        thread.join(DRAIN_SECONDS)
+
+
+def _print_lines(reader: int, console: Console) -> None:
+    unfinished = b""
+    while piece := os.read(reader, MAX_LINE_BYTES):
+        *complete, unfinished = (unfinished + piece).split(b"\n")
+        if len(unfinished) >= MAX_LINE_BYTES:
+            complete, unfinished = [*complete, unfinished], b""
+        for line in complete:
+            text, end, _ = line.partition(_END[:-1])
+            if text or not end:
+                console.print(Text(text.decode(errors="replace")))
+            if end:
+                os.close(reader)
+                return

@@ -1,0 +1,232 @@
+"""Divide the training set among the peers, and order the samples of each peer.
+
+Both depend only on the seed, so every machine gets the same result without a message. If two machines divided the training set differently,
+some samples would be used twice and others never. Random orders are made by sorting raw bits of the generator PCG64, because these bits are
+the same in all versions of numpy. This module uses no global generator.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final, NamedTuple, TypeAlias
+
+import numpy as np
+from numpy.typing import NDArray
+from torch.utils.data import Dataset, IterableDataset
+
+from grapevine.training.task import Task, num_samples, suggest
+from grapevine_topology.randomness import stable_seed
+
+#: If a peer has few samples, the orders of its next passes through them are computed together, for about this number of samples.
+SHUFFLED_AHEAD = 64
+#: The rules by which the training set can be divided (--partition), apart from `own`.
+SCHEMES: Final = ("iid", "sorted", "shards", "dirichlet")
+
+Indices: TypeAlias = NDArray[np.int64]
+
+
+class EveryNth(NamedTuple):
+    """The samples of a stream that one peer uses: the sample with the number `first`, and every `step`-th one after it."""
+
+    first: int
+    step: int
+
+
+DataShare: TypeAlias = Indices | EveryNth
+
+
+class PartitionError(ValueError):
+    """The training set cannot be divided as configured. The message is one sentence."""
+
+
+def generator(seed: int, purpose: str, *index: int) -> np.random.Generator:
+    """Return a random generator that depends only on these arguments. Different arguments give independent numbers."""
+    return np.random.Generator(np.random.PCG64(np.random.SeedSequence(stable_seed(seed, purpose, *index))))
+
+
+def permutation(rng: np.random.Generator, size: int) -> Indices:
+    """Return the numbers 0 .. size-1 in random order."""
+    bits: NDArray[np.uint64] = rng.bit_generator.random_raw(size)
+    return np.argsort(bits, kind="stable").astype(np.int64)
+
+
+def partition(labels: NDArray[np.int64], num_peers: int, scheme: str, alpha: float, seed: int) -> list[Indices]:
+    """Divide the training set among the peers. Return the indices of each peer's samples. Each peer gets at least one sample.
+
+    labels [N]: the class of each sample. scheme: the rule by which the samples are divided:
+
+    iid        random shares of equal size
+    sorted     the samples are sorted by label and cut into one part per peer, in the order of the peers
+    shards     the samples are sorted by label and cut into 2 parts (shards) per peer; each peer gets two random ones
+               (McMahan et al. 2017, arXiv 1602.05629)
+    dirichlet  shares of equal size. Peer i draws its classes without replacement from q_i ~ Dir(alpha p), where p are the class frequencies
+               (Hsu et al. 2019, arXiv 1909.06335). With alpha -> infinity this is iid; with alpha -> 0 a peer has one class
+
+    Raises PartitionError if the samples cannot be divided in this way.
+    """
+    if scheme not in SCHEMES:
+        raise PartitionError(f"partition {scheme!r} is unknown; {suggest(scheme, SCHEMES)}.")
+    if num_peers < 1 or len(labels) < num_peers:
+        raise PartitionError(f"{len(labels)} samples cannot be divided among {num_peers} peers: use fewer peers.")
+    if scheme == "dirichlet" and not alpha > 0:
+        raise PartitionError(
+            f"partition alpha is {alpha}, but must be above 0 (0.1: very different data on each peer, 100: nearly iid)."
+        )
+    rng = generator(seed, f"partition-{scheme}")
+    order = permutation(rng, len(labels))
+    match scheme:
+        case "iid":
+            parts = np.array_split(order, num_peers)
+        case "sorted":
+            parts = np.array_split(order[np.argsort(labels[order], kind="stable")], num_peers)
+        case "shards":
+            shards = np.array_split(order[np.argsort(labels[order], kind="stable")], 2 * num_peers)
+            deal = permutation(rng, 2 * num_peers)
+            parts = [np.concatenate([shards[deal[2 * i]], shards[deal[2 * i + 1]]]) for i in range(num_peers)]
+        case _:
+            parts = _dirichlet(labels, order, num_peers, alpha, rng)
+    if any(len(part) == 0 for part in parts):
+        raise PartitionError(f"partition {scheme!r} leaves a peer without samples: use fewer peers or 'iid'.")
+    return parts
+
+
+def partition_dataset(
+    task: Task, dataset: Dataset[Any], num_peers: int, scheme: str = "iid", alpha: float = 0.5, seed: int = 0
+) -> list[DataShare]:
+    """Return for each peer which samples of the training set it uses. scheme: `own`, or one of those that `partition` describes. iid needs
+    no labels.
+
+    own: every machine has a different data set, and its peer uses all samples of it. This function sees only the data set of this machine,
+    so only the entry of this machine's peer is correct.
+    If the data set is a stream, only own and iid are possible. With iid, each of the N peers uses every N-th sample of the stream.
+    """
+    if isinstance(dataset, IterableDataset):
+        if scheme not in ("own", "iid"):
+            raise PartitionError(
+                f"partition {scheme!r} needs a dataset with a length, but this one is a stream: use iid or own."
+            )
+        return [EveryNth(0, 1) if scheme == "own" else EveryNth(i, num_peers) for i in range(num_peers)]
+    if scheme == "own":
+        return [np.arange(num_samples(dataset))] * num_peers
+    labels = np.zeros(num_samples(dataset), np.int64) if scheme == "iid" else task.targets(dataset)
+    return [*partition(labels, num_peers, scheme, alpha, seed)]
+
+
+def _dirichlet(
+    labels: NDArray[np.int64], order: Indices, num_peers: int, alpha: float, rng: np.random.Generator
+) -> list[Indices]:
+    classes, counts = np.unique(labels, return_counts=True)
+    pools = [order[labels[order] == c] for c in classes]
+    left = counts.astype(np.int64)
+    parts = []
+    for share in np.array_split(order, num_peers):
+        wanted = rng.dirichlet(np.maximum(alpha * counts / counts.sum(), 1e-12))
+        taken = _draw_classes(wanted, left, len(share), rng)
+        ends = counts - left
+        parts.append(np.concatenate([pool[e : e + n] for pool, e, n in zip(pools, ends, taken, strict=True)]))
+        left -= taken
+    return parts
+
+
+def _draw_classes(
+    wanted: NDArray[np.float64], left: NDArray[np.int64], size: int, rng: np.random.Generator
+) -> NDArray[np.int64]:
+    """Draw `size` samples at random and return how many of them belong to each class.
+
+    wanted: the probability of each class. left: how many samples of each class are left. No more than these are drawn."""
+    taken = np.zeros_like(left)
+    while (missing := size - int(taken.sum())) > 0:
+        weights = np.where(left > taken, wanted, 0.0)
+        if weights.sum() < 1e-290:  # no sample of a wanted class is left, so take the class with the most samples
+            weights[np.argmax(left - taken)] = 1.0
+        draws = rng.multinomial(missing, weights / weights.sum())
+        taken = np.minimum(taken + draws, left)
+    return taken
+
+
+class SampleStream:
+    """Returns the samples that one peer uses, one chunk after the other, without an end.
+
+    stride: the size of a batch that several peers share. They all use the same order, and each `next` skips to this peer's part of the next
+    batch. None: the peer uses all samples in this order.
+
+    Each pass through a data set has all samples once, in a new random order. A chunk may contain the end of one pass and the beginning of
+    the next. The samples of an IterableDataset keep their order."""
+
+    def __init__(self, share: DataShare, seed: int, peer: int, chunk_samples: int, stride: int | None = None) -> None:
+        self._every = share if isinstance(share, EveryNth) else None
+        # An IterableDataset has no known length. So it counts as a data set with one sample, and `_pass` is the number of samples so far.
+        self._indices = np.zeros(1, np.int64) if isinstance(share, EveryNth) else np.asarray(share, np.int64)
+        if len(self._indices) == 0 or chunk_samples < 1:
+            raise PartitionError(
+                f"peer {peer} cannot draw chunks of {chunk_samples} from {len(self._indices)} samples."
+            )
+        self._seed = seed
+        self._peer = peer
+        self.chunk_samples = chunk_samples
+        self.stride = stride
+        self._returned: list[Indices] = []
+        self._orders: dict[int, Indices] = {}
+        self.seek(0)
+
+    @property
+    def position(self) -> int:
+        """How many samples `next` has returned so far, without those that were put back. After `seek(position)`, a new object continues at
+        the same place."""
+        return self._pass * len(self._indices) + self._offset - sum(map(len, self._returned))
+
+    @property
+    def seed(self) -> int:
+        """The seed for the random numbers that the code of the task draws while it computes the next gradient (`seeded`)."""
+        return stable_seed(self._seed, "draws", self._peer, self.position)
+
+    def seek(self, position: int) -> None:
+        """Continue as if `next` had returned exactly the first `position` samples so far."""
+        self._pass, self._offset = divmod(position, len(self._indices))
+        self._order = self._shuffled() if self._every is None else self._indices
+        self._returned.clear()
+
+    def take_part(self, position: int, num_samples: int) -> None:
+        """Let `next` return so many samples. position: that of the first one in the common order, if the peers share their batches."""
+        self.chunk_samples = num_samples
+        if self.stride is not None:
+            self.seek(position)
+
+    def next(self) -> Indices:
+        """Return the samples for the next gradient, as indices [b] of the data set."""
+        if self._returned:
+            return self._returned.pop()
+        begin = self.position
+        indices = self._next()
+        if self.stride is not None:
+            self.seek(begin + self.stride)
+        return indices
+
+    def _next(self) -> Indices:
+        if self._every is not None:
+            first, step = self._every
+            begin, self._pass = self._pass, self._pass + self.chunk_samples
+            return first + step * np.arange(begin, self._pass)
+        parts, missing = [], self.chunk_samples
+        while missing:
+            if self._offset == len(self._order):
+                self._pass, self._offset = self._pass + 1, 0
+                self._order = self._shuffled()
+            parts.append(self._order[self._offset : self._offset + missing])
+            self._offset += len(parts[-1])
+            missing -= len(parts[-1])
+        return parts[0] if len(parts) == 1 else np.concatenate(parts)
+
+    def push_back(self, indices: Indices) -> None:
+        """Put back the samples that `next` has returned last. The next call of `next` returns them again."""
+        self._returned.append(indices)
+
+    def _shuffled(self) -> Indices:
+        if self._pass not in self._orders:
+            # With hundreds of peers, each has few samples and begins several passes in a round. Shuffling several passes at once is faster.
+            ahead = range(self._pass, self._pass + 1 + SHUFFLED_AHEAD // len(self._indices))
+            self._orders = {number: self._order_of(number) for number in ahead}
+        return self._orders[self._pass]
+
+    def _order_of(self, number: int) -> Indices:
+        order = permutation(generator(self._seed, "samples", self._peer, number), len(self._indices))
+        return self._indices[order]

@@ -1,0 +1,274 @@
+"""Computes gradients in a separate process, so that the network code of the daemon and the computation do not slow each other down.
+
+- The process is forked before any thread of the daemon starts. So it needs no imports, and shares the memory of the data set.
+- Both processes use the same memory for the parameters [d] and for the gradient [d]. A chunk needs one message in each direction.
+- The new process can compute on a GPU, if the daemon has not used one.
+- If the code of the task crashes, only this process ends. The daemon reports the error, leaves the cluster in order and exits.
+- When the daemon ends, the kernel ends this process (PR_SET_PDEATHSIG).
+- Files that the task has opened stay open in the process. Sockets and pipes of the daemon are closed.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import signal
+import stat
+import sys
+import time
+import traceback
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import partial
+from multiprocessing import Pipe, resource_tracker
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Final, NoReturn
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from grapevine.sharing.channel import Compute, Computed, map_vector, receive, send
+from grapevine.training.chunk import Chunk, LocalGradientWorker
+from grapevine.training.data import Indices
+from grapevine.training.flat import FlatModel
+
+_PR_SET_PDEATHSIG: Final = 1
+
+#: Added to the nice value of the daemon. If the daemon and its child process need the same core, the child gets three quarters of it.
+DAEMON_NICENESS: Final = 5
+
+
+class GradientWorkerFailed(Exception):
+    """The code of the task has raised an error in the process that computes gradients. The message contains this error."""
+
+
+class GradientWorkerDied(Exception):
+    """The process that computes gradients has ended. The message completes a sentence about this process, for instance "was killed by
+    signal 9"."""
+
+
+def lower_priority() -> None:
+    """Lower the priority of this thread, and of all threads that it starts later. The priority cannot be raised again.
+
+    The daemon calls this after it has forked the process that computes gradients. That process keeps its priority. So if the machine is
+    busy, exchanges become slow before the training does."""
+    with suppress(OSError, AttributeError):  # a sandbox may forbid it, and Windows does not have it
+        os.nice(DAEMON_NICENESS)
+
+
+class GradientProcess:
+    """Computes gradients like a `LocalGradientWorker`, but in a process of its own. The results have the same bits.
+
+    gradient_worker: computes the gradients in the new process.
+    model: the model of this worker, made by `shared_model`.
+    first: the indices of some samples. The new process computes their gradient at once as a test, and because the first call of each torch
+    function is slow.
+    num_threads: how many processor cores the new process uses. device: where it computes.
+
+    The constructor forks, so call it before any thread starts. Only one thread may call the methods, except `close`. Raises OSError if no
+    process is available.
+    """
+
+    def __init__(
+        self,
+        gradient_worker: LocalGradientWorker,
+        model: FlatModel,
+        first: Indices,
+        num_threads: int = 1,
+        device: str = "cpu",
+    ) -> None:
+        self._module, self._vector, self._gradient = model.module, model.vector, model.gradient
+        self.integers = gradient_worker.integers
+        self._connection, theirs = Pipe()
+        for stream in (sys.stdout, sys.stderr):
+            with suppress(Exception):  # the stream may be closed, or an object of the task
+                stream.flush()  # otherwise both processes would print the buffered text
+        daemon = os.getpid()
+        self.pid = os.fork()
+        if self.pid == 0:
+            self._run(daemon, theirs, gradient_worker, num_threads, device)
+        theirs.close()
+        self._status: int | None = None  # of the process, after its end
+        self._is_loaded = False
+        self.request(first)
+        self._is_testing = True  # whether the next result belongs to this first request
+
+    @property
+    def dim(self) -> int:
+        return self._vector.numel()
+
+    def load(self, params: Tensor) -> None:
+        """Copy these parameters and buffers [d] into the model. The following gradients are computed with them."""
+        self._vector.copy_(params)
+        self._is_loaded = True
+
+    def compute(self, indices: Indices, seed: int = 0, position: int = 0) -> Chunk:
+        """Compute the gradient of the samples with these indices [b] in the data set. The gradient [d] is valid until the next request.
+
+        seed, position: as in `LocalGradientWorker.compute`. Raises GradientWorkerFailed and GradientWorkerDied."""
+        self.request(indices, seed, position)
+        return self.result()
+
+    def request(self, indices: Indices, seed: int = 0, position: int = 0) -> None:
+        """Begin to compute a gradient. Call `result` before the next request."""
+        is_loaded, self._is_loaded = self._is_loaded, False
+        self._num_samples = len(indices)
+        with suppress(OSError):  # the process has ended; `result` notices it
+            send(self._connection, Compute(indices.tolist(), seed, position, is_loaded))
+
+    def is_ready(self, seconds: float = 0.0) -> bool:
+        """Wait for the requested gradient, at most so many seconds. Return whether `result` returns at once."""
+        if self._is_testing and self._connection.poll(seconds):
+            self._receive()
+            self._is_testing = False
+        return not self._is_testing and self._connection.poll(seconds)
+
+    def result(self) -> Chunk:
+        """Wait for the requested gradient."""
+        if self._is_testing:
+            self._receive()
+            self._is_testing = False
+        result = self._receive()
+        if result.error:
+            raise GradientWorkerFailed(result.error)
+        return Chunk(self._gradient, self._num_samples, result.loss_sum, result.is_finite)
+
+    def test(self, stalled: float, at_most: float) -> None:
+        """Wait until the new process has computed the first gradient, but at most `at_most` seconds.
+
+        If a thread has held a lock at the time of the fork, the new process may wait for this lock for ever. Therefore this raises
+        TimeoutError if the process uses no processor time for `stalled` seconds. Also raises GradientWorkerFailed and GradientWorkerDied.
+        After an error, only `close` may be called."""
+        begun = since = time.monotonic()
+        used = _processor_ticks(self.pid)
+        while not self._connection.poll(0.05):
+            now, uses = time.monotonic(), _processor_ticks(self.pid)
+            if uses != used:
+                used, since = uses, now
+            if now - since > stalled:
+                raise TimeoutError
+            if now - begun > at_most:
+                return
+        self._is_testing = False
+        self.result()
+
+    def _receive(self) -> Computed:
+        try:
+            result = receive(self._connection)
+        except (EOFError, OSError):
+            raise GradientWorkerDied(self._exit_reason()) from None
+        assert isinstance(result, Computed)
+        return result
+
+    def close(self) -> None:
+        """End the process, even while it computes a gradient. A call of `compute` in another thread then raises GradientWorkerDied. Further
+        calls of `close` do nothing."""
+        if self._status is None:
+            with suppress(ProcessLookupError):  # another thread has noticed its end in `_exit_reason`
+                os.kill(self.pid, signal.SIGKILL)
+            self._wait()
+        self._connection.close()
+
+    def _exit_reason(self) -> str:
+        """Wait until the process has ended, and return how."""
+        self._wait()
+        code = os.waitstatus_to_exitcode(self._status or 0)
+        return f"was killed by signal {-code}" if code < 0 else f"ended with exit code {code}"
+
+    def _wait(self) -> None:
+        if self._status is None:
+            try:
+                self._status = os.waitpid(self.pid, 0)[1]
+            except ChildProcessError:  # another thread waited at the same time
+                self._status = self._status or 0
+
+    # the new process
+
+    def _run(
+        self, daemon: int, connection: Connection, worker: LocalGradientWorker, num_threads: int, device: str
+    ) -> NoReturn:
+        """Compute gradients in the new process, until the daemon ends. This process has a copy of the daemon's event loop, sockets and
+        signal handlers, but must not use them."""
+        try:
+            _detach_from_daemon(daemon, connection)
+            torch.set_num_threads(num_threads)
+            while True:
+                request = receive(connection)
+                assert isinstance(request, Compute)
+                send(connection, self._compute(request, worker, device))
+        except (EOFError, OSError):
+            os._exit(0)  # the daemon has ended
+        except BaseException:
+            traceback.print_exc()
+        finally:
+            os._exit(1)
+
+    def _compute(self, request: Compute, worker: LocalGradientWorker, device: str) -> Computed:
+        """Compute a gradient, and write it to the shared memory. On the CPU, the worker uses this memory itself, so nothing is copied."""
+        try:
+            if device != "cpu" and worker.integers is self.integers:  # the first request
+                worker.use(FlatModel(self._module.to(device)))
+            if request.is_loaded:
+                worker.load(self._vector)
+                _copy(self.integers, worker.integers)
+            chunk = worker.compute_on_device(np.array(request.indices, np.int64), request.seed, request.position)
+            self._gradient.copy_(chunk.gradient)
+            _copy(worker.integers, self.integers)
+        except BaseException as error:  # the task may also call sys.exit
+            return Computed(0.0, False, f"{type(error).__name__}: {error}")
+        return Computed(chunk.loss_sum, chunk.finite)
+
+
+def shared_model(module: nn.Module) -> FlatModel:
+    """Return the vector of a model. Its memory, and that of all buffers, is shared with processes that are forked later."""
+    model = FlatModel(module, memory=partial(map_vector, None))
+    for buffer in model.integers.values():
+        if buffer.numel():
+            buffer.data = map_vector(None, buffer.numel(), buffer.dtype).view(buffer.shape).copy_(buffer)
+    return model
+
+
+def _copy(values: Mapping[str, Tensor], to: Mapping[str, Tensor]) -> None:
+    for name, value in values.items():
+        to[name].copy_(value)
+
+
+def _processor_ticks(pid: int) -> int:
+    """Return how much processor time a process has used since its start, in clock ticks of the kernel. Return -1 if the process has
+    ended."""
+    try:
+        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    except OSError:
+        return -1
+    return int(fields[11]) + int(fields[12])
+
+
+def _detach_from_daemon(daemon: int, connection: Connection) -> None:
+    signal.set_wakeup_fd(-1)
+    for sign in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(sign, signal.SIG_IGN)  # the daemon handles the signal and then ends this process
+    if ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL):
+        raise RuntimeError("this system cannot end a process together with its parent")
+    with suppress(Exception):  # stdout may be an object of the task
+        sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]  # a killed process does not flush
+    if os.getppid() != daemon:
+        raise ConnectionResetError("the daemon has already ended")
+    # The workers of a DataLoader need the pipe to the process in which Python's `multiprocessing` registers its resources.
+    used = {0, 1, 2, resource_tracker._resource_tracker._fd, connection.fileno()}  # type: ignore[attr-defined]
+    for number in map(int, os.listdir("/proc/self/fd")):
+        if number not in used and _belongs_to_daemon(number):
+            os.close(number)
+
+
+def _belongs_to_daemon(number: int) -> bool:
+    """Return whether the new process must close a file descriptor that it has inherited, because the daemon uses it.
+
+    This is so for sockets and pipes, and for descriptors without a file type, such as those of an event loop. Files and devices stay open,
+    because the task may read its data set from them."""
+    try:
+        mode = os.fstat(number).st_mode
+    except OSError:
+        return False  # the descriptor with which the folder was listed
+    return stat.S_ISSOCK(mode) or stat.S_ISFIFO(mode) or not stat.S_IFMT(mode)

@@ -1,0 +1,352 @@
+"""Defines `Task`, the class that a user implements to train a model, and loads a task by its name on the command line.
+
+A task defines the model, the data and the loss. It does not depend on the peers: other modules decide which peer trains on which samples
+and how gradients are used. `examples/my_task.py` is a complete task.
+"""
+
+from __future__ import annotations
+
+import importlib
+import inspect
+import math
+import os
+import random
+import threading
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from itertools import islice
+from types import MappingProxyType, ModuleType
+from typing import Any, ClassVar, NamedTuple, TypeAlias
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor, nn
+from torch.utils.data import Dataset, IterableDataset, TensorDataset, default_collate
+
+from grapevine.system.user_modules import searched_first
+from grapevine_topology.suggestion import closest_name
+
+Optimizer: TypeAlias = torch.optim.Optimizer
+
+OPTIMIZERS: Mapping[str, Callable[[list[nn.Parameter], float], Optimizer]] = MappingProxyType(
+    {
+        "sgd": lambda params, lr: torch.optim.SGD(params, lr=lr),
+        "momentum": lambda params, lr: torch.optim.SGD(params, lr=lr, momentum=0.9),
+        "adam": lambda params, lr: torch.optim.Adam(params, lr=lr),
+        "adamw": lambda params, lr: torch.optim.AdamW(params, lr=lr),
+    }
+)
+
+BUILT_IN: Mapping[str, str] = MappingProxyType(
+    {
+        "digits": "grapevine.training.tasks.digits:DigitsMLP",
+        "digits-cnn": "grapevine.training.tasks.digits:DigitsCNN",
+    }
+)
+#: The random generators are global in a process, and several peers may share a process, as in tests.
+_GENERATORS = threading.Lock()
+
+
+class TaskError(ValueError):
+    """A task cannot be loaded or trained. The message is one sentence, which also explains how to correct the mistake."""
+
+
+class Batch(NamedTuple):
+    """A batch of samples. arguments: the inputs, with which the model is called: a tuple by position, or a mapping by name. targets: the
+    second argument of the loss function."""
+
+    arguments: tuple[Any, ...] | Mapping[str, Any]
+    targets: Any
+
+    @classmethod
+    def of(cls, collated: Any) -> Batch:
+        """Divide a batch into the inputs of the model and the targets.
+
+        collated: the samples of a data set, combined by a collate function. It has one of these forms: (input, ..., target), a dict of the
+        model's arguments, or an input that is also the target."""
+        if isinstance(collated, Mapping):
+            return cls(collated, collated)
+        if isinstance(collated, tuple | list) and len(collated) > 1:
+            return cls(tuple(collated[:-1]), collated[-1])
+        alone = collated[0] if isinstance(collated, tuple | list) else collated
+        return cls((alone,), alone)
+
+    def outputs(self, module: nn.Module) -> Any:
+        return module(**self.arguments) if isinstance(self.arguments, Mapping) else module(*self.arguments)
+
+    def to(self, device: torch.device) -> Batch:
+        return self if device.type == "cpu" else Batch(_moved(self.arguments, device), _moved(self.targets, device))
+
+
+def _moved(value: Any, device: torch.device) -> Any:
+    """Copy all tensors in a value to a device. The value can be a tensor, or dicts, tuples and lists of tensors. Return the new value."""
+    if isinstance(value, Mapping):
+        return {name: _moved(part, device) for name, part in value.items()}
+    if isinstance(value, tuple | list):
+        return tuple(_moved(part, device) for part in value)
+    return value.to(device) if isinstance(value, Tensor) else value
+
+
+class Task(ABC):
+    """One training problem. Subclass it, implement the four abstract methods, and override others if necessary.
+
+    Every peer creates the object without arguments. It must describe the same problem on all of them.
+    """
+
+    name: str = ""
+    """The name of the task in logs and metrics. By default the name of the class."""
+
+    defaults: ClassVar[Mapping[str, object]] = MappingProxyType({})
+    """Default values of options for this task: `lr`, `batch_size` (samples per peer and step), `chunks` (parts of a batch), `optimizer`."""
+
+    repeatable: ClassVar[bool] = False
+    """Whether the gradient depends only on the samples and the parameters. Set this to True only if the task has no dropout, no random
+    augmentation and no state. Then the training is a little faster, because no random generators are seeded, and a long simulation may use
+    two processes."""
+
+    loader: ClassVar[Mapping[str, Any]] = MappingProxyType({})
+    """Options of torch's `DataLoader` for the data sets: `collate_fn`, and for training also `num_workers`, `prefetch_factor` and others
+    that do not select samples. With workers, the random numbers that a data set draws depend on the number of workers."""
+
+    @abstractmethod
+    def model(self) -> nn.Module:
+        """Return a newly initialised float32 model. torch's generator is seeded before the call, so all peers start with equal models.
+
+        Peers average trainable parameters and persistent float buffers (BatchNorm statistics). Integer buffers and non-persistent buffers
+        stay local. The model must change its buffers in place.
+        """
+
+    @abstractmethod
+    def train_data(self) -> Dataset[Any]:
+        """Return the whole training set. Each peer trains on its own part of it.
+
+        A sample is one of these:
+        - (input, target)
+        - (input, ..., target), for a model with several inputs
+        - a dict of the model's arguments; the loss gets the same dict as targets
+        - an input that is also the target
+
+        A `TensorDataset` is read without a Python loop over its samples. An `IterableDataset` keeps its order, and each of N peers has
+        every N-th sample.
+        """
+
+    @abstractmethod
+    def test_data(self) -> Dataset[Any]:
+        """Return the test set, with samples of the same kind. It is used for evaluation only."""
+
+    @abstractmethod
+    def loss(self, outputs: Any, targets: Any) -> Tensor:
+        """Return the MEAN of the loss over the samples, as a scalar tensor. outputs: what the model returns. targets: from the data set.
+        Both are usually [b, ...]."""
+
+    def accuracy(self, outputs: Any, targets: Any) -> float | None:
+        """Return the fraction of samples for which the model predicts the right class. Return None if outputs and targets have another form
+        than this:
+
+        outputs [b, classes]: the largest element is the prediction. targets [b]: the right classes, as integers."""
+        if not isinstance(outputs, Tensor) or not isinstance(targets, Tensor):
+            return None
+        if outputs.ndim != 2 or targets.ndim != 1 or targets.is_floating_point():
+            return None
+        return (outputs.argmax(1) == targets).float().mean().item()
+
+    def evaluate(self, model: nn.Module) -> Mapping[str, float]:
+        """Return additional metrics of a model by name, for instance {"BLEU": 31.2}. They are shown with loss and accuracy.
+
+        The model is in evaluation mode, and no gradients are recorded."""
+        return {}
+
+    def optimizer(self, params: Mapping[str, nn.Parameter], name: str, lr: float) -> Optimizer:
+        """Return an optimizer for these parameters. params: the parameters by name. name: the value of --optimizer. lr: the learning rate.
+
+        Override this method for parameter groups or other settings. The learning rate of every group is multiplied by
+        `learning_rate_factor`. Raises TaskError if the name is unknown.
+        """
+        if name not in OPTIMIZERS:
+            raise TaskError(f"optimizer {name!r} is unknown; {suggest(name, OPTIMIZERS)}.")
+        return OPTIMIZERS[name](list(params.values()), lr)
+
+    def learning_rate_factor(self, samples: int, planned: int | None = None) -> float:
+        """Return the factor by which the learning rate is multiplied now. Override this method for a schedule.
+
+        samples: the number of samples on which the cluster has trained, all peers together. Many algorithms count full batches, even if a
+        peer did not finish its batch. `relay` counts the samples that one machine alone needs for the same progress
+        (docs/contributing/architecture.md).
+        planned: this number at the end of the run, if --max-samples or --max-rounds is given, else None.
+        """
+        return 1.0
+
+    def targets(self, dataset: Dataset[Any]) -> NDArray[np.int64]:
+        """Return the class label of each sample in the data set, as integers [N]. Only the values `sorted`, `shards` and `dirichlet` of
+        --partition need them. Raises TaskError if there are no labels."""
+        if isinstance(dataset, TensorDataset):
+            labels = dataset.tensors[-1].numpy(force=True)
+        elif hasattr(dataset, "targets"):
+            labels = np.asarray(dataset.targets)
+        else:
+            samples = [dataset[i] for i in range(num_samples(dataset))]
+            if samples and isinstance(samples[0], Mapping):
+                raise TaskError(
+                    f"the samples of task {self.name!r} are dicts, without labels: use --partition iid or override targets()."
+                )
+            labels = np.asarray([sample[-1] for sample in samples])
+        if labels.ndim != 1 or not np.issubdtype(labels.dtype, np.integer):
+            raise TaskError(
+                f"task {self.name!r} has no integer class labels: use --partition iid or override targets()."
+            )
+        return labels.astype(np.int64)
+
+
+def suggest(word: str, choices: Iterable[str]) -> str:
+    """Return a hint for a misspelt name: "did you mean 'x'? (valid: ...)"."""
+    names = sorted(choices)
+    valid = "valid: " + ", ".join(names) if names else "there is nothing to choose from"
+    close = closest_name(word, names)
+    return f"did you mean {close!r}? ({valid})" if close is not None else valid
+
+
+def num_samples(dataset: Dataset[Any]) -> int:
+    """Return the number of samples in a data set. Raises TaskError if it has no length, or no access to a sample by its index."""
+    if not hasattr(dataset, "__len__") or not hasattr(dataset, "__getitem__"):
+        raise TaskError(
+            f"{type(dataset).__name__} has no length: give it __len__ and __getitem__, or make it an IterableDataset."
+        )
+    return len(dataset)
+
+
+@contextmanager
+def seeded(seed: int, device: torch.device) -> Iterator[None]:
+    """Seed the global generators of `random`, numpy, torch and this device for the code of a task, for instance for dropout.
+
+    The seed of a chunk depends on the run, the peer and the position in its data. So the simulator draws the same numbers as the daemon,
+    and so does a chunk that is computed again. Generators that the task creates itself are not seeded."""
+    with _GENERATORS:
+        random.seed(seed)
+        np.random.seed(seed & 0xFFFFFFFF)
+        # torch.manual_seed would also store a call for each unused accelerator, every time.
+        torch.default_generator.manual_seed(seed)
+        if device.type == "cuda":
+            torch.cuda.manual_seed(seed)
+        yield
+
+
+@contextmanager
+def preserved_generator() -> Iterator[None]:
+    """Restore the state of torch's global random generator at the end of a `with` block."""
+    with _GENERATORS, torch.random.fork_rng(devices=[]):
+        yield
+
+
+def _has_accelerators() -> bool:
+    """Return whether this build of torch supports an accelerator. This does not check whether the machine has one."""
+    built = torch.backends.cuda.is_built() or torch.backends.mps.is_built()  # type: ignore[no-untyped-call]
+    return built or getattr(torch.version, "xpu", None) is not None
+
+
+def build_model(task: Task, seed: int) -> nn.Module:
+    """Return a new model whose parameters depend only on the seed. torch's global generator is not changed. Raises TaskError."""
+    with preserved_generator():
+        # torch.manual_seed would store this call, with its stack, for each kind of accelerator that this build of torch does not support.
+        seed_all = torch.manual_seed if _has_accelerators() else torch.default_generator.manual_seed
+        seed_all(seed)
+        with _explained(f"model() of task {task.name!r} failed"):
+            module = task.model()
+    if not isinstance(module, nn.Module):
+        raise TaskError(f"model() of task {task.name!r} returns {type(module).__name__}, not a torch.nn.Module.")
+    return module
+
+
+def load_task(spec: str, *, check: bool = True) -> Task:
+    """Load a task.
+
+    spec: a key of `BUILT_IN`, or "module:Class". The module is searched in the current folder first, as by `python -m`.
+    check: compute a loss with two samples, so that a mistake in the task is found now and not during the training.
+    Raises TaskError.
+    """
+    if spec == "timing":
+        raise TaskError("task 'timing' has no model, so it works with `grapevine simulate` only: choose another task.")
+    if ":" not in spec and spec not in BUILT_IN:
+        raise TaskError(f"task {spec!r} is unknown; {suggest(spec, BUILT_IN)}, or give your own as module:Class.")
+    module_name, _, class_name = BUILT_IN.get(spec, spec).partition(":")
+    if not module_name or not class_name:
+        raise TaskError(f"task {spec!r} is incomplete; write module:Class, for instance examples.my_task:Spirals.")
+    task_class = _find_class(_import(module_name), class_name)
+    with _explained(f"task {spec!r} could not be built without arguments"):
+        task = task_class()
+    task.name = task.name or class_name
+    if check:
+        check_task(task)
+    return task
+
+
+def check_task(task: Task) -> Dataset[Any]:
+    """Compute the loss of two training samples with a temporary model, and raise TaskError if the task has a mistake. Return the training
+    set, because loading it again may take long."""
+    module = build_model(task, seed=0)
+    dataset, samples = _two_samples(task, "train_data")
+    _two_samples(task, "test_data")
+    with _explained(f"two samples of task {task.name!r} do not form a batch"):
+        batch = Batch.of(task.loader.get("collate_fn", default_collate)(samples))
+    with _explained(f"the model of task {task.name!r} fails on two training samples"), preserved_generator():
+        outputs = batch.outputs(module)
+    with _explained(f"loss() of task {task.name!r} fails on two training samples"):
+        loss: object = task.loss(outputs, batch.targets)
+    if not isinstance(loss, Tensor) or loss.ndim != 0:
+        found = f"shape {list(loss.shape)}" if isinstance(loss, Tensor) else type(loss).__name__
+        raise TaskError(
+            f"loss() of task {task.name!r} must return the mean over samples, a scalar tensor, not {found}."
+        )
+    if not loss.requires_grad:
+        raise TaskError(f"loss() of task {task.name!r} does not depend on trainable parameters: there is no gradient.")
+    if not math.isfinite(loss.item()):
+        raise TaskError(f"loss() of task {task.name!r} is {loss.item()} at the start; check inputs and targets.")
+    return dataset
+
+
+def _two_samples(task: Task, method: str) -> tuple[Dataset[Any], list[Any]]:
+    """Load a data set and return it with its first two samples."""
+    with _explained(f"{method}() of task {task.name!r} failed"):
+        dataset: Dataset[Any] = getattr(task, method)()
+        if isinstance(dataset, IterableDataset):
+            samples = list(islice(dataset, 2))
+        else:
+            samples = [dataset[i] for i in range(min(2, num_samples(dataset)))]
+    if not samples:
+        raise TaskError(f"{method}() of task {task.name!r} has no sample.")
+    return dataset, samples
+
+
+def _import(name: str) -> ModuleType:
+    here = os.getcwd()
+    with _explained(f"module {name!r} could not be imported"), searched_first(here):
+        try:
+            return importlib.import_module(name)
+        except ModuleNotFoundError as error:
+            if error.name and (name == error.name or name.startswith(error.name + ".")):
+                raise TaskError(f"there is no module {name!r} in {here} or on the python path.") from error
+            raise
+
+
+def _find_class(module: ModuleType, name: str) -> type[Task]:
+    found = getattr(module, name, None)
+    if found is None:
+        tasks = [n for n, v in vars(module).items() if inspect.isclass(v) and issubclass(v, Task) and v is not Task]
+        raise TaskError(f"module {module.__name__!r} has no class {name!r}; {suggest(name, tasks)}.")
+    if not inspect.isclass(found) or not issubclass(found, Task):
+        raise TaskError(f"{module.__name__}:{name} is not a subclass of grapevine.training.task.Task.")
+    return found
+
+
+@contextmanager
+def _explained(what: str) -> Iterator[None]:
+    """Replace each exception in a `with` block by a TaskError with one line of text. what: the beginning of the line."""
+    try:
+        yield
+    except TaskError:
+        raise
+    except Exception as error:
+        text = " ".join(str(error).split()).rstrip(".")
+        kind = type(error).__name__
+        raise TaskError(f"{what}: {kind}: {text}." if text else f"{what}: {kind}.") from error

@@ -1,0 +1,391 @@
+"""`Transport`: the interface between the daemon, which runs a peer, and the code that transfers data between peers.
+
+A link is a connection on which both peers have accepted each other. There is at most one to each peer. It carries control messages and
+exchanges, in which two peers send each other a vector at the same time. README.md has the rules that hold for every transport."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
+
+from grapevine.gossip.coordination import Closed
+from grapevine.members.records import Member
+from grapevine.transport import handshake
+from grapevine.transport.codec import ExchangeKey as ExchangeKey
+from grapevine.transport.control import Traffic as Traffic
+from grapevine.transport.exchange import ExchangeHandle as ExchangeHandle
+from grapevine.transport.exchange import LossReason as LossReason
+from grapevine.transport.exchange import Outcome as Outcome
+from grapevine.transport.grpc_channel import FIRST_BACKOFF_SECONDS, LAST_BACKOFF_SECONDS
+from grapevine.transport.handshake import (
+    Handshake,
+    Refusal,
+)
+from grapevine.transport.handshake import Identity as Identity
+from grapevine.transport.link import Link
+from grapevine.transport.message_stream import MessageStream, SlowNetwork, SlowStream, StreamClosed
+from grapevine.transport.records import to_wire
+from grapevine.wire import gossip_pb2 as wire
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+    from grapevine.transport.client import PeerClient
+
+#: How long this peer refuses a process that has sent invalid data: after the first fault, and at most. Each fault multiplies the time by 4.
+FAULT_SECONDS: Final = (1.0, 60.0)
+
+FLUSH_SECONDS: Final = 0.3
+"""How long `stop` waits until a remote peer has read the last control messages."""
+
+READ_SECONDS: Final = 2.0
+"""How long `stop` waits until a remote peer has read the last vectors, or the reason why this peer refused its connection."""
+
+
+class Listener(Protocol):
+    """Receives the events of a transport, on the event loop, so each method must return at once.
+
+    peer: the neighbour that sent or forwarded a message; None if unknown."""
+
+    def on_closed(self, peer: int, closed: Closed) -> None: ...
+
+    def on_members(self, peer: int, members: Sequence[Member]) -> None:
+        """Handle records. The transport has checked that their values are valid."""
+
+    def on_link_up(self, peer: int, process: int) -> None: ...
+
+    def on_link_down(self, peer: int, reason: str) -> None: ...
+
+    def on_refused(self, peer: int | None, field: str, sentence: str) -> None:
+        """Handle a connection that one of the two peers has refused (`Refusal`)."""
+
+    def on_dropped(self, peer: int | None, reason: str) -> None:
+        """Count a received message that was invalid or came too late. README.md lists the reasons."""
+
+    def on_first_frame(self, peer: int, round: int) -> None:
+        """Handle the first bytes of a vector. They show that the peer has reached this round."""
+
+    def on_message(self, peer: int, data: bytes) -> str:
+        """Handle a message of `Transport.send`. Return "" if it is valid. Otherwise return what is wrong, which closes the link."""
+
+    def on_trace(self, peer: int, key: ExchangeKey, traceparent: str) -> None:
+        """Handle the id of the OpenTelemetry span that the peer records for an exchange. The transport has not checked the text."""
+
+
+class _Fault(NamedTuple):
+    """A peer has sent invalid data so many times. Its process is refused until this time (`time.monotonic`)."""
+
+    process: int
+    times: int
+    until: float
+
+
+class Transport(ABC):
+    """The links of one peer to other peers. Call all methods on the event loop. They raise no exception for errors of the network.
+
+    timeout: seconds for one attempt to connect. network: an emulated slow network, or None.
+    grace_seconds: how long a cancelled atomic exchange still waits for the vote of the neighbour (exchange.py). With a higher value, an
+    exchange succeeds less often for only one of the two peers, but cancelling takes longer."""
+
+    def __init__(self, identity: Identity, *, timeout: float = 2.0, network: SlowNetwork | None = None) -> None:
+        self.identity = identity
+        self._slow_network = network
+        self.grace_seconds = timeout / 2
+        self._connect_seconds = timeout
+        self._listener: Listener  # `start` sets it
+        self._links: dict[int, Link] = {}
+        self._traffic: dict[int, Traffic] = {}
+        self._oldest_valid = ExchangeKey(0, 0)  # exchanges before this one are over
+        self._addresses: dict[int, list[str]] = {}  # the last two addresses of each peer, the newest one first
+        self._connectors: dict[int, asyncio.Task[None]] = {}  # the tasks that keep a link to each peer
+        self._faults: dict[int, _Fault] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+        # The handshakes that have failed, but whose reason the remote peer may not have read yet. Each future is done when it has.
+        self._open_refusals: set[asyncio.Future[None]] = set()
+
+    @abstractmethod
+    async def start(self, listener: Listener) -> str:
+        """Start to accept connections. Return the address of this peer as "host:port". Raises OSError if the port is in use."""
+
+    @abstractmethod
+    def donor(self, address: str) -> PeerClient:
+        """Return a client for requests to the peer at that address. The caller must close it."""
+
+    @abstractmethod
+    async def _connect_once(self, peer: int, address: str) -> bool:
+        """Try once to connect to a peer. After a successful handshake, run the link until it ends. Return whether there was a link."""
+
+    # methods for the daemon
+
+    def connect(self, addresses: Mapping[int, str]) -> None:
+        """Connect to these peers too, and connect again whenever a link breaks, until `stop`. addresses: by the id of the peer."""
+        if not hasattr(self, "_listener"):
+            raise RuntimeError("connect before start")
+        for peer, address in addresses.items():
+            known = self._addresses.get(peer, [])
+            if peer == self.identity.peer or known[:1] == [address]:
+                continue
+            self._addresses[peer] = [address, *known[:1]]
+            if peer in self._links:
+                continue  # the new address is used when this link ends
+            if (old := self._connectors.pop(peer, None)) is not None:
+                old.cancel()
+            self._connectors[peer] = self._spawn(self._keep_connected(peer), f"connect to peer {peer}")
+
+    def linked(self) -> Collection[int]:
+        return self._links.keys()
+
+    def send_closed(self, peer: int, closed: Closed) -> bool:
+        return self._offer(peer, wire.ControlMessage(closed=wire.Closed(peer=closed.peer, round=closed.round)))
+
+    def send_members(self, peer: int, members: Sequence[Member], *, at_once: bool) -> bool:
+        return self._offer(peer, wire.ControlMessage(members=to_wire(members)), at_once=at_once)
+
+    def send(self, peer: int, data: bytes) -> None:
+        """Send a message of at most MAX_DATA bytes. While the link exists, all messages arrive in order. Without it, they are dropped.
+
+        A link on which too many messages wait is closed. So the caller must limit the data that the peer has not acknowledged."""
+        if (link := self._links.get(peer)) is not None:
+            link.send(data)
+
+    def send_trace(self, peer: int, key: ExchangeKey, traceparent: str) -> None:
+        """Send the id of the OpenTelemetry span that this peer records for an exchange. It may be dropped."""
+        trace = wire.Trace(round=key.round, phase=key.phase, traceparent=traceparent)
+        self._offer(peer, wire.ControlMessage(trace=trace))
+
+    def _offer(self, peer: int, message: wire.ControlMessage, *, at_once: bool = True) -> bool:
+        link = self._links.get(peer)
+        return link is not None and link.control.offer(message, at_once=at_once)
+
+    def exchange(
+        self,
+        peer: int,
+        key: ExchangeKey,
+        send: Tensor | None,
+        receive: Tensor | None,
+        *,
+        atomic: bool,
+        on_received: Callable[[], None] | None = None,
+    ) -> ExchangeHandle:
+        """Open an exchange with a peer: send it the vector `send` [k], and at the same time write its vector into `receive` [k'].
+
+        key: the other peer must use the same one. The keys on one link must increase; otherwise the method raises ValueError.
+        send, receive: contiguous, on the CPU, float32 or uint8; None: no vector. Until the exchange has ended, `send` must not change, and
+        only the transport may use `receive`.
+        A vector with another size or type fails as CORRUPT. Without a link, the exchange fails at once as LINK_DOWN.
+        atomic: whether either both peers succeed or both fail (exchange.py).
+        on_received: for a peer that needs the received vector to compute its own one. It is called when that vector has arrived, and the
+        caller then supplies its own one with `ExchangeHandle.reply`."""
+        exchange = ExchangeHandle(peer, key, send, receive, atomic=atomic, on_received=on_received)
+        if (link := self._links.get(peer)) is None:
+            exchange.fail(LossReason.LINK_DOWN)
+        else:
+            link.open(exchange)
+        return exchange
+
+    def advance(self, key: ExchangeKey) -> None:
+        """End all exchanges with a smaller key than this one. They fail as STALE, also at a peer whose vector arrives later."""
+        self._oldest_valid = max(self._oldest_valid, key)
+        for link in list(self._links.values()):
+            link.advance(self._oldest_valid)
+
+    def traffic(self) -> Mapping[int, Traffic]:
+        return self._traffic
+
+    async def goodbye(self) -> None:
+        """Wait without a time limit until the neighbours have read all vectors that they need. Open no more exchanges after this."""
+        senders = [link.control for link in self._links.values()]
+        await asyncio.gather(*(sender.goodbye() for sender in senders if sender.has_unread_vectors))
+
+    async def stop(self) -> None:
+        """Wait at most READ_SECONDS as `goodbye` does. Then close all links, and accept no more connections."""
+        links = list(self._links.values())
+        await asyncio.gather(*map(self._finish_link, links))
+        if self._open_refusals:
+            await asyncio.wait(self._open_refusals, timeout=READ_SECONDS)
+        for link in links:
+            self._remove_link(link, "stopped")
+        for task in self._connectors.values():
+            task.cancel()
+        self._connectors.clear()
+        if self._tasks:
+            await asyncio.wait(self._tasks, timeout=1.0)
+
+    async def _finish_link(self, link: Link) -> None:
+        """Before a link is closed, give the remote peer time to read its last vectors and control messages."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(READ_SECONDS if link.control.has_unread_vectors else FLUSH_SECONDS):
+                await link.control.goodbye()
+        await link.control.is_alive(FLUSH_SECONDS)
+
+    # links
+
+    async def _handshake(
+        self,
+        stream: MessageStream,
+        expected_peer: int | None,
+        token: int,
+        *,
+        socket_name: str = "",
+        certificate_names: Collection[str] | None = None,
+    ) -> Handshake | None:
+        """Perform the handshake on a new connection, without a time limit. Return None after a refusal. Raises `StreamClosed`.
+
+        expected_peer, certificate_names: see `check_hello`. token: `Handshake.tag_in`."""
+        await stream.write(handshake.encode_hello(self.identity, token))
+        message = handshake.parse_control(await stream.read())
+        if message is None or message.WhichOneof("body") != "hello":
+            invalid = Refusal("hello", "the first message of the remote peer is not a valid hello")
+            await self._refuse(stream, None, invalid, is_client=expected_peer is not None)
+            return None
+        hello, remote = message.hello, handshake.identity_in(message.hello)
+        refusal = (
+            handshake.check_protocol(hello)
+            or handshake.check_hello(self.identity, remote, expected_peer, certificate_names)
+            or await self._check_duplicate(remote)
+        )
+        if refusal is not None:
+            await self._refuse(stream, remote.peer, refusal, is_client=expected_peer is not None)
+            return None
+        await stream.write(wire.ControlMessage(verdict=wire.Verdict(socket_name=socket_name)).SerializeToString())
+        answer = await stream.read()
+        refusal = handshake.refusal_in_verdict(remote.peer, answer)
+        if refusal is not None:
+            self._report_refusal(remote.peer, refusal)
+            return None
+        return Handshake(
+            remote.peer,
+            self.identity.num_peers,
+            tag_out=hello.session,
+            tag_in=token,
+            process=remote.process,
+            grace_seconds=self.grace_seconds,
+            socket_name=wire.ControlMessage.FromString(bytes(answer)).verdict.socket_name,
+            is_from_lower=(expected_peer is None) == (remote.peer < self.identity.peer),
+        )
+
+    def _report_refusal(self, peer: int | None, refusal: Refusal) -> None:
+        is_valid = peer is not None and peer < self.identity.num_peers
+        self._listener.on_refused(peer if is_valid else None, refusal.field, refusal.sentence)
+
+    async def _refuse(self, stream: MessageStream, peer: int | None, refusal: Refusal, *, is_client: bool) -> None:
+        """Send the remote peer the reason why this peer refuses the connection. Wait until the remote peer has read it."""
+        self._report_refusal(peer, refusal)
+        over: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._open_refusals.add(over)
+        verdict = wire.Verdict(field=refusal.field, sentence=refusal.sentence)
+        try:
+            with contextlib.suppress(StreamClosed):
+                await stream.write(wire.ControlMessage(verdict=verdict).SerializeToString())
+                await stream.read()  # the verdict of the remote peer
+                if is_client:
+                    await stream.read()  # ends when the accepting peer has read the reason and closed the stream
+        finally:
+            self._open_refusals.discard(over)
+            over.set_result(None)
+
+    async def _check_duplicate(self, remote: Identity) -> Refusal | None:
+        """Refuse a process that has recently sent invalid data, or if another process with its id has a link and answers a ping."""
+        peer = remote.peer
+        fault = self._faults.get(peer)
+        if fault is not None and fault.process == remote.process and fault.until > time.monotonic():
+            return Refusal("data", f"peer {peer} has sent invalid data to peer {self.identity.peer}")
+        link = self._links.get(peer)
+        if link and link.session.process != remote.process and await link.control.is_alive(self._connect_seconds / 2):
+            sentence = f"peer {self.identity.peer} already has a link to another running process of peer {peer}"
+            return Refusal("duplicate", sentence)
+        return None
+
+    async def _run_link(
+        self,
+        session: Handshake,
+        control: MessageStream,
+        frames: MessageStream,
+        plane: str,
+        over: asyncio.Future[None] | None = None,
+        local_control: MessageStream | None = None,
+    ) -> None:
+        """Run a link until it ends, in place of an older link to the same peer. plane: see `Traffic.data_plane`.
+
+        over: a future that is done when the stream of vectors has ended, because a reader that waits for an exchange does not notice it."""
+        peer = session.peer
+        if self._slow_network is not None:
+            control = SlowStream(control, self._slow_network, shares_uplink=False)
+            frames = SlowStream(frames, self._slow_network, shares_uplink=True)
+        if await self._is_redundant(session):
+            return
+        if (old := self._links.get(peer)) is not None:
+            self._remove_link(old, "replaced by a newer link")
+        traffic = self._traffic.setdefault(peer, Traffic())
+        traffic.data_plane = plane
+        link = Link(session, control, frames, self._listener, traffic, self._oldest_valid, local_control)
+        self._links[peer] = link
+        if over is not None:
+            over.add_done_callback(lambda _: link.close("the connection ended"))
+        try:
+            self._listener.on_link_up(peer, session.process)
+            await link.run()
+        finally:
+            self._remove_link(link, "closed")
+
+    async def _is_redundant(self, session: Handshake) -> bool:
+        """Return whether a new link is not needed, because there is another one to the same process that must be kept.
+
+        This happens when both peers connect at about the same time. Both then keep the link that the peer with the lower id has opened. If
+        each peer kept the newer link, they could choose different ones, and both links would end."""
+        old = self._links.get(session.peer)
+        if old is None or old.session.process != session.process or session.is_from_lower:
+            return False
+        return old.session.is_from_lower and await old.control.is_alive(3 * self._connect_seconds)
+
+    def _remove_link(self, link: Link, reason: str) -> None:
+        """Close a link and notify the listener. Do nothing if the link has been removed before."""
+        link.close(reason)
+        if self._links.get(link.peer) is link:
+            del self._links[link.peer]
+            if link.is_faulty:
+                before = self._faults.get(link.peer)
+                times = 1 + (before.times if before is not None else 0)
+                seconds = min(FAULT_SECONDS[0] * 4.0 ** (times - 1), FAULT_SECONDS[1])
+                self._faults[link.peer] = _Fault(link.session.process, times, time.monotonic() + seconds)
+            self._listener.on_link_down(link.peer, link.down.result())
+
+    # tasks
+
+    async def _keep_connected(self, peer: int) -> None:
+        """Connect to a peer whenever there is no link to it. Runs until it is cancelled.
+
+        Of two peers, the one with the lower id connects. The other one waits for `connect_seconds`, and connects only if there is still no
+        link. This is necessary if it accepts no connections itself, for instance behind a router.
+
+        The attempts alternate between the last two addresses of the peer, because the newest one may be a name that only other machines can
+        resolve."""
+        delay = FIRST_BACKOFF_SECONDS
+        for attempt in itertools.count():
+            if peer < self.identity.peer:
+                await asyncio.sleep(self._connect_seconds)
+            while (link := self._links.get(peer)) is not None:
+                await asyncio.wait([link.down])
+            addresses = self._addresses[peer]
+            was_up = await self._connect_once(peer, addresses[attempt % len(addresses)])
+            delay = FIRST_BACKOFF_SECONDS if was_up else min(2 * delay, LAST_BACKOFF_SECONDS)
+            fault = self._faults.get(peer)
+            await asyncio.sleep(max(delay, fault.until - time.monotonic() if fault is not None else 0.0))
+
+    def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
+        """Start a task for whose end `stop` waits. The exception handler of the event loop gets its exception."""
+        task = asyncio.get_running_loop().create_task(work, name=f"{name} (peer {self.identity.peer})")
+        self._tasks.add(task)
+        task.add_done_callback(self._on_task_done)
+        return task
+
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            message = {"message": f"the task '{task.get_name()}' failed", "exception": error, "task": task}
+            task.get_loop().call_exception_handler(message)

@@ -1,0 +1,189 @@
+"""`PeerClient`: requests the status of a peer, or a copy of its training state."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Self, TypeVar
+
+import grpc
+import grpc.aio
+from google.protobuf.message import Message
+
+from grapevine.members.records import Member
+from grapevine.security.certificates import Credentials
+from grapevine.security.keyring import Keyring
+from grapevine.system.exit_codes import ExitCode, Fatal
+from grapevine.transport.codec import Assembly, DType, ExchangeKey, Malformed, decode
+from grapevine.transport.grpc_channel import open_channel, refusal_of
+from grapevine.transport.handshake import Identity
+from grapevine.transport.records import to_wire, valid_members
+from grapevine.wire import gossip_pb2 as wire
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+
+Reply = TypeVar("Reply", bound=Message)
+
+PACKAGE_SERVICE = "grapevine.v1.Gossip"
+
+#: The time limit for requests that a peer can answer at once.
+REQUEST_SECONDS = 2.0
+#: The usual time limit for one attempt to connect.
+CONNECT_SECONDS = 2.0
+
+
+class PeerUnreachable(Fatal):
+    """Raised when a peer did not answer, or when its answer is invalid. The text is one sentence with the address of the peer."""
+
+    def __init__(self, sentence: str) -> None:
+        super().__init__(ExitCode.ABSENT, sentence)
+
+
+class NotAdmitted(PeerUnreachable):
+    """Raised when a peer and this process do not accept each other's certificates, usually because they have different secrets."""
+
+
+async def connect(
+    address: str, keyrings: Iterable[Keyring], timeout: float, *, connect_seconds: float | None = None
+) -> tuple[PeerClient, wire.StatusReply]:
+    """Return (a client for the peer at an address, its status). The secrets are tried in order, each for `timeout` seconds.
+
+    connect_seconds: how much of this time the connection may need; by default all of it."""
+    refusal = PeerUnreachable(f"there is no secret for the peer at {address}")
+    for keyring in keyrings:
+        client = PeerClient(address, keyring.credentials(), connect_seconds or timeout)
+        try:
+            return client, await client.status(timeout)
+        except BaseException as error:
+            await client.close()
+            if not isinstance(error, NotAdmitted):
+                raise
+            refusal = error
+    raise refusal
+
+
+class PeerClient:
+    """Sends requests to one peer, all on the same event loop. It connects with the first one. All requests raise PeerUnreachable.
+
+    connect_seconds: how long an attempt to connect may take, at least CONNECT_SECONDS. Then a request fails, even if it has time left."""
+
+    def __init__(self, address: str, credentials: Credentials, connect_seconds: float = 0.0) -> None:
+        self.credentials = credentials
+        self._address = address
+        self._connect_seconds = max(connect_seconds, CONNECT_SECONDS)
+        self._channel: grpc.aio.Channel | None = None
+
+    async def status(self, timeout: float = REQUEST_SECONDS) -> wire.StatusReply:
+        return await self._call("Status", wire.StatusRequest(), wire.StatusReply, timeout)
+
+    async def invitation(self, timeout: float = REQUEST_SECONDS) -> wire.Invitation:
+        return await self._call("Invite", wire.InviteRequest(), wire.Invitation, timeout)
+
+    async def introduce(self, identity: Identity, member: Member) -> list[Member]:
+        """Send the record of this peer. Return all records that the remote peer has, its own first."""
+        request = wire.IntroduceRequest(run=identity.run, member=to_wire([member]).members[0])
+        reply = await self._call("Introduce", request, wire.IntroduceReply, REQUEST_SECONDS)
+        return valid_members(reply.members, identity.num_peers)
+
+    async def snapshot(self, out: Tensor, timeout: float = 30.0) -> int:
+        """Copy the model of the peer into `out` [d], and return its number of finished rounds. A failure may overwrite a part of `out`."""
+        # This import loads torch. That takes too long for commands that only request the status, so it is not at the top of the file.
+        from grapevine.transport.exchange import byte_view
+
+        request = wire.SnapshotRequest(tag=secrets.randbits(64))
+        key = await self._read_snapshot(request, lambda total: Assembly(byte_view(out)), timeout)
+        return key.round
+
+    async def complete_snapshot(self, most: int, timeout: float = 30.0) -> bytearray:
+        """Return the training state as a packed `Snapshot` of at most `most` bytes. timeout: how long to wait while no data arrives."""
+        content = bytearray()
+
+        def allocate(total: int) -> Assembly:
+            nonlocal content
+            if total > most:
+                sizes = f"{total:,} bytes, but at most {most:,} are expected"
+                raise PeerUnreachable(f"the peer at {self._address} has a state of {sizes}")
+            content = bytearray(total)
+            return Assembly(memoryview(content), DType.BYTES)
+
+        request = wire.SnapshotRequest(tag=secrets.randbits(64), complete=True)
+        await self._read_snapshot(request, allocate, None, frame_timeout=timeout)
+        return content
+
+    async def close(self) -> None:
+        channel, self._channel = self._channel, None
+        if channel is not None:
+            await channel.close()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    async def _call(self, method: str, request: Message, reply: type[Reply], timeout: float) -> Reply:
+        call: grpc.aio.UnaryUnaryMultiCallable[Message, Reply] = self._open_channel().unary_unary(
+            f"/{PACKAGE_SERVICE}/{method}", type(request).SerializeToString, reply.FromString
+        )
+        try:
+            answer: Reply = await call(request, timeout=timeout)
+        except grpc.aio.AioRpcError as error:
+            raise self._explain(error, timeout) from error
+        return answer
+
+    async def _read_snapshot(
+        self,
+        request: wire.SnapshotRequest,
+        allocate: Callable[[int], Assembly],
+        timeout: float | None,
+        frame_timeout: float | None = None,
+    ) -> ExchangeKey:
+        """Receive a snapshot, and return the key of its frames, which contains the round.
+
+        allocate: returns a buffer for a number of bytes. timeout, frame_timeout: seconds for the whole snapshot and for each frame, or
+        None."""
+        method: grpc.aio.UnaryStreamMultiCallable[wire.SnapshotRequest, bytes] = self._open_channel().unary_stream(
+            f"/{PACKAGE_SERVICE}/Snapshot", wire.SnapshotRequest.SerializeToString
+        )
+        call = method(request, timeout=timeout)
+        content: Assembly | None = None
+        try:
+            while True:
+                async with asyncio.timeout(frame_timeout):
+                    message = await call.read()
+                if not isinstance(message, bytes):  # the end of the stream
+                    raise PeerUnreachable(f"the peer at {self._address} sent an incomplete snapshot")
+                frame = decode(message, request.tag)
+                if isinstance(frame, Malformed):
+                    raise PeerUnreachable(f"the peer at {self._address} sent an invalid snapshot: {frame.reason}")
+                content = content or allocate(frame.total)
+                if (refusal := content.add(frame)) is not None:
+                    raise PeerUnreachable(f"the peer at {self._address} sent an invalid snapshot: {refusal}")
+                if content.is_complete:
+                    return frame.key
+        except TimeoutError:
+            raise PeerUnreachable(f"the peer at {self._address} has sent nothing for {frame_timeout:g} s") from None
+        except grpc.aio.AioRpcError as error:
+            raise self._explain(error, timeout or 0.0) from error
+        finally:
+            call.cancel()
+
+    def _open_channel(self) -> grpc.aio.Channel:
+        if self._channel is None:
+            self._channel = open_channel(self._address, self.credentials, timeout=self._connect_seconds)
+        return self._channel
+
+    def _explain(self, error: grpc.aio.AioRpcError, timeout: float) -> PeerUnreachable:
+        code, address = error.code(), self._address
+        if code is grpc.StatusCode.DEADLINE_EXCEEDED:
+            return PeerUnreachable(f"the peer at {address} did not answer within {timeout:g} s")
+        if code is grpc.StatusCode.UNIMPLEMENTED:
+            return PeerUnreachable(f"the server at {address} is not a Grapevine peer")
+        if (refusal := refusal_of(address, error.details() or "")) is not None:
+            return NotAdmitted(refusal.sentence)
+        if code is grpc.StatusCode.UNAVAILABLE:
+            return PeerUnreachable(f"no peer answers at {address}")
+        return PeerUnreachable(f"the peer at {address} refused the request: {error.details()}")

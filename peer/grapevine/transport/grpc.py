@@ -1,0 +1,345 @@
+"""`GrpcTransport`: connects peers over gRPC. Its server also answers requests for the status and the training state of a peer.
+
+Each pair of peers has one gRPC channel with two streams that stay open: `Control` transfers control messages as protobuf, and `Exchange`
+transfers vectors as binary frames. The connecting peer first performs the handshake on `Control`. Then it opens `Exchange` and presents the
+session token that it received in the handshake. From the token, the accepting peer determines the link to which the stream belongs. Between
+peers on one machine, a local connection (local.py) replaces the `Exchange` stream.
+
+gRPC passes the messages of both streams on as bytes, without parsing them. So the link can refuse a single invalid message. If gRPC parsed
+the messages, an invalid one would end the stream.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import secrets
+import struct
+import sys
+from collections.abc import AsyncIterator, Sequence
+from typing import Any, Final, NoReturn, Protocol, TypeAlias
+
+import grpc
+import grpc.aio
+from google.protobuf.message import Message
+from torch import Tensor
+
+from grapevine.members.digest import NO_DIGEST
+from grapevine.members.records import Member
+from grapevine.security.certificates import Credentials, peer_name
+from grapevine.transport.base import Listener, Transport
+from grapevine.transport.client import PACKAGE_SERVICE, PeerClient
+from grapevine.transport.codec import DType, ExchangeKey, encode_frames
+from grapevine.transport.exchange import byte_view
+from grapevine.transport.grpc_channel import listen_error, open_channel, refusal_of, server_credentials, server_options
+from grapevine.transport.handshake import Handshake, Identity
+from grapevine.transport.local import LocalConnection, LocalSocket, connect_local
+from grapevine.transport.message_stream import Bytes, SlowNetwork, StreamClosed
+from grapevine.transport.records import to_wire, valid_members
+from grapevine.wire import gossip_pb2 as wire
+
+CONTROL: Final = f"/{PACKAGE_SERVICE}/Control"
+EXCHANGE: Final = f"/{PACKAGE_SERVICE}/Exchange"
+STATUS: Final = f"/{PACKAGE_SERVICE}/Status"
+SESSION_KEY: Final = "grapevine-session-bin"
+MAX_SNAPSHOTS: Final = 2
+"""To how many clients a peer sends its model at the same time, and to how many its complete state. Each one needs a copy in memory."""
+
+SPARE_CALLS: Final = 1024
+"""How many requests and handshakes the server accepts at the same time, in addition to the calls of the links."""
+
+SNAPSHOT_WRITE_SECONDS: Final = 60.0
+"""The time limit for sending one frame of a snapshot, after which the call ends. A frame has up to 2 MiB, and connections can be slow."""
+
+Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
+
+Call: TypeAlias = grpc.aio.StreamStreamCall[bytes, bytes]
+
+ExpectedStreams: TypeAlias = dict[int, "asyncio.Future[GrpcStream | LocalConnection]"]
+"""The streams for vectors that remote peers will open after their handshakes, by session token."""
+
+_TOKEN = struct.Struct("<Q")
+
+
+def _is_error(record: logging.LogRecord) -> bool:
+    """gRPC logs a traceback if a client disappears while the server ends its call. Peers may leave at any time."""
+    return not (record.exc_info and type(record.exc_info[1]).__name__ == "ExecuteBatchError")
+
+
+logging.getLogger("grpc._cython.cygrpc").addFilter(_is_error)
+
+
+class PeerService(Protocol):
+    """Answers the requests that other processes send to a peer, on the event loop. The daemon implements it."""
+
+    def status(self) -> wire.StatusReply: ...
+
+    async def snapshot(self) -> tuple[int, Tensor]:
+        """Return the number of finished rounds, and a copy [d] of the model after them, float32."""
+
+    def introduce(self, member: Member) -> Sequence[Member]:
+        """Store the record of another peer, to which there may be no link yet. Return all records, that of this peer first."""
+
+    def invitation(self) -> wire.Invitation: ...
+
+    async def complete_snapshot(self) -> Tensor | None:
+        """Return the training state as a packed `Snapshot` [n bytes] that never changes, or None. This may wait for the end of a round."""
+
+
+class GrpcTransport(Transport):
+    """listen: the "host:port" at which other peers can connect to this one. Port 0 selects a free port."""
+
+    def __init__(
+        self,
+        identity: Identity,
+        listen: str,
+        *,
+        service: PeerService,
+        credentials: Credentials,
+        timeout: float = 2.0,
+        network: SlowNetwork | None = None,
+    ) -> None:
+        super().__init__(identity, timeout=timeout, network=network)
+        self._timeout = timeout
+        self._listen = listen
+        self._service = service
+        self._credentials = credentials
+        self._server: grpc.aio.Server | None = None
+        self._tls_refused: set[int] = set()  # peers whose TLS error has been reported already
+        self._expected_streams: ExpectedStreams = {}
+        self._local_socket = LocalSocket(self._expected_streams)
+        self._snapshots = asyncio.Semaphore(MAX_SNAPSHOTS)
+        self._complete_snapshots = asyncio.Semaphore(MAX_SNAPSHOTS)  # has its own limit, as each waits for a round
+
+    async def start(self, listener: Listener) -> str:
+        self._listener = listener
+        server = grpc.aio.server(
+            options=server_options(self._timeout), maximum_concurrent_rpcs=2 * self.identity.num_peers + SPARE_CALLS
+        )
+        server.add_generic_rpc_handlers((self._methods(),))
+        try:
+            port = server.add_secure_port(self._listen, server_credentials(self._credentials))
+        except RuntimeError:
+            raise listen_error(self._listen) from None
+        await server.start()
+        self._server = server
+        if self._slow_network is None and sys.platform == "linux":
+            await self._local_socket.start()
+        return f"{self._listen.rpartition(':')[0]}:{port}"
+
+    def donor(self, address: str) -> PeerClient:
+        return PeerClient(address, self._credentials)
+
+    async def stop(self) -> None:
+        await super().stop()
+        self._local_socket.close()
+        if self._server is not None:
+            await self._server.stop(0.2)
+            self._server = None
+
+    @property
+    def _handshake_seconds(self) -> float:
+        """The time limit until both peers have accepted a new link. This needs at least eight round trips."""
+        return 3 * self._timeout
+
+    # connecting
+
+    async def _connect_once(self, peer: int, address: str) -> bool:
+        async with contextlib.AsyncExitStack() as cleanup:
+            channel = open_channel(address, self._credentials, peer_name(peer), self._timeout)
+            cleanup.push_async_callback(channel.close)
+            try:
+                async with asyncio.timeout(self._handshake_seconds):
+                    await self._wait_until_connected(channel, peer, address)
+                    control = GrpcStream(channel.stream_stream(CONTROL)(wait_for_ready=True))
+                    cleanup.callback(control.close)
+                    session = await self._handshake(control, peer, secrets.randbits(64))
+                    if session is None:
+                        return False
+                    frames = await self._open_frames(channel, session)
+                    cleanup.callback(frames.close)
+                await self._run_streams(session, control, frames)
+            except (StreamClosed, TimeoutError):
+                return False
+        return True
+
+    async def _open_frames(self, channel: grpc.aio.Channel, session: Handshake) -> GrpcStream | LocalConnection:
+        """Open the connection for vectors: a local one if that is possible. Raises `StreamClosed` if the remote peer refuses it."""
+        is_local = session.socket_name and self._local_socket.name
+        if is_local and (local := await connect_local(session.socket_name, session.tag_out)) is not None:
+            return local
+        call: Call = channel.stream_stream(EXCHANGE)(metadata=((SESSION_KEY, _TOKEN.pack(session.tag_out)),))
+        await call.initial_metadata()
+        if call.done():
+            raise StreamClosed("the remote peer refused the stream")
+        return GrpcStream(call)
+
+    async def _run_streams(self, session: Handshake, control: GrpcStream, frames: GrpcStream | LocalConnection) -> None:
+        if isinstance(frames, LocalConnection):
+            await self._run_link(session, control, frames.frames, "local", local_control=frames)
+        else:
+            await self._run_link(session, control, frames, "grpc", frames.over)
+
+    async def _wait_until_connected(self, channel: grpc.aio.Channel, peer: int, address: str) -> None:
+        """Wait until the channel is connected. Meanwhile, report TLS errors, for instance because the remote peer has another secret."""
+        while (state := channel.get_state(try_to_connect=True)) is not grpc.ChannelConnectivity.READY:
+            if state is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
+                await self._report_tls_error(channel, peer, address)
+            await channel.wait_for_state_change(state)
+        self._tls_refused.discard(peer)
+
+    async def _report_tls_error(self, channel: grpc.aio.Channel, peer: int, address: str) -> None:
+        """Notify the listener why TLS fails on a channel. gRPC reports the reason only as the error of a call, so make one."""
+        try:
+            status: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(STATUS)
+            await status(b"", timeout=self._handshake_seconds)
+        except grpc.aio.AioRpcError as error:
+            refusal = refusal_of(address, error.details() or "")
+            if refusal is not None and peer not in self._tls_refused:
+                self._tls_refused.add(peer)
+                self._listener.on_refused(peer, refusal.field, refusal.sentence)
+
+    # accepting
+
+    def _methods(self) -> grpc.GenericRpcHandler:
+        def unary(answer: Any, request: type[Message], reply: type[Message]) -> grpc.RpcMethodHandler[Any, Any]:
+            return grpc.unary_unary_rpc_method_handler(answer, request.FromString, reply.SerializeToString)
+
+        methods: dict[str, grpc.RpcMethodHandler[Any, Any]] = {
+            "Control": grpc.stream_stream_rpc_method_handler(self._control),
+            "Exchange": grpc.stream_stream_rpc_method_handler(self._exchange),
+            "Status": unary(self._status, wire.StatusRequest, wire.StatusReply),
+            "Introduce": unary(self._introduce, wire.IntroduceRequest, wire.IntroduceReply),
+            "Invite": unary(self._invite, wire.InviteRequest, wire.Invitation),
+            "Snapshot": grpc.unary_stream_rpc_method_handler(self._snapshot, wire.SnapshotRequest.FromString),
+        }
+        return grpc.method_handlers_generic_handler(PACKAGE_SERVICE, methods)
+
+    async def _control(self, _requests: AsyncIterator[bytes], context: Context) -> None:
+        """Handle a connection that a remote peer has opened: perform the handshake, and run the link until it ends."""
+        control, token = GrpcStream(context), secrets.randbits(64)
+        # Add this entry before the handshake, because the remote peer can open its `Exchange` stream before this peer has read its verdict.
+        frame_stream = self._expected_streams[token] = asyncio.get_running_loop().create_future()
+        try:
+            async with asyncio.timeout(self._handshake_seconds):
+                name, names = self._local_socket.name, _certificate_names(context)
+                session = await self._handshake(control, None, token, socket_name=name, certificate_names=names)
+                if session is None:
+                    return
+                frames = await frame_stream
+            await self._run_streams(session, control, frames)
+        except StreamClosed:
+            return
+        except TimeoutError:
+            self._listener.on_dropped(None, "silent")
+            why = f"the handshake was not complete after {self._handshake_seconds:g} s"
+            await end(context, grpc.StatusCode.DEADLINE_EXCEEDED, why)
+        finally:
+            self._expected_streams.pop(token, None)
+            if not frame_stream.cancel() and not frame_stream.cancelled():
+                frame_stream.result().close()
+
+    async def _exchange(self, _requests: AsyncIterator[bytes], context: Context) -> None:
+        token = dict(context.invocation_metadata() or ()).get(SESSION_KEY)
+        expected = None
+        if isinstance(token, bytes) and len(token) == _TOKEN.size:
+            expected = self._expected_streams.pop(_TOKEN.unpack(token)[0], None)
+        if expected is None or expected.done():
+            self._listener.on_dropped(None, "token")
+            await end(context, grpc.StatusCode.PERMISSION_DENIED, "there is no link with this session token")
+        await context.send_initial_metadata(())
+        frames = GrpcStream(context)
+        expected.set_result(frames)
+        await frames.over
+
+    async def _status(self, _request: wire.StatusRequest, _context: Context) -> wire.StatusReply:
+        return self._service.status()
+
+    async def _invite(self, _request: wire.InviteRequest, _context: Context) -> wire.Invitation:
+        return self._service.invitation()
+
+    async def _introduce(self, request: wire.IntroduceRequest, context: Context) -> wire.IntroduceReply:
+        members = valid_members([request.member], self.identity.num_peers)
+        if request.run != self.identity.run or not members:
+            await end(context, grpc.StatusCode.FAILED_PRECONDITION, f"this peer belongs to run {self.identity.run!r}")
+        if peer_name(members[0].slot) not in _certificate_names(context):
+            await end(context, grpc.StatusCode.PERMISSION_DENIED, "the certificate names another peer")
+        answer = self._service.introduce(members[0])
+        return wire.IntroduceReply(members=to_wire(member._replace(digest=NO_DIGEST) for member in answer).members)
+
+    async def _snapshot(self, request: wire.SnapshotRequest, context: Context) -> None:
+        slots = self._complete_snapshots if request.complete else self._snapshots
+        if slots.locked():
+            why = "it already sends too many snapshots; try again later"
+            await end(context, grpc.StatusCode.RESOURCE_EXHAUSTED, why)
+        try:
+            async with slots:
+                if request.complete:
+                    state = await self._service.complete_snapshot()
+                    if state is None:
+                        await end(context, grpc.StatusCode.FAILED_PRECONDITION, "it has no state to copy at present")
+                    round_, vector, dtype = 0, state, DType.BYTES
+                else:
+                    round_, vector = await self._service.snapshot()
+                    dtype = DType.FLOAT32
+                for message in encode_frames(ExchangeKey(round_, 0), request.tag, byte_view(vector), dtype):
+                    async with asyncio.timeout(SNAPSHOT_WRITE_SECONDS):
+                        await context.write(message)
+        except TimeoutError:
+            await end(context, grpc.StatusCode.DEADLINE_EXCEEDED, "the client did not read the snapshot in time")
+
+
+def _certificate_names(context: Context) -> frozenset[str]:
+    """Return the names in the TLS certificate of the client. One of them contains the id of the peer."""
+    return frozenset(name.decode() for name in context.auth_context().get("x509_subject_alternative_name", ()))
+
+
+class GrpcStream:
+    """One end of a gRPC stream: a call of this peer, or the context of a call that it serves.
+
+    over: is done after `close`. gRPC ends a stream when the method that serves it returns, so that method waits for this future."""
+
+    def __init__(self, call: Call | Context) -> None:
+        self._call = call
+        self.over: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+    async def read(self) -> bytes:
+        try:
+            message = await self._call.read()
+        except (grpc.RpcError, grpc.aio.BaseError) as error:
+            raise _closed_by(error) from error
+        if not isinstance(message, bytes):
+            raise StreamClosed("the remote peer closed the stream")
+        return message
+
+    async def wait_for_room(self, num_bytes: int) -> None:
+        """Return at once, because `write` copies the message before it waits."""
+
+    async def write(self, *parts: Bytes) -> None:
+        try:
+            await self._call.write(b"".join(parts))
+        except (grpc.RpcError, grpc.aio.BaseError, asyncio.InvalidStateError) as error:
+            raise _closed_by(error) from error
+
+    def close(self) -> None:
+        if isinstance(self._call, grpc.aio.StreamStreamCall):
+            self._call.cancel()
+        elif not self.over.done():
+            self.over.set_result(None)
+
+
+def _closed_by(error: BaseException) -> StreamClosed:
+    if not isinstance(error, grpc.aio.AioRpcError):
+        return StreamClosed("the gRPC stream failed")
+    # gRPC reports a message that is too large only to the peer that opened the stream.
+    is_oversized = "CLIENT: Received message larger than max" in (error.details() or "")
+    return StreamClosed(f"the gRPC stream failed: {error.code().name.lower()}", "oversized" if is_oversized else "")
+
+
+async def end(context: Context, code: grpc.StatusCode, why: str) -> NoReturn:
+    """End a call with an error and an explanation for the client. The method that serves the call must not catch the AbortError."""
+    try:
+        await context.abort(code, why)
+    except grpc.aio.InternalError as error:
+        raise asyncio.CancelledError from error  # the client has already closed the connection

@@ -1,0 +1,135 @@
+"""Opens gRPC channels with suitable options and TLS credentials, and explains the errors of gRPC in readable sentences.
+
+This module must not import torch, because commands such as `grapevine status` use it and must start quickly."""
+
+from __future__ import annotations
+
+import errno
+import socket
+from typing import Final
+
+import grpc
+import grpc.aio
+
+from grapevine.security.certificates import ANY_MEMBER, Credentials
+from grapevine.transport.codec import FRAME_BYTES, MAX_MESSAGE_BYTES
+from grapevine.transport.handshake import Refusal
+
+FIRST_BACKOFF_SECONDS: Final = 0.05
+"""The pause after the first failed attempt to connect to a peer. It doubles with each further failure."""
+
+LAST_BACKOFF_SECONDS: Final = 1.0
+"""The longest pause between two attempts to connect to a peer."""
+
+MAX_RECEIVED_BYTES: Final = 4 * FRAME_BYTES
+"""The maximum size of a message that gRPC accepts. A larger message ends the stream, and the accepting peer gets no reason. So this limit
+is higher than the one for valid messages. Then the link can count and refuse most messages that are too large, and the stream continues."""
+
+WINDOW_BYTES: Final = 8 * 1024 * 1024
+"""How much data of a stream gRPC receives before the link reads it. gRPC could adapt this size to the connection, but then each channel
+would permanently use tens of MiB. The fixed size limits a link with a round-trip time of 100 ms to 80 MB/s."""
+
+HTTP2_FRAME_BYTES: Final = 256 * 1024
+"""The size of the HTTP/2 frames into which gRPC splits a message. In measurements, this size needed 7 % less processor time per vector than
+the default of 16 KiB, and 4 MiB needed 11 % less. But a control message may have to wait for a whole HTTP/2 frame. With this size, that
+takes 0.1 s at 20 Mbit/s."""
+
+HANDSHAKE_SECONDS: Final = 5.0
+"""The server disconnects a client that has not completed the TLS handshake within this time."""
+
+MAX_CONNECTIONS: Final = 4096
+"""The maximum number of connections that a peer accepts at the same time, including those in the TLS handshake."""
+
+
+KEEPALIVE_SECONDS: Final = 2.0
+"""If no data arrives for this time, gRPC sends a ping. With its defaults, it would detect a lost connection only after minutes."""
+
+
+def channel_options(timeout: float) -> list[tuple[str, int]]:
+    """Return the gRPC options that both ends of a connection need. timeout: see `open_channel`."""
+    silence = KEEPALIVE_SECONDS + timeout / 2
+    return [
+        # While another ping of gRPC is unanswered, gRPC sends no keepalive ping. This option limits that time. With the default of 60 s,
+        # gRPC would detect a lost connection too late.
+        ("grpc.http2.ping_timeout_ms", int(silence * 1000)),
+        ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
+        ("grpc.max_receive_message_length", MAX_RECEIVED_BYTES),
+        ("grpc.keepalive_time_ms", int(KEEPALIVE_SECONDS * 1000)),
+        ("grpc.keepalive_timeout_ms", int(timeout / 2 * 1000)),
+        ("grpc.keepalive_permit_without_calls", 1),
+        ("grpc.http2.max_pings_without_data", 0),
+        ("grpc.enable_retries", 0),
+        ("grpc.http2.bdp_probe", 0),
+        ("grpc.http2.lookahead_bytes", WINDOW_BYTES),
+        ("grpc.http2.max_frame_size", HTTP2_FRAME_BYTES),
+        # Without this limit, the buffer grows to the size of the largest read and stays that large.
+        ("grpc.experimental.tcp_max_read_buffer_size", FRAME_BYTES),
+    ]
+
+
+def server_options(timeout: float) -> list[tuple[str, int]]:
+    """Return the gRPC options of the peer that accepts connections."""
+    return [
+        *channel_options(timeout),
+        ("grpc.http2.min_recv_ping_interval_without_data_ms", int(KEEPALIVE_SECONDS * 250)),
+        ("grpc.http2.max_ping_strikes", 0),
+        ("grpc.so_reuseport", 0),
+        ("grpc.server_handshake_timeout_ms", int(HANDSHAKE_SECONDS * 1000)),
+        ("grpc.max_allowed_incoming_connections", MAX_CONNECTIONS),
+    ]
+
+
+def open_channel(
+    address: str, credentials: Credentials, name: str = ANY_MEMBER, timeout: float = 2.0
+) -> grpc.aio.Channel:
+    """Return a channel to the peer at an address. name: a name that the certificate of that peer must contain.
+
+    timeout: seconds for one attempt to connect, which needs at least three round trips. The peer has half of this time to answer a ping."""
+    tls = grpc.ssl_channel_credentials(credentials.authorities, credentials.key, credentials.certificate)
+    options = [
+        # By default, gRPC would pause up to 120 s between two attempts.
+        ("grpc.initial_reconnect_backoff_ms", int(FIRST_BACKOFF_SECONDS * 1000)),
+        ("grpc.min_reconnect_backoff_ms", int(timeout * 1000)),
+        ("grpc.max_reconnect_backoff_ms", int(LAST_BACKOFF_SECONDS * 1000)),
+        ("grpc.use_local_subchannel_pool", 1),
+        # Peers connect directly. An HTTP proxy, as in the variable https_proxy, is for web pages, and can't reach them.
+        ("grpc.enable_http_proxy", 0),
+        ("grpc.ssl_target_name_override", name),
+    ]
+    return grpc.aio.secure_channel(address, tls, options=[*channel_options(timeout), *options])
+
+
+def server_credentials(credentials: Credentials) -> grpc.ServerCredentials:
+    """Return TLS credentials with which a gRPC server accepts only clients of its own cluster."""
+    pair = (credentials.key, credentials.certificate)
+    return grpc.ssl_server_credentials([pair], credentials.authorities, require_client_auth=True)
+
+
+def listen_error(address: str) -> OSError:
+    """Return why gRPC can't listen on `address`. gRPC does not report it, so this function tries to bind a normal socket."""
+    host, _, port = address.rpartition(":")
+    try:
+        family, kind, _, _, target = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)[0]
+        with socket.socket(family, kind) as probe:
+            probe.bind(target)
+    except socket.gaierror:
+        return OSError(errno.EADDRNOTAVAIL, f"there is no host {host}")
+    except OSError as error:
+        if error.errno == errno.EADDRNOTAVAIL:
+            cure = "if a router or a container passes connections on to it, add --listen 0.0.0.0:PORT"
+            return OSError(error.errno, f"this machine does not have the address {host}; {cure}")
+        if error.errno != errno.EADDRINUSE:
+            return OSError(error.errno, f"{address}: {error.strerror}")
+    return OSError(errno.EADDRINUSE, f"another process uses {address}")
+
+
+def refusal_of(address: str, details: str) -> Refusal | None:
+    """Return why a TLS connection failed, from the text of the gRPC error. Return None if TLS was not the reason."""
+    if "Hostname Verification" in details:
+        return Refusal("peer", f"the peer at {address} is not the expected one")
+    if "CERTIFICATE_VERIFY_FAILED" in details:
+        advice = "use that of its cluster (--secret-file FILE)"
+        return Refusal("secret", f"the peer at {address} has another secret; {advice}")
+    if "WRONG_VERSION_NUMBER" in details:
+        return Refusal("secret", f"the server at {address} is not a Grapevine peer")
+    return None

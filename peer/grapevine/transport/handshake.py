@@ -1,0 +1,154 @@
+"""The handshake of a new link: two peers check that they belong to the same run and train the same model with the same settings.
+
+Each peer sends a `Hello`, and answers that of the remote peer with a `Verdict`. The link is up if both verdicts are empty.
+
+Both peers run the same check on the same two messages. But only one of them can detect some problems, for instance a second process with
+the same id. The other one then reports the reason in the verdict. So neither closes the connection before the other one has read it."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Mapping
+from dataclasses import asdict, dataclass, field
+from typing import Final
+
+from google.protobuf.message import DecodeError
+
+from grapevine.security.certificates import peer_name
+from grapevine.transport.message_stream import Bytes
+from grapevine.wire import gossip_pb2 as wire
+
+PROTOCOL: Final = 13
+"""The version of the protocol between peers. Two peers can connect only if they have the same version."""
+
+MAX_CONTROL_BYTES: Final = 64 * 1024
+"""The maximum size of a control message. Peers refuse larger ones."""
+
+_QUOTED: Final = 64  # how many characters of a text from the remote peer an error message contains
+
+
+@dataclass(frozen=True, slots=True)
+class Identity:
+    """Identifies a process of a peer. Two peers can have a link only if all fields except `peer` and `process` are equal.
+
+    fingerprint: a hash of the names, shapes and dtypes in the model. settings: the options that must be equal on all peers, as text.
+    process: a number that differs between two processes of one peer."""
+
+    run: str
+    peer: int
+    num_peers: int
+    fingerprint: str
+    settings: Mapping[str, str]
+    process: int = field(default_factory=lambda: time.time_ns(), compare=False)
+
+
+@dataclass(frozen=True, slots=True)
+class Handshake:
+    """The result of a successful handshake with process `process` of `peer`.
+
+    tag_out, tag_in: the random numbers in each sent and each received frame, so that the peers refuse data of other links.
+    socket_name: the Unix socket for a faster connection on the same machine, or "". grace_seconds: see `Transport`.
+    is_from_lower: whether the peer with the lower id has opened the connection."""
+
+    peer: int
+    num_peers: int
+    tag_out: int
+    tag_in: int
+    process: int
+    grace_seconds: float
+    socket_name: str
+    is_from_lower: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Refusal:
+    """Why two peers can not connect. sentence: the explanation for the user.
+
+    field: the setting that differs, or another reason: run, protocol, num_peers, fingerprint, peer, certificate, secret, hello, duplicate,
+    data, or the name of an option."""
+
+    field: str
+    sentence: str
+
+
+def check_protocol(hello: wire.Hello) -> Refusal | None:
+    """Return None if the remote peer uses the same version of the protocol. Otherwise return the reason to refuse the connection."""
+    if hello.protocol == PROTOCOL:
+        return None
+    versions = f"uses protocol version {hello.protocol}, but this peer uses version {PROTOCOL}"
+    return Refusal("protocol", f"peer {hello.peer} {versions}")
+
+
+def check_hello(
+    local: Identity,
+    remote: Identity,
+    expected_peer: int | None = None,
+    certificate_names: Collection[str] | None = None,
+) -> Refusal | None:
+    """Return None if both peers can train together. Otherwise return the first difference between them.
+
+    expected_peer: the peer to which this peer wanted to connect. None if the remote peer has opened the connection.
+    certificate_names: the names in the TLS certificate of the remote peer, which must contain its id. None: they need no check."""
+    name = f"peer {remote.peer}"
+    if remote.run != local.run:
+        return Refusal("run", f"{name} belongs to run {_quote(remote.run)}, but this peer to run {_quote(local.run)}")
+    if remote.num_peers != local.num_peers:
+        sizes = f"expects {remote.num_peers} peers in the cluster, but this peer expects {local.num_peers}"
+        return Refusal("num_peers", f"{name} {sizes}")
+    if not 0 <= remote.peer < local.num_peers:
+        return Refusal("peer", f"{name} can not exist in a cluster of {local.num_peers} peers")
+    if remote.peer == local.peer:
+        return Refusal("peer", f"{name} has the same id as this peer")
+    if certificate_names is not None and peer_name(remote.peer) not in certificate_names:
+        return Refusal("certificate", f"{name} has a certificate for {_quote(', '.join(sorted(certificate_names)))}")
+    if expected_peer is not None and remote.peer != expected_peer:
+        return Refusal("peer", f"{name} answers at the address of peer {expected_peer}")
+    if remote.fingerprint != local.fingerprint:
+        fingerprints = f"{_quote(remote.fingerprint)} instead of {_quote(local.fingerprint)}"
+        return Refusal("fingerprint", f"{name} trains another model: it has the fingerprint {fingerprints}")
+    for key in sorted(local.settings.keys() | remote.settings.keys()):
+        values = remote.settings.get(key), local.settings.get(key)
+        if values[0] != values[1]:
+            option = "--" + _quote(key).lstrip("-")
+            has = [f"has no {option}" if value is None else f"has {option} {_quote(value)}" for value in values]
+            return Refusal(key, f"peer {remote.peer} {has[0]}, but this peer {has[1]}")
+    return None
+
+
+def _quote(text: str) -> str:
+    """Return a text from another peer in a form that is safe in a log line: shortened, and with "?" in place of unprintable characters."""
+    return _printable(text if len(text) <= _QUOTED else text[:_QUOTED] + "…") or "''"
+
+
+def _printable(text: str) -> str:
+    return "".join(c if c.isprintable() else "?" for c in text)
+
+
+def refusal_in_verdict(peer: int, message: Bytes) -> Refusal | None:
+    """Return why the remote peer refuses the connection, or None if it accepts it. message: the answer of that peer."""
+    answer = parse_control(message)
+    if answer is None or answer.WhichOneof("body") != "verdict":
+        return Refusal("hello", f"peer {peer} sent no verdict")
+    if answer.verdict.field:
+        sentence = _printable(answer.verdict.sentence[:500])
+        return Refusal(_quote(answer.verdict.field), f"peer {peer} refused the connection: {sentence}")
+    return None
+
+
+def encode_hello(identity: Identity, tag_in: int) -> bytes:
+    hello = wire.Hello(protocol=PROTOCOL, session=tag_in, **asdict(identity))
+    return wire.ControlMessage(hello=hello).SerializeToString()
+
+
+def identity_in(hello: wire.Hello) -> Identity:
+    return Identity(hello.run, hello.peer, hello.num_peers, hello.fingerprint, dict(hello.settings), hello.process)
+
+
+def parse_control(message: Bytes) -> wire.ControlMessage | None:
+    """Decode a control message. Return None if the bytes are invalid or more than MAX_CONTROL_BYTES."""
+    if len(message) > MAX_CONTROL_BYTES:
+        return None
+    try:
+        return wire.ControlMessage.FromString(bytes(message))
+    except DecodeError:
+        return None

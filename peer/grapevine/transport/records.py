@@ -1,0 +1,84 @@
+"""Converts the records of peers (grapevine/members/records.py) to protobuf messages and back."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from grapevine.members.digest import NUMBERS, Digest
+from grapevine.members.records import MAX_IN_MESSAGE, Checkpoint, Member, Proposal, State, invalid_member_field
+from grapevine.wire import gossip_pb2 as wire
+
+#: The fields that have the same name and type in `Member` and in its protobuf message.
+_COMMON = ("slot", "incarnation", "version", "process", "address", "round", "start_clock", "age_seconds")
+_REASONS = tuple(wire.ClosedRounds.DESCRIPTOR.fields_by_name)
+_STATES = {int(state): state for state in State}
+
+
+def to_wire(members: Iterable[Member]) -> wire.Members:
+    return wire.Members(members=map(_encode, members))
+
+
+def from_wire(message: wire.Members, num_peers: int) -> list[Member]:
+    """Return the valid records in a received message. Return none if it has more than MAX_IN_MESSAGE."""
+    return valid_members(message.members, num_peers) if len(message.members) <= MAX_IN_MESSAGE else []
+
+
+def valid_members(members: Iterable[wire.Member], num_peers: int) -> list[Member]:
+    decoded = (_decode(member) for member in members if member.state in _STATES)
+    return [member for member in decoded if invalid_member_field(member, num_peers) is None]
+
+
+def _encode(member: Member) -> wire.Member:
+    return wire.Member(
+        **{name: getattr(member, name) for name in _COMMON},
+        state=wire.State.ValueType(member.state),
+        broken_links=member.broken_links,
+        checkpoints=[wire.Checkpoint(round=round, samples_clock=clock) for round, clock in member.checkpoints],
+        proposal=wire.Proposal(**member.proposal._asdict()),
+        digest=_encode_digest(member.digest),
+    )
+
+
+def _encode_digest(digest: Digest) -> wire.Digest:
+    known = {reason: count for reason, count in digest.closed_rounds.items() if reason in _REASONS}
+    return wire.Digest(
+        **{name: getattr(digest, name) for name in NUMBERS},
+        closed_rounds=wire.ClosedRounds(**known),
+        waited_for=_shares(digest.waited_for),
+        closed_by=_shares(digest.closed_by),
+        waits_for=digest.waits_for,
+        further=digest.further,
+    )
+
+
+def _decode(member: wire.Member) -> Member:
+    return Member(
+        **{name: getattr(member, name) for name in _COMMON},
+        state=_STATES[member.state],
+        broken_links=tuple(member.broken_links),
+        checkpoints=tuple(Checkpoint(own.round, own.samples_clock) for own in member.checkpoints),
+        proposal=Proposal(**{name: getattr(member.proposal, name) for name in Proposal._fields}),
+        digest=_decode_digest(member.digest),
+    )
+
+
+def _decode_digest(digest: wire.Digest) -> Digest:
+    reasons = {name: getattr(digest.closed_rounds, name) for name in _REASONS}
+    return Digest(
+        **{name: getattr(digest, name) for name in NUMBERS},
+        closed_rounds={reason: count for reason, count in reasons.items() if count},
+        waited_for={share.peer: share.share for share in digest.waited_for},
+        closed_by={share.peer: share.share for share in digest.closed_by},
+        waits_for=tuple(digest.waits_for),
+        further=dict(digest.further),
+    )
+
+
+def _shares(shares: Mapping[int, float]) -> list[wire.Share]:
+    return [wire.Share(peer=peer, share=share) for peer, share in shares.items()]
+
+
+def state_name(state: int) -> str:
+    """Return for instance "training" for STATE_TRAINING, or "unknown" for a number that only a newer version defines."""
+    known = state in wire.State.values() and state != wire.STATE_UNSPECIFIED
+    return wire.State.Name(wire.State.ValueType(state)).removeprefix("STATE_").lower() if known else "unknown"

@@ -1,0 +1,279 @@
+"""The formats in which peers send vectors (option --wire-dtype): sizes, encoding, validation and decoding.
+
+In the table, x is an element of the vector [d]. m is the largest absolute value in its block of 1024 elements.
+
+    format    bytes for d elements              of float32   error of a decoded element
+    fp32      4 d                               1            none
+    bf16      2 d                               1/2          at most 2^-8 |x|
+    fp16      2 d + 4 ceil(d / 1024)            0.501        at most 2^-11 |x|, or 2^-39 m if that is greater. Each block is scaled by a
+                                                             power of two so that m is in [2^14, 2^15). So no element overflows.
+    int8      d + 4 ceil(d / 1024)              0.251        at most m / 254. The decoded value is the nearest multiple of m / 127.
+    top-k:R   4 sum over pieces of ceil(R p)    R            at most 2^-8 |x| for the ceil(R p) largest elements of each piece
+                                                             of p elements. The others decode to 0.
+
+**Encoding.** A vector is divided into pieces of 65,536 elements. The last piece may be shorter. The payload (the encoded vector) contains
+the encoded pieces one after the other. So the data of each step fit into the processor's cache, and no second vector is necessary. An
+encoded piece contains:
+
+- bf16: the numbers.
+- fp16, int8: a float32 scale for each block of 1024 elements, then the numbers.
+- top-k: the indices in the piece, as uint16 in ascending order, then their numbers as bf16.
+
+All numbers are little-endian. Rounding is to nearest even, so equal vectors have equal payloads.
+
+**Decoding.** The transport checks the size of a payload. `is_valid` must accept a payload before it is decoded, because its sender may be
+broken or hostile. It refuses numbers that are NaN or infinite (in all formats but fp32), and scales that are NaN, negative or greater than
+2^111. It also refuses indices that are not in ascending order or are outside of the piece. An accepted payload decodes to finite numbers.
+If the vector of the sender is not finite, its payload is not valid.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+from abc import ABC, abstractmethod
+from collections.abc import Iterator
+from typing import ClassVar, Final
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from grapevine.wire.wire_dtype import WireDtype
+
+PIECE: Final = 1 << 16
+BLOCK: Final = 1024
+LARGEST_SCALE: Final = 2.0**111
+SMALLEST_INT8: Final = 2.0**-118
+"""If all values of a block are smaller than this, int8 sends zeros, because float32 can't represent their scale exactly enough."""
+
+
+class WireFormat(ABC):
+    """A format for whole vectors. A subclass encodes and decodes one piece [p], with p <= PIECE, as the bytes `code`."""
+
+    #: Roughly how many passes over the vector the encoding takes. The daemon moves expensive work from the event loop to a thread.
+    work: ClassVar[int] = 2
+
+    def __init__(self, name: WireDtype) -> None:
+        self.name = name
+
+    @abstractmethod
+    def piece_bytes(self, p: int) -> int: ...
+
+    @abstractmethod
+    def _encode(self, values: Tensor, code: Tensor) -> None: ...
+
+    @abstractmethod
+    def _decode(self, code: Tensor, out: Tensor) -> None: ...
+
+    @abstractmethod
+    def _is_valid(self, code: Tensor, p: int) -> bool: ...
+
+    def num_bytes(self, d: int) -> int:
+        whole, rest = divmod(d, PIECE)
+        return whole * self.piece_bytes(PIECE) + (self.piece_bytes(rest) if rest else 0)
+
+    def new_payload(self, d: int) -> Tensor:
+        return torch.empty(self.num_bytes(d), dtype=torch.uint8)
+
+    def encode(self, vector: Tensor, payload: Tensor, minus: Tensor | None = None) -> Tensor:
+        """Encode a vector [d], or its difference to `minus`, into `payload` [num_bytes(d)]. Return the payload."""
+        for start, stop in pieces(vector.numel()):
+            values = vector[start:stop] if minus is None else vector[start:stop] - minus[start:stop]
+            self._encode(values, self._code(payload, start, stop))
+        return payload
+
+    def is_valid(self, payload: Tensor, d: int) -> bool:
+        """Return whether a received payload decodes to a vector [d] of finite numbers. The payload must have num_bytes(d) bytes."""
+        return all(self._is_valid(self._code(payload, start, stop), stop - start) for start, stop in pieces(d))
+
+    def decode_piece(self, payload: Tensor, start: int, out: Tensor) -> Tensor:
+        """Decode the elements start:start + p of a valid payload into `out` [p], and return it. start: a multiple of PIECE."""
+        self._decode(self._code(payload, start, start + out.numel()), out)
+        return out
+
+    def decode(self, payload: Tensor, out: Tensor) -> Tensor:
+        """Decode a valid payload into `out` [d], and return it."""
+        for start, stop in pieces(out.numel()):
+            self.decode_piece(payload, start, out[start:stop])
+        return out
+
+    def _code(self, payload: Tensor, start: int, stop: int) -> Tensor:
+        at = start // PIECE * self.piece_bytes(PIECE)
+        return payload[at : at + self.piece_bytes(stop - start)]
+
+
+def pieces(d: int) -> Iterator[tuple[int, int]]:
+    """Split a vector of d elements into pieces of PIECE elements. Yield the (start, stop) of each piece."""
+    for start in range(0, d, PIECE):
+        yield start, min(start + PIECE, d)
+
+
+class _Plain(WireFormat):
+    """The formats that only convert each element to the type `number`."""
+
+    number: ClassVar[torch.dtype]
+
+    def piece_bytes(self, p: int) -> int:
+        return self.number.itemsize * p
+
+    def _encode(self, values: Tensor, code: Tensor) -> None:
+        code.view(self.number).copy_(values)
+
+    def _decode(self, code: Tensor, out: Tensor) -> None:
+        out.copy_(code.view(self.number))
+
+    def _is_valid(self, code: Tensor, p: int) -> bool:
+        return self.number is torch.float32 or _finite_bfloat16(code)
+
+
+class Float32(_Plain):
+    number = torch.float32
+    work = 1
+
+
+class BFloat16(_Plain):
+    number = torch.bfloat16
+
+
+class _Blocks(WireFormat):
+    """The formats that scale each block by a common factor, and then convert its elements to the type `number`."""
+
+    number: ClassVar[torch.dtype]
+
+    def piece_bytes(self, p: int) -> int:
+        return 4 * _num_blocks(p) + self.number.itemsize * p
+
+    def _parts(self, code: Tensor, p: int) -> tuple[Tensor, Tensor]:
+        """Divide an encoded piece into its two parts, without a copy. Return (the scales [blocks], the numbers [p])."""
+        at = 4 * _num_blocks(p)
+        return code[:at].view(torch.float32), code[at:].view(self.number)
+
+    @abstractmethod
+    def _scales(self, largest: Tensor) -> Tensor:
+        """Return the factor of each block, from its largest absolute value. If that is not finite, the factor must not be either."""
+
+    @abstractmethod
+    def _round_(self, multiples: Tensor) -> Tensor: ...
+
+    def _encode(self, values: Tensor, code: Tensor) -> None:
+        p = values.numel()
+        scales, numbers = self._parts(code, p)
+        if not p % BLOCK:
+            self._encode_blocks(values.view(-1, BLOCK), scales, numbers.view(-1, BLOCK))
+            return
+        cut = p - p % BLOCK
+        if cut:
+            self._encode_blocks(values[:cut].view(-1, BLOCK), scales[:-1], numbers[:cut].view(-1, BLOCK))
+        self._encode_blocks(values[cut:].view(1, -1), scales[-1:], numbers[cut:].view(1, -1))
+
+    def _encode_blocks(self, values: Tensor, scales: Tensor, numbers: Tensor) -> None:
+        scales.copy_(self._scales(values.abs().amax(1)))
+        inverse = torch.where(scales > 0, scales.reciprocal(), 0.0)
+        numbers.copy_(self._round_(values * inverse[:, None]))
+
+    def _decode(self, code: Tensor, out: Tensor) -> None:
+        p = out.numel()
+        scales, numbers = self._parts(code, p)
+        out.copy_(numbers)
+        cut = p - p % BLOCK
+        out[:cut].view(-1, BLOCK).mul_(scales[: cut // BLOCK, None])
+        if cut < p:
+            out[cut:].mul_(scales[-1])
+
+    def _is_valid(self, code: Tensor, p: int) -> bool:
+        scales, _ = self._parts(code, p)
+        return bool(((scales >= 0) & (scales <= LARGEST_SCALE)).all())
+
+
+class Float16(_Blocks):
+    number = torch.float16
+    work = 3
+
+    def _scales(self, largest: Tensor) -> Tensor:
+        _, exponent = torch.frexp(largest)
+        power = torch.ldexp(torch.ones_like(largest), (exponent - 15).clamp(min=-126))
+        return torch.where(torch.isfinite(largest) & (largest > 0), power, largest)  # 0, NaN and infinity do not change
+
+    def _round_(self, multiples: Tensor) -> Tensor:
+        return multiples  # the conversion to float16 rounds
+
+    def _is_valid(self, code: Tensor, p: int) -> bool:
+        _, numbers = self._parts(code, p)
+        return super()._is_valid(code, p) and int((numbers.view(torch.int16) & 0x7FFF).max()) < 0x7C00
+
+
+class Int8(_Blocks):
+    number = torch.int8
+    work = 6
+
+    def _scales(self, largest: Tensor) -> Tensor:
+        return torch.where(largest < SMALLEST_INT8, 0.0, largest / 127)
+
+    def _round_(self, multiples: Tensor) -> Tensor:
+        return multiples.round_().nan_to_num_(0.0)
+
+
+class TopK(WireFormat):
+    work = 12
+
+    def kept(self, p: int) -> int:
+        return math.ceil(self.name.fraction * p)
+
+    def piece_bytes(self, p: int) -> int:
+        return 4 * self.kept(p)
+
+    def _parts(self, code: Tensor, p: int) -> tuple[Tensor, Tensor]:
+        """Divide an encoded piece into its two parts, without a copy. Return (the bytes of the indices, the bytes of the numbers)."""
+        at = 2 * self.kept(p)
+        return code[:at], code[at:]
+
+    def _encode(self, values: Tensor, code: Tensor) -> None:
+        # `np.argpartition` is ten times as fast as `torch.topk`. It sorts NaN as the largest value, so a NaN is sent and then refused.
+        p, kept = values.numel(), self.kept(values.numel())
+        where, numbers = self._parts(code, p)
+        indices = where.numpy().view("<u2")
+        if kept < p:
+            indices[:] = np.argpartition(values.abs().numpy(), p - kept)[p - kept :]
+            indices.sort()
+        else:
+            indices[:] = np.arange(p)
+        numbers.view(torch.bfloat16).copy_(values[torch.from_numpy(indices.astype(np.int64))])
+
+    def _decode(self, code: Tensor, out: Tensor) -> None:
+        where, numbers = self._parts(code, out.numel())
+        indices = torch.from_numpy(where.numpy().view("<u2").astype(np.int64))
+        out.zero_()[indices] = numbers.view(torch.bfloat16).float()
+
+    def _is_valid(self, code: Tensor, p: int) -> bool:
+        where, numbers = self._parts(code, p)
+        indices = where.numpy().view("<u2")
+        return bool(indices[-1] < p and (indices[1:] > indices[:-1]).all()) and _finite_bfloat16(numbers)
+
+
+def _num_blocks(p: int) -> int:
+    return -(-p // BLOCK)
+
+
+def _finite_bfloat16(code: Tensor) -> bool:
+    """Return whether all bfloat16 numbers in `code` are finite. In NaN and infinity, all exponent bits are ones."""
+    return int((code.view(torch.int16) & 0x7FFF).max()) < 0x7F80
+
+
+_FORMATS: Final[dict[str, type[WireFormat]]] = {
+    "fp32": Float32,
+    "bf16": BFloat16,
+    "fp16": Float16,
+    "int8": Int8,
+    "top-k": TopK,
+}
+
+
+def wire_format(name: WireDtype) -> WireFormat:
+    """Return the object that encodes and decodes vectors in this format. Raises ValueError if this machine is not little-endian."""
+    if sys.byteorder != "little":
+        raise ValueError("this machine is big-endian, but Grapevine only supports little-endian machines")
+    return _FORMATS[name.kind](name)
+
+
+FP32: Final = wire_format(WireDtype("fp32"))

@@ -1,0 +1,424 @@
+# Tests the rules of Prometheus with example metrics. To run them: promtool test rules tests/docker/monitoring/rules.test.yml
+rule_files:
+  - ../../docker/prometheus/rules/recording.yml
+  - ../../docker/prometheus/rules/alerts.yml
+
+evaluation_interval: 5s
+# Alerts use the series that the recording rules compute. So these rules come first; otherwise an alert would use outdated values.
+group_eval_order: [grapevine-recording, grapevine-alerts]
+
+tests:
+  - name: peer 1 dies, peer 2 leaves the run, and Prometheus can't reach peer 3
+    interval: 5s
+    input_series:
+      - series: grapevine_state{run="a",peer="0",state="training",instance="h:0"}
+        values: 1x60
+      - series: grapevine_state{run="a",peer="1",state="training",instance="h:1"}
+        values: 1x11 stale
+      - series: grapevine_state{run="a",peer="2",state="training",instance="h:2"}
+        values: 1x11 stale
+      - series: grapevine_state{run="a",peer="3",state="training",instance="h:3"}
+        values: 1x11 stale
+      # Peer 0 reports the states of its neighbours. Peer 1 does not answer any more after one minute, peer 2 leaves the run, and peer 3 continues.
+      - series: grapevine_neighbor_state{run="a",peer="0",neighbor="1",state="alive",instance="h:0"}
+        values: 1x12 0x48
+      - series: grapevine_neighbor_state{run="a",peer="0",neighbor="1",state="suspect",instance="h:0"}
+        values: 0x12 1x48
+      - series: grapevine_neighbor_state{run="a",peer="0",neighbor="2",state="alive",instance="h:0"}
+        values: 1x11 0x49
+      - series: grapevine_neighbor_state{run="a",peer="0",neighbor="2",state="left",instance="h:0"}
+        values: 0x11 1x49
+      - series: grapevine_neighbor_state{run="a",peer="0",neighbor="3",state="alive",instance="h:0"}
+        values: 1x60
+    alert_rule_test:
+      - eval_time: 50s
+        alertname: GrapevinePeerDown
+        exp_alerts: []
+      - eval_time: 85s # peer 1 has been down for only 25 s
+        alertname: GrapevinePeerDown
+        exp_alerts: []
+      - eval_time: 95s
+        alertname: GrapevinePeerDown
+        exp_alerts:
+          - exp_labels: {severity: critical, run: a, peer: "1"}
+            exp_annotations:
+              summary: Peer 1 of run a is down
+              description: Prometheus cannot reach it, and it has not left the run according to its neighbours.
+              runbook: docs/guides/monitoring.md#grapevinepeerdown
+          - exp_labels: {severity: critical, run: a, peer: "3"}
+            exp_annotations:
+              summary: Peer 3 of run a is down
+              description: Prometheus cannot reach it, and it has not left the run according to its neighbours.
+              runbook: docs/guides/monitoring.md#grapevinepeerdown
+
+  - name: run a crashes, and run b finishes after one of its peers has crashed; run c finishes between two rare scrapes
+    interval: 5s
+    input_series:
+      - series: grapevine_state{run="a",peer="0",state="training",instance="h:0"}
+        values: 1x20 stale
+      - series: grapevine_state{run="b",peer="0",state="training",instance="h:1"}
+        values: 1x19 0 stale
+      - series: grapevine_state{run="b",peer="1",state="training",instance="h:2"}
+        values: 1x15 stale
+      - series: grapevine_state{run="c",peer="0",state="training",instance="h:3"}
+        values: 1 _x2 1 _x2 1 _x2 1 _x2 1 _x2 1 _x2 1 _x2 stale
+    promql_expr_test:
+      - expr: run:grapevine_state:training{run="b"}
+        eval_time: 1m
+        exp_samples:
+          - {labels: 'run:grapevine_state:training{run="b"}', value: 2}
+    alert_rule_test:
+      - eval_time: 150s
+        alertname: GrapevineRunLost
+        exp_alerts: []
+      - eval_time: 3m
+        alertname: GrapevineRunLost
+        exp_alerts:
+          - exp_labels: {severity: critical, run: a}
+            exp_annotations:
+              summary: Run a has disappeared
+              description: Prometheus reaches none of its peers, and the run has not ended in order.
+              runbook: docs/guides/monitoring.md#grapevinerunlost
+
+  - name: no alert for a peer that returns within half a minute, or for a run that ends
+    interval: 5s
+    input_series:
+      - series: grapevine_state{run="a",peer="0",state="training",instance="h:0"}
+        values: 1x30 stale
+      - series: grapevine_state{run="a",peer="1",state="training",instance="h:1"}
+        values: 1x10 stale _x3 1x15 stale
+      - series: grapevine_neighbor_state{run="a",peer="0",neighbor="1",state="suspect",instance="h:0"}
+        values: 0x10 1x4 0x16 stale
+      - series: grapevine_neighbor_state{run="a",peer="0",neighbor="1",state="alive",instance="h:0"}
+        values: 1x10 0x4 1x16 stale
+    alert_rule_test:
+      - eval_time: 75s
+        alertname: GrapevinePeerDown
+        exp_alerts: []
+      - eval_time: 5m
+        alertname: GrapevinePeerDown
+        exp_alerts: []
+
+  - name: peer 0 finishes no more rounds; peer 1 has long rounds, peer 2 has finished the run, and peer 3 rests
+    interval: 5s
+    input_series:
+      - series: grapevine_round_seconds_sum{run="a",peer="0",instance="h:0"}
+        values: 0+5x24 120x96
+      - series: grapevine_round_seconds_count{run="a",peer="0",instance="h:0"}
+        values: 0+10x24 240x96
+      - series: grapevine_round_age_seconds{run="a",peer="0",instance="h:0"}
+        values: 0x24 0+5x96
+      - series: grapevine_round_seconds_sum{run="a",peer="1",instance="h:1"}
+        values: 0x30 152x90
+      - series: grapevine_round_seconds_count{run="a",peer="1",instance="h:1"}
+        values: 0x30 1x90
+      - series: grapevine_round_age_seconds{run="a",peer="1",instance="h:1"}
+        values: 0+5x30 0+5x90
+      - series: grapevine_round_seconds_sum{run="a",peer="2",instance="h:2"}
+        values: 100x120
+      - series: grapevine_round_seconds_count{run="a",peer="2",instance="h:2"}
+        values: 100x120
+      - series: grapevine_round_age_seconds{run="a",peer="2",instance="h:2"}
+        values: 500x120
+      - series: grapevine_round_seconds_sum{run="a",peer="3",instance="h:3"}
+        values: 100x120
+      - series: grapevine_round_seconds_count{run="a",peer="3",instance="h:3"}
+        values: 100x120
+      - series: grapevine_round_age_seconds{run="a",peer="3",instance="h:3"}
+        values: 500x120
+      - series: grapevine_rounds_total{run="a",peer="0",reason="word",instance="h:0"}
+        values: 0+10x24 240x96
+      - series: grapevine_state{run="a",peer="0",state="training",instance="h:0"}
+        values: 1x120
+      - series: grapevine_state{run="a",peer="1",state="training",instance="h:1"}
+        values: 1x120
+      - series: grapevine_state{run="a",peer="2",state="training",instance="h:2"}
+        values: 0x120
+      - series: grapevine_state{run="a",peer="3",state="training",instance="h:3"}
+        values: 0x120
+      - series: grapevine_state{run="a",peer="3",state="resting",instance="h:3"}
+        values: 1x120
+    promql_expr_test:
+      - expr: run_peer:grapevine_rounds:rate1m
+        eval_time: 90s
+        exp_samples:
+          - labels: run_peer:grapevine_rounds:rate1m{run="a",peer="0"}
+            value: 2
+      - expr: run_peer:grapevine_round_seconds:mean{peer="0"}
+        eval_time: 90s
+        exp_samples:
+          - labels: run_peer:grapevine_round_seconds:mean{run="a",peer="0"}
+            value: 0.5
+    alert_rule_test:
+      - eval_time: 5m # the last round of peer 0 ended after 2m5s
+        alertname: GrapevineNoProgress
+        exp_alerts: []
+      - eval_time: 8m
+        alertname: GrapevineNoProgress
+        exp_alerts:
+          - exp_labels: {severity: critical, run: a, peer: "0"}
+            exp_annotations:
+              summary: Peer 0 of run a finishes no rounds
+              description: Its state is training, but its last round ended 5m 55s ago.
+              runbook: docs/guides/monitoring.md#grapevinenoprogress
+
+  - name: a peer that never finishes its first round causes an alert after an hour
+    interval: 1m
+    input_series:
+      - series: grapevine_round_seconds_sum{run="a",peer="0",instance="h:0"}
+        values: 0x70
+      - series: grapevine_round_seconds_count{run="a",peer="0",instance="h:0"}
+        values: 0x70
+      - series: grapevine_round_age_seconds{run="a",peer="0",instance="h:0"}
+        values: 0+60x70
+      - series: grapevine_state{run="a",peer="0",state="training",instance="h:0"}
+        values: 1x70
+    alert_rule_test:
+      - eval_time: 59m
+        alertname: GrapevineNoProgress
+        exp_alerts: []
+      - eval_time: 62m
+        alertname: GrapevineNoProgress
+        exp_alerts:
+          - exp_labels: {severity: critical, run: a, peer: "0"}
+            exp_annotations:
+              summary: Peer 0 of run a finishes no rounds
+              description: Its state is training, but its last round ended 1h 2m 0s ago.
+              runbook: docs/guides/monitoring.md#grapevinenoprogress
+
+  - name: the peers of run a refuse peer 1 for ever, because it has another learning rate; in run b, a peer restarts once
+    interval: 5s
+    input_series:
+      - series: grapevine_refused_links_total{run="a",peer="0",field="--lr",instance="h:0"}
+        values: 0x11 1+0.2x120
+      - series: grapevine_peers{run="a",peer="0",state="suspect",instance="h:0"}
+        values: 0x11 1x120
+      - series: grapevine_peers{run="a",peer="0",state="alive",instance="h:0"}
+        values: 3x11 2x120
+      - series: grapevine_refused_links_total{run="b",peer="0",field="duplicate",instance="h:1"}
+        values: 0x11 4x120
+      - series: grapevine_peers{run="b",peer="0",state="suspect",instance="h:1"}
+        values: 0x11 1x10 0x110
+      - series: grapevine_peers{run="b",peer="0",state="absent",instance="h:1"}
+        values: 0x131
+    alert_rule_test:
+      - eval_time: 3m55s
+        alertname: GrapevinePeerRefused
+        exp_alerts: []
+      - eval_time: 4m30s
+        alertname: GrapevinePeerRefused
+        exp_alerts:
+          - exp_labels: {severity: warning, run: a, field: "--lr"}
+            exp_annotations:
+              summary: Peers of run a refuse to connect to each other
+              description: The reason is --lr.
+              runbook: docs/guides/monitoring.md#grapevinepeerrefused
+      - eval_time: 5m50s
+        alertname: GrapevinePeerMissing
+        exp_alerts: []
+      - eval_time: 6m10s
+        alertname: GrapevinePeerMissing
+        exp_alerts:
+          - exp_labels: {severity: warning, run: a}
+            exp_annotations:
+              summary: Run a trains with fewer peers than planned
+              description: 'Peers that have been missing for five minutes: 1.'
+              runbook: docs/guides/monitoring.md#grapevinepeermissing
+
+  - name: peer 0 trains alone for a minute, peer 1 only for half a minute; peer 2 has finished the run
+    interval: 5s
+    input_series:
+      - series: grapevine_rounds_alone{run="a",peer="0",instance="h:0"}
+        values: 0x12 1+2x36
+      - series: grapevine_rounds_alone{run="a",peer="1",instance="h:1"}
+        values: 0x12 10x6 0x30
+      - series: grapevine_rounds_alone{run="a",peer="2",instance="h:2"}
+        values: 10x48
+      - series: grapevine_state{run="a",peer="0",state="training",instance="h:0"}
+        values: 1x48
+      - series: grapevine_state{run="a",peer="1",state="training",instance="h:1"}
+        values: 1x48
+      - series: grapevine_state{run="a",peer="2",state="training",instance="h:2"}
+        values: 0x48
+    alert_rule_test:
+      - eval_time: 2m # the peer trains alone since 1m15s, but the alert fires only after a minute
+        alertname: GrapevinePeerAlone
+        exp_alerts: []
+      - eval_time: 2m20s
+        alertname: GrapevinePeerAlone
+        exp_alerts:
+          - exp_labels: {severity: critical, run: a, peer: "0"}
+            exp_annotations:
+              summary: Peer 0 of run a trains alone
+              description: All its model exchanges in the last 31 rounds were lost, so the other peers do not receive its work.
+              runbook: docs/guides/monitoring.md#grapevinepeeralone
+
+  - name: the consensus distance of run a grows without end, that of run b only in its first minute, and that of run c is NaN
+    interval: 5s
+    input_series:
+      - series: grapevine_neighbor_distance{run="a",peer="0",instance="h:0"}
+        values: 3x59 3+0.3x120
+      - series: grapevine_neighbor_distance{run="a",peer="1",instance="h:1"}
+        values: 4x59 4+0.4x120
+      - series: grapevine_neighbor_distance{run="b",peer="0",instance="h:2"}
+        values: 0+0.5x12 6x168
+      - series: grapevine_neighbor_distance{run="c",peer="0",instance="h:3"}
+        values: 1x83 NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN
+    promql_expr_test:
+      - expr: run:grapevine_neighbor_distance:rms1m{run="a"}
+        eval_time: 4m
+        exp_samples:
+          - labels: run:grapevine_neighbor_distance:rms1m{run="a"}
+            value: 3.5355339059327378 # sqrt((9 + 16) / 2)
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: GrapevineConsensusDistanceGrows
+        exp_alerts: []
+      - eval_time: 10m
+        alertname: GrapevineConsensusDistanceGrows
+        exp_alerts:
+          - exp_labels: {severity: warning, run: a}
+            exp_annotations:
+              summary: The models of run a diverge from each other
+              description: "The consensus distance is 22.63. It has more than doubled in five minutes, or it is not a number."
+              runbook: docs/guides/monitoring.md#grapevineconsensusdistancegrows
+          - exp_labels: {severity: warning, run: c}
+            exp_annotations:
+              summary: The models of run c diverge from each other
+              description: "The consensus distance is NaN. It has more than doubled in five minutes, or it is not a number."
+              runbook: docs/guides/monitoring.md#grapevineconsensusdistancegrows
+
+  - name: peer 0 needs four times as long for a sample as the three other peers
+    interval: 5s
+    input_series:
+      - series: grapevine_trainer_seconds_total{run="a",peer="0",state="computing",instance="h:0"}
+        values: 0+5x60
+      - series: grapevine_trainer_seconds_total{run="a",peer="1",state="computing",instance="h:1"}
+        values: 0+4x60
+      - series: grapevine_trainer_seconds_total{run="a",peer="2",state="computing",instance="h:2"}
+        values: 0+4x60
+      - series: grapevine_trainer_seconds_total{run="a",peer="3",state="computing",instance="h:3"}
+        values: 0+5x60
+      - series: grapevine_trainer_seconds_total{run="a",peer="1",state="idle",instance="h:1"}
+        values: 0+1x60
+      - series: grapevine_samples_total{run="a",peer="0",fate="applied",instance="h:0"}
+        values: 0+50x60
+      - series: grapevine_samples_total{run="a",peer="1",fate="applied",instance="h:1"}
+        values: 0+160x60
+      - series: grapevine_samples_total{run="a",peer="2",fate="applied",instance="h:2"}
+        values: 0+160x60
+      - series: grapevine_samples_total{run="a",peer="2",fate="redone",instance="h:2"}
+        values: 0+999x60
+      - series: grapevine_samples_total{run="a",peer="3",fate="applied",instance="h:3"}
+        values: 0+200x60
+    promql_expr_test:
+      - expr: run_peer:grapevine_samples:rate1m{peer="2"}
+        eval_time: 2m
+        exp_samples:
+          - labels: run_peer:grapevine_samples:rate1m{run="a",peer="2"}
+            value: 32
+      - expr: run_peer:grapevine_sample_seconds:rate1m{peer="0"}
+        eval_time: 2m
+        exp_samples:
+          - labels: run_peer:grapevine_sample_seconds:rate1m{run="a",peer="0"}
+            value: 0.1
+      - expr: run_peer:grapevine_slowness:ratio_rate1m
+        eval_time: 2m
+        exp_samples:
+          - labels: run_peer:grapevine_slowness:ratio_rate1m{run="a",peer="0"}
+            value: 4
+          - labels: run_peer:grapevine_slowness:ratio_rate1m{run="a",peer="1"}
+            value: 1
+          - labels: run_peer:grapevine_slowness:ratio_rate1m{run="a",peer="2"}
+            value: 1
+          - labels: run_peer:grapevine_slowness:ratio_rate1m{run="a",peer="3"}
+            value: 1
+    alert_rule_test:
+      - eval_time: 55s
+        alertname: GrapevineStraggler
+        exp_alerts: []
+      - eval_time: 2m
+        alertname: GrapevineStraggler
+        exp_alerts:
+          - exp_labels: {severity: warning, run: a, peer: "0"}
+            exp_annotations:
+              summary: Peer 0 of run a is a straggler
+              description: It needs 4 times as long for a sample as the median peer.
+              runbook: docs/guides/monitoring.md#grapevinestraggler
+
+  - name: no alert for a run in which all peers are equally slow
+    interval: 5s
+    input_series:
+      - series: grapevine_trainer_seconds_total{run="b",peer="0",state="computing",instance="h:0"}
+        values: 0+5x60
+      - series: grapevine_trainer_seconds_total{run="b",peer="1",state="computing",instance="h:1"}
+        values: 0+5x60
+      - series: grapevine_samples_total{run="b",peer="0",fate="applied",instance="h:0"}
+        values: 0+1x60
+      - series: grapevine_samples_total{run="b",peer="1",fate="applied",instance="h:1"}
+        values: 0+1x60
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: GrapevineStraggler
+        exp_alerts: []
+
+  - name: the event loop of peer 0 is sometimes late, that of peer 1 is not
+    interval: 5s
+    input_series:
+      - series: grapevine_loop_lag_seconds_bucket{run="a",peer="0",le="0.01",instance="h:0"}
+        values: 0+45x60
+      - series: grapevine_loop_lag_seconds_bucket{run="a",peer="0",le="0.1",instance="h:0"}
+        values: 0+45x60
+      - series: grapevine_loop_lag_seconds_bucket{run="a",peer="0",le="0.25",instance="h:0"}
+        values: 0+50x60
+      - series: grapevine_loop_lag_seconds_bucket{run="a",peer="0",le="+Inf",instance="h:0"}
+        values: 0+50x60
+      - series: grapevine_loop_lag_seconds_bucket{run="a",peer="1",le="0.01",instance="h:1"}
+        values: 0+50x60
+      - series: grapevine_loop_lag_seconds_bucket{run="a",peer="1",le="+Inf",instance="h:1"}
+        values: 0+50x60
+    promql_expr_test:
+      - expr: round(run_peer:grapevine_loop_lag_seconds:p99_rate1m, 0.0001)
+        eval_time: 3m
+        exp_samples:
+          - labels: '{run="a",peer="0"}'
+            value: 0.235 # 0.1 + 0.15 * (0.99 - 0.9) / 0.1
+          - labels: '{run="a",peer="1"}'
+            value: 0.0099
+    alert_rule_test:
+      - eval_time: 55s
+        alertname: GrapevineLoopLag
+        exp_alerts: []
+      - eval_time: 3m
+        alertname: GrapevineLoopLag
+        exp_alerts:
+          - exp_labels: {severity: warning, run: a, peer: "0"}
+            exp_annotations:
+              summary: The event loop of peer 0 of run a is late
+              description: 1 % of its timers are late by 235ms or more.
+              runbook: docs/guides/monitoring.md#grapevinelooplag
+
+  - name: peer 0 discards one gradient
+    interval: 5s
+    input_series:
+      - series: grapevine_chunks_total{run="a",peer="0",fate="nonfinite",instance="h:0"}
+        values: 0x23 1x120
+      - series: grapevine_chunks_total{run="a",peer="0",fate="finished",instance="h:0"}
+        values: 0+8x143
+      - series: grapevine_chunks_total{run="a",peer="1",fate="nonfinite",instance="h:1"}
+        values: 0x143
+    alert_rule_test:
+      - eval_time: 115s
+        alertname: GrapevineNonfiniteChunks
+        exp_alerts: []
+      - eval_time: 2m5s
+        alertname: GrapevineNonfiniteChunks
+        exp_alerts:
+          - exp_labels: {severity: warning, run: a, peer: "0"}
+            exp_annotations:
+              summary: Peer 0 of run a discards gradients with NaN or infinity
+              description: 'The loss or the gradient was NaN or infinite. Discarded parts of batches in the last five minutes: 1.'
+              runbook: docs/guides/monitoring.md#grapevinenonfinitechunks
+      - eval_time: 8m
+        alertname: GrapevineNonfiniteChunks
+        exp_alerts: []

@@ -1,0 +1,148 @@
+"""Tests that the commands and the code in the README and in the documentation work exactly as they are written there, and that the README
+is short."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from tests.conftest import Grapevine
+from tests.ports import free_address
+
+ROOT = Path(__file__).parents[2]
+README = (ROOT / "README.md").read_text()
+COMMANDS = [
+    line.split("#")[0].split()
+    for page in ("getting-started.md", "guides/comparing.md")
+    for line in re.findall(r"^grapevine (.+)$", (ROOT / "docs" / page).read_text(), re.MULTILINE)
+]
+#: All options on these pages must be options of `grapevine` or of a benchmark. Other pages also mention options of other programs.
+PAGES = [
+    *("getting-started.md", "guides/own-task.md", "guides/several-machines.md", "guides/comparing.md"),
+    *("reference/algorithms.md", "reference/results.md"),
+]
+MOST_WORDS = 900
+#: The time limit of an example in seconds. Most examples need only a few seconds, but a busy machine can be much slower.
+MAX_SECONDS = 150.0
+
+
+def block(language: str, containing: str) -> str:
+    """Return the code block of the README that is in this language and contains this text. There must be exactly one."""
+    blocks: list[str] = re.findall(rf"```{language}\n(.+?)```", README, re.DOTALL)
+    (found,) = [text for text in blocks if containing in text]
+    return found
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    """Return a folder in which the commands of the README work. It contains the file circle.py of the README, and a virtual environment as
+    `make` creates it."""
+    (tmp_path / "circle.py").write_text(block("python", "class Circle"))
+    (tmp_path / ".venv").symlink_to(sys.prefix)
+    return tmp_path
+
+
+def start(script: str, folder: Path) -> subprocess.Popen[str]:
+    return subprocess.Popen(
+        ["sh", "-ec", script], cwd=folder, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+    )
+
+
+def test_the_readme_is_short() -> None:
+    """The limit is for all words, including those in code and tables."""
+    text = re.sub(r"<!--.*?-->|\]\([^)]*\)", " ", README, flags=re.DOTALL)
+    assert len(re.findall(r"\w[\w.,:'/=-]*", text)) <= MOST_WORDS
+
+
+def test_the_page_of_the_package_needs_no_other_file() -> None:
+    """A package index shows only this text. It has no files to which a relative link could lead."""
+    text = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["readme"]["text"]
+    assert "pip install grapevine-train" in text
+    assert not re.findall(r"\]\((?!https://)", text)
+
+
+def test_the_example_of_an_own_model_has_at_most_15_lines() -> None:
+    assert len([line for line in block("python", "class Circle").splitlines() if line]) <= 15
+
+
+@pytest.mark.processes
+def test_the_example_of_an_own_model_trains(folder: Path) -> None:
+    done = start(block("sh", "--task circle:Circle"), folder)
+    output, _ = done.communicate(timeout=MAX_SECONDS)
+    assert done.returncode == 0, output
+    assert "target loss 0.1 reached" in output
+
+
+@pytest.mark.processes
+def test_the_two_machines_of_the_readme_train_together(folder: Path) -> None:
+    """Both peers run on this machine. The commands and the config file are those of the README, except for the addresses."""
+    config = block("toml", "addresses")
+    for old, new in zip(re.findall(r"10\.0\.0\.\d:\d+", config), (free_address(), free_address()), strict=True):
+        config = config.replace(old, new)
+    (folder / "cluster.toml").write_text(config)
+    create, *commands = [line for line in block("sh", "grapevine peer").splitlines() if line]
+    assert len(commands) == 2
+    start(f". .venv/bin/activate\n{create}", folder).communicate(timeout=MAX_SECONDS)
+    peers = [start(f". .venv/bin/activate\n{command}", folder) for command in commands]
+    for peer in peers:
+        output, _ = peer.communicate(timeout=MAX_SECONDS)
+        assert peer.returncode == 0, output
+        assert "all 2 peers are ready" in output
+
+
+def test_every_option_in_the_documentation_exists() -> None:
+    from typer.main import get_command
+
+    from grapevine.cli.app import app
+
+    commands = get_command(app).commands.values()  # type: ignore[attr-defined]
+    known = {"--help"} | {option for command in commands for each in command.params for option in each.opts}
+    for source in ("bench/race.py", "bench/agreement.py", "bench/soak.py"):
+        known |= set(re.findall(r'"(--[a-z-]+)"', (ROOT / source).read_text()))
+    for document in ("README.md", *(f"docs/{page}" for page in PAGES)):
+        named = set(re.findall(r"(?<![\w-])--[a-z-]+[a-z]", re.sub(r"<!--.*?-->", "", (ROOT / document).read_text())))
+        assert named <= known, document
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("words", [c for c in COMMANDS if c[0] == "up"], ids=" ".join)
+def test_the_cluster_examples_run(
+    words: list[str], grapevine: Grapevine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """To save time, each example trains for only three rounds. If it does not set the number of peers, it has only four."""
+    monkeypatch.chdir(tmp_path)
+    done = grapevine(*words, *(() if "--peers" in words else ("--peers", "4")), "--max-rounds", "3")
+    assert done.code == 0, done.err
+    assert "wall time" in done.out
+
+
+@pytest.mark.parametrize(
+    "words", [c for c in COMMANDS if c[0] in ("plan", "init", "simulate", "compare")], ids=" ".join
+)
+def test_the_examples_without_peers_run(
+    words: list[str], grapevine: Grapevine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Tests the examples that start no real peers. To save time, each simulated training ends after three rounds."""
+    monkeypatch.chdir(tmp_path)
+    done = grapevine(*words, *(["--max-rounds", "3"] if words[0] in ("simulate", "compare") else []))
+    assert done.code == 0, done.err
+
+
+@pytest.mark.parametrize("words", [c for c in COMMANDS if c[0] in ("status", "top")], ids=" ".join)
+def test_the_examples_that_need_a_running_peer_report_a_missing_one(words: list[str], grapevine: Grapevine) -> None:
+    done = grapevine(*[word.replace("HOST:PORT", "127.0.0.1:1") for word in words])
+    assert done.code == 4, done.err
+    assert "Traceback" not in done.err
+
+
+def test_servers_in_the_documentation_accept_only_this_machine() -> None:
+    """By default, Prometheus listens at all addresses, and gives the metrics to everybody."""
+    pages = "\n".join(page.read_text() for page in (ROOT / "docs").rglob("*.md")).replace("\\\n", "")
+    commands = re.findall(r"^prometheus .*", pages, re.MULTILINE)
+    assert commands
+    assert all("--web.listen-address=127.0.0.1:" in command for command in commands)

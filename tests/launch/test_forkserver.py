@@ -1,0 +1,34 @@
+"""Tests which modules the fork server imports. This is the process from which all peers are forked, so that they do not need to import
+these modules themselves."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from multiprocessing import forkserver
+
+import pytest
+
+from grapevine.launch.forkserver import OPTIMIZER_MODULE, context
+from grapevine.options.config import validated
+
+
+@pytest.fixture(autouse=True)
+def restored_context() -> Iterator[None]:
+    """These tests change the list of modules that the fork server will import. Restore the usual list after each test, because other tests
+    may start the fork server later."""
+    yield
+    context()
+
+
+@pytest.mark.parametrize(
+    ("options", "makes_optimizers"),
+    [({}, False), ({"optimizer": "adam"}, True), ({"task": "tests.daemon.tasks:Linear"}, True)],
+    ids=["plain SGD", "adam", "a task that may have its own optimizer"],
+)
+def test_modules_for_optimizers_are_imported_only_if_peers_need_them(
+    options: dict[str, object], makes_optimizers: bool
+) -> None:
+    context(validated(options))
+    modules = forkserver._forkserver._preload_modules  # type: ignore[attr-defined]
+    assert (OPTIMIZER_MODULE in modules) is makes_optimizers
+    assert modules[-1] == "grapevine.launch.freeze_gc", "modules that are imported later would not be frozen"

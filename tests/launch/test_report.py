@@ -1,0 +1,237 @@
+"""Tests how the loss of a running cluster is measured, and the report and the summary of a run. They must also be right if peers stop
+answering, or if the run fails."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from types import MappingProxyType
+from typing import Any, ClassVar
+
+import pytest
+import torch
+from rich.console import Console
+from torch import Tensor
+
+from grapevine.launch.launcher import Launcher
+from grapevine.launch.observer import Observer
+from grapevine.launch.results import Results
+from grapevine.launch.up import LocalRun, _final_error
+from grapevine.options.config import validated
+from grapevine.report.observation import Observation
+from grapevine.report.report import SIZES, Run, make_report, write_report
+from grapevine.system.event_loop import Background
+from grapevine.system.exit_codes import ExitCode, Fatal
+from grapevine.system.output import OutputFile
+from grapevine.terminal.live import ProgressView, summary
+from grapevine.transport.client import PeerUnreachable
+
+DOCUMENTED = (Path(__file__).parents[2] / "docs" / "reference" / "report.md").read_text()
+SUMMARY = {
+    "peer": 1,
+    "seconds": 2.0,
+    "round": 7,
+    "rounds": 7,
+    "chunks": 40,
+    "samples": 80,
+    "weight": 10.0,
+    "samples_started": 80,
+    "samples_dropped": 0,
+    "rounds_dropped": 0,
+    "samples_redone": 0,
+    "samples_nonfinite": 0,
+    "train_loss": 0.5,
+    "seconds_computing": 1.5,
+    "seconds_idle": 0.5,
+    "max_staleness": 1,
+    "rounds_by_reason": {"quota": 7},
+    "edges_lost": {"link_down": 1},
+    "bytes_sent": 1000,
+    "samples_of_workers": {},
+}
+
+
+class SumOfModel:
+    """Takes the place of the object that evaluates models. The loss of a model is simply the sum of its elements. error: an exception that
+    each evaluation raises, as if the code of the task had failed."""
+
+    def __init__(self, error: Exception | None = None) -> None:
+        self._error = error
+
+    sizes: ClassVar = dict.fromkeys(SIZES, 96)
+
+    def loss(self, vector: Tensor, cancelled: object = None) -> float:
+        if self._error is not None:
+            raise self._error
+        return float(vector.sum())
+
+    def accuracy(self, vector: Tensor, cancelled: object = None) -> float | None:
+        return self.loss(vector) / 100
+
+    def metrics(self, vector: Tensor, cancelled: object = None) -> dict[str, float]:
+        return {}
+
+
+class Client:
+    """Takes the place of the connection to a peer, whose model has two elements. value: the value of both elements. num_sent: how many
+    elements the peer sends before the connection breaks."""
+
+    def __init__(self, value: float) -> None:
+        self.value = value
+        self.num_sent = 2
+
+    async def close(self) -> None:
+        pass
+
+    async def snapshot(self, out: Tensor, timeout: float) -> int:
+        out[: self.num_sent] = self.value
+        if self.num_sent < 2:
+            raise PeerUnreachable("the snapshot of the peer at a:1 is incomplete")
+        return 3
+
+
+def observer(clients: Any) -> Observer:
+    return Observer(clients, torch.zeros(len(clients), 2), 0.0)
+
+
+async def test_an_incomplete_snapshot_changes_no_model_and_is_not_in_the_mean() -> None:
+    clients = [Client(1.0), Client(3.0)]
+    watching, evaluator, background = observer(clients), SumOfModel(), Background()
+    assert (await watching.observe(evaluator, background)).loss == 4.0  # type: ignore[arg-type]
+    clients[0].value, clients[1].value, clients[1].num_sent = 5.0, 9.0, 1
+    assert (await watching.observe(evaluator, background)).loss == 10.0  # type: ignore[arg-type]
+    assert watching.answered == [0]
+    assert watching.models.tolist() == [[5.0, 5.0], [3.0, 3.0]]
+
+
+async def test_an_error_of_the_task_during_an_evaluation_is_reported_in_one_sentence() -> None:
+    with pytest.raises(Fatal, match="ArithmeticError: no flux") as fatal:
+        await observer([Client(1.0)]).observe(SumOfModel(ArithmeticError("no flux")), Background())  # type: ignore[arg-type]
+    assert fatal.value.code is ExitCode.TASK
+
+
+async def test_an_unexpected_error_of_the_observer_is_raised() -> None:
+    class Broken(Observer):
+        async def refresh_statuses(self) -> None:
+            raise ZeroDivisionError("a bug of ours")
+
+    clients: Any = [Client(1.0)]
+    evaluator: Any = SumOfModel()
+    watching, ready = Broken(clients, torch.zeros(1, 2), 0.0), asyncio.get_running_loop().create_future()
+    ready.set_result(evaluator)
+    config = validated({"eval_every": 1000.0, "save": "none"})
+    view = ProgressView(Console(quiet=True), config)
+    run = LocalRun(Results(config, view), view)
+    async with asyncio.timeout(10):
+        with pytest.raises(ZeroDivisionError):
+            await run.train(watching, ready)
+
+
+def test_a_run_without_any_summary_is_an_error() -> None:
+    fatal = _final_error(Launcher(validated({})))
+    assert fatal is not None
+    assert (fatal.code, fatal.sentence) == (ExitCode.LOST, "no peer reported how it ended")
+
+
+def run(
+    error: str | None,
+    summaries: list[dict[str, Any]],
+    models: dict[int, Tensor],
+    lost: Mapping[int, str] = MappingProxyType({}),
+) -> Run:
+    curve = [Observation(0.1, 1.0, 2.0, 0.0, 10)]
+    return Run(validated({}), error, None, 3.0, 1.0, error or "as asked", curve, summaries, models, lost)
+
+
+def summary_text(report: dict[str, Any]) -> str:
+    console = Console(record=True, width=100, quiet=True)
+    with console.capture() as captured:
+        console.quiet = False
+        console.print(summary(report, None))
+    return captured.get()
+
+
+def test_a_failed_run_without_summaries_has_a_valid_report(tmp_path: Path) -> None:
+    evaluator: Any = SumOfModel()
+    report = make_report(run("peer 2 died", [], {0: torch.ones(2), 2: 3 * torch.ones(2)}), evaluator)
+    with OutputFile("--report", tmp_path / "r.json") as file:
+        write_report(report, file)
+    read = json.loads((tmp_path / "r.json").read_text())
+    assert (read["error"], read["peers"], read["train_loss"], read["consensus_distance"]) == (
+        "peer 2 died",
+        [],
+        4.0,
+        2**0.5,
+    )
+    assert [read[name] for name in ("rounds", "samples", "idle_fraction", "bytes_sent", "max_staleness")] == [None] * 5
+    assert len(read["curve"]) == 1
+    for name in read:
+        assert f"`{name}`" in DOCUMENTED, name
+    text = summary_text(report)
+    assert "4.0000" in text
+    assert "samples" not in text
+
+
+@pytest.mark.parametrize(
+    ("number", "expected"),
+    [
+        (0, []),
+        (1, ["peers lost 1 of 8 peer 0: killed by signal 9"]),
+        (3, ["peers lost 3 of 8 peer 0: killed by signal 9", "peer 1: the task failed", "peer 2: killed by signal 9"]),
+        (
+            4,
+            [
+                "peers lost 4 of 8 peer 0: killed by signal 9",
+                "peer 1: the task failed",
+                "peer 2: killed by signal 9",
+                "and 1 other",
+            ],
+        ),
+        (
+            5,
+            [
+                "peers lost 5 of 8 peer 0: killed by signal 9",
+                "peer 1: the task failed",
+                "peer 2: killed by signal 9",
+                "and 2 others",
+            ],
+        ),
+    ],
+)
+def test_the_summary_lists_lost_peers_with_the_reasons(number: int, expected: list[str]) -> None:
+    evaluator: Any = SumOfModel()
+    reasons = {peer: "peer 1: the task failed" if peer == 1 else "killed by signal 9" for peer in range(number)}
+    report = make_report(run(None, [SUMMARY], {1: torch.ones(2)}, reasons), evaluator)
+    assert report["peers_lost"] == number
+    assert report["lost"] == {str(peer): reason for peer, reason in reasons.items()}
+    lines = [" ".join(line.strip("│ \n").split()) for line in summary_text(report).splitlines()]
+    assert [line for line in lines if re.search(r"lost|^peer \d|^and", line)] == expected
+
+
+def test_a_run_that_fails_before_the_first_evaluation_has_a_report_and_a_summary() -> None:
+    evaluator: Any = SumOfModel()
+    report = make_report(run("all is lost", [], {}), evaluator)
+    assert (report["train_loss"], report["test_accuracy"], report["consensus_distance"]) == (None, None, None)
+    assert "wall time" in summary_text(report)
+
+
+def test_a_peer_that_missed_the_last_evaluation_has_no_loss_in_the_report() -> None:
+    evaluator: Any = SumOfModel()
+    report = make_report(run(None, [SUMMARY, {**SUMMARY, "peer": 0}], {0: torch.ones(2)}), evaluator)
+    silent, evaluated = report["peers"]
+    assert [silent[name] for name in ("train_loss", "test_accuracy", "consensus_distance")] == [None] * 3
+    assert (evaluated["train_loss"], evaluated["consensus_distance"]) == (2.0, 0.0)
+    assert (report["train_loss"], report["samples"], report["rounds"], report["error"]) == (2.0, 160, 7, None)
+    assert (report["rounds_by_reason"], report["edges_lost"]) == ({"quota": 14}, {"link_down": 2})
+    assert "160" in summary_text(report)
+
+
+def test_if_the_final_evaluation_fails_only_a_failed_run_has_a_report_without_losses() -> None:
+    evaluator: Any = SumOfModel(ArithmeticError("no flux"))
+    report = make_report(run("the task failed", [SUMMARY], {1: torch.ones(2)}), evaluator)
+    assert (report["train_loss"], report["samples"]) == (None, 80)
+    with pytest.raises(ArithmeticError):
+        make_report(run(None, [SUMMARY], {1: torch.ones(2)}), evaluator)

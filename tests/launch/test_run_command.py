@@ -1,0 +1,70 @@
+"""Tests how `grapevine run` starts the copies of a script. Here they run short programs without torch."""
+
+from __future__ import annotations
+
+import os
+import sys
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from grapevine.launch import copies as launcher
+from grapevine.launch.door import ClusterRequest
+from grapevine.sharing.channel import CORES, FILES
+from tests.ports import free_address
+
+#: The first copy fails when the other one has written a file. The other one never ends.
+PROGRAM = """
+import os, sys, time
+folder = os.environ[sys.argv[2]]
+if sys.argv[1] == "1":
+    open(folder + "/model.pt", "w").close()
+    time.sleep(600)
+while not os.listdir(folder):
+    time.sleep(0.01)
+sys.exit(3)
+"""
+
+
+async def test_if_the_first_copy_fails_the_others_end_and_leave_no_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    monkeypatch.setattr(
+        launcher,
+        "_command",
+        lambda number, request, words: [sys.executable, "-I", "-S", "-c", PROGRAM, str(number), FILES],
+    )
+    request = ClusterRequest([free_address()], num_loops=2, metrics_port=-1)
+    assert await launcher.launch(request, [], is_module=False, log_dir=None) == 3
+    assert os.listdir(tmp_path) == []
+
+
+@pytest.mark.parametrize(
+    ("chosen", "gpus"), [(None, ["0", "1", "0"]), ("2,3", ["2", "3", "2"]), ("GPU-8a", ["GPU-8a"] * 3), ("", [""] * 3)]
+)
+def test_each_copy_has_one_of_the_gpus_that_the_user_has_chosen(
+    chosen: str | None, gpus: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Slurm, for instance, sets the variable for each job."""
+    monkeypatch.setattr(Path, "glob", lambda folder, pattern: iter([folder / "nvidia0", folder / "nvidia1"]))
+    monkeypatch.delenv(launcher.GPUS, raising=False)
+    if chosen is not None:
+        monkeypatch.setenv(launcher.GPUS, chosen)
+    assert [launcher._resources(number, 3)[launcher.GPUS] for number in range(3)] == gpus
+    assert launcher.GPUS not in launcher._resources(0, 1), "a single copy may use all"
+
+
+def test_the_copies_share_the_cores_that_this_process_may_use(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Slurm and containers allow only some of them."""
+    monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
+    monkeypatch.setattr(os, "cpu_count", lambda: 64)
+    monkeypatch.setattr(os, "sched_getaffinity", lambda process: set(range(8)), raising=False)
+    found = launcher._resources(1, 2)
+    assert (found["OMP_NUM_THREADS"], found[CORES]) == ("4", "8")
+
+
+def test_a_tracker_shows_one_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("WANDB_MODE", "offline")
+    assert [launcher._resources(number, 2).get("WANDB_MODE") for number in range(2)] == [None, "disabled"]

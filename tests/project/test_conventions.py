@@ -1,0 +1,108 @@
+"""Tests rules for the code and the documentation that no linter checks. For instance, functions are short, and links have a target."""
+
+from __future__ import annotations
+
+import ast
+import os
+import re
+import subprocess
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+SOURCES = [
+    p for folder in ("peer", "topology", "docker") for p in (ROOT / folder).rglob("*.py") if p.parent.name != "wire"
+]
+DOCUMENTS = [ROOT / "README.md", *(ROOT / "docs").rglob("*.md")]
+
+
+@pytest.mark.parametrize("path", SOURCES, ids=lambda p: str(p.relative_to(ROOT)))
+def test_functions_have_at_most_80_lines(path: Path) -> None:
+    for node in ast.walk(ast.parse(path.read_text())):
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+            assert (node.end_lineno or node.lineno) - node.lineno <= 80, node.name
+
+
+def test_file_names_describe_their_content() -> None:
+    for path in SOURCES:
+        assert not re.search(r"(utils?|helpers?|common|misc|manager|handler)$", path.stem), path
+
+
+def test_each_name_of_a_module_or_a_class_has_one_meaning() -> None:
+    """Only the commands `compare` and `simulate` and the algorithm `matcha` have the names of the modules that do their work."""
+    paths = [path for path in SOURCES if "docker" not in path.relative_to(ROOT).parts]
+    modules = Counter(path.stem for path in paths if not path.stem.startswith("__"))
+    modules.update(path.parent.name for path in paths if path.stem == "__init__" and path.parent.parent != ROOT)
+    classes = Counter(name for path in paths for name in re.findall(r"^class (\w+)", path.read_text(), re.MULTILINE))
+    assert {name for name, count in (modules | classes).items() if count > 1} == {"compare", "matcha", "simulate"}
+
+
+def test_no_module_unpickles_data() -> None:
+    """Pickled data from the network could contain code, which Python would execute."""
+    for path in SOURCES:
+        assert not re.search(r"^\s*(import|from) pickle|torch\.load\(", path.read_text(), re.MULTILINE), path
+
+
+def test_messages_name_no_page_of_the_documentation() -> None:
+    """An installed package has no folder `docs`. Docstrings and comments may name its pages, because only readers of the code see them."""
+    for path in SOURCES:
+        tree = ast.parse(path.read_text())
+        bodies = [
+            node.body
+            for node in ast.walk(tree)
+            if isinstance(node, ast.Module | ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef)
+        ]
+        docstrings = {id(body[0].value) for body in bodies if body and isinstance(body[0], ast.Expr)}
+        for node in ast.walk(tree):
+            if isinstance(node, ast.Constant) and isinstance(node.value, str) and id(node) not in docstrings:
+                assert "docs/" not in node.value or "docker" in path.parts, f"{path}: {node.value}"
+
+
+def anchors(document: Path) -> set[str]:
+    """Return the anchors that GitHub generates for the headings of a document."""
+    text = re.sub(r"^```.*?^```", "", document.read_text(), flags=re.DOTALL | re.MULTILINE)
+    headings = re.findall(r"^#+ (.+)$", text, re.MULTILINE)
+    return {re.sub(r"[^\w -]", "", heading).strip().lower().replace(" ", "-") for heading in headings}
+
+
+def test_links_in_the_documentation_have_targets() -> None:
+    """`make docs` also checks this, but it needs more time and does not run with the tests."""
+    for document in DOCUMENTS:
+        for path, _, anchor in (link.partition("#") for link in re.findall(r"\]\(([^)\s]+)\)", document.read_text())):
+            if "://" not in path:
+                target = document.parent / path if path else document
+                assert target.exists(), f"{document.name} links to {path}"
+                assert not anchor or anchor in anchors(target), f"{document.name} links to {path}#{anchor}"
+
+
+def test_every_exit_code_is_documented() -> None:
+    from grapevine.system.exit_codes import ExitCode
+
+    text = (ROOT / "docs" / "reference" / "exit-codes.md").read_text()
+    for code in ExitCode:
+        assert f"| {int(code)} | {code.name} |" in text
+
+
+def test_each_make_target_in_the_documentation_exists() -> None:
+    targets = set(re.findall(r"^([a-z-]+)(?: [a-z-]+)*:(?!=)", (ROOT / "Makefile").read_text(), re.MULTILINE))
+    named = {"test", "test-fast"}
+    for document in DOCUMENTS:
+        named |= set(re.findall(r"(?:^|`)make ([a-z-]+)", document.read_text(), re.MULTILINE))
+    assert named <= targets
+
+
+def test_make_test_fast_omits_only_slow_tests_and_covers_every_folder() -> None:
+    """`make test-fast` must run the same linters as `make test`, and all tests except slow ones. `make -n` prints the commands of a target
+    without executing them."""
+    lines, own = {}, {name: value for name, value in os.environ.items() if not re.match(r"M(AKE|FLAGS)", name)}
+    for target in ("test", "test-fast"):
+        done = subprocess.run(
+            ["make", "-n", target], cwd=ROOT, env=own, capture_output=True, text=True, timeout=30, check=True
+        )
+        lines[target] = [line for line in done.stdout.splitlines() if not re.search(r"python|touch", line)]
+    assert lines["test"][:-1] == lines["test-fast"][:-1], "lint, types and contracts"
+    assert lines["test-fast"][-1] == lines["test"][-1] + ' -m "not slow and not scripts"'
+    for folder in {path.parent for path in (ROOT / "tests").rglob("test_*.py")}:
+        assert any("mark.slow" not in path.read_text() for path in folder.glob("test_*.py")), folder

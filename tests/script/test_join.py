@@ -1,0 +1,178 @@
+"""Tests `grapevine.join` with real processes."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+import torch
+
+import grapevine
+from grapevine.launch.start import InvitationAnswer, take_slot
+from grapevine.script.own_loop import _without_wrapper
+from grapevine.security.keyring import new_keyring
+from grapevine.system.exit_codes import ExitCode, Fatal
+from grapevine.wire.gossip_pb2 import Invitation, StatusReply
+from tests.ports import free_address
+
+#: A training loop without a DataLoader. The data of each machine determine only one of two weights, so the machines must train together.
+LOOP = """
+import sys
+import time
+
+import torch
+
+import grapevine
+
+address, number, steps, width = sys.argv[1], *map(int, sys.argv[2:])
+torch.manual_seed(number)
+model = torch.nn.Linear(width, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+x = torch.zeros(4096, width)
+x[:, number] = torch.randn(4096)
+with grapevine.join(model, optimizer, address.split(","), min_peers=2 - number // 2, metrics_port=-1) as cluster:
+    for step in range(steps):
+        rows = torch.randint(len(x), (32,))
+        optimizer.zero_grad()
+        loss = (model(x[rows])[:, 0] - 2 * x[rows, 0] + 3 * x[rows, 1]).square().mean()
+        loss.backward()
+        optimizer.step()
+        cluster.step(samples=32, loss=loss.item())
+        time.sleep(0.02)
+        if step % 50 == 10:
+            print("step", step, flush=True)
+print("weights", *model.weight[0].tolist())
+"""
+
+Start = Callable[..., subprocess.Popen[str]]
+
+
+@pytest.fixture
+def start(tmp_path: Path) -> Iterator[Start]:
+    """Return a function that starts the loop as a process."""
+    (tmp_path / "loop.py").write_text(LOOP)
+    environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[2]), "OMP_NUM_THREADS": "1"}
+    with ExitStack() as running:
+
+        def begin(address: str, number: int, steps: int, width: int = 3) -> subprocess.Popen[str]:
+            words = [sys.executable, "loop.py", address, *map(str, (number, steps, width))]
+            loop = running.enter_context(
+                subprocess.Popen(
+                    words, cwd=tmp_path, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
+                )
+            )
+            running.callback(loop.kill)
+            return loop
+
+        yield begin
+
+
+def weights(loop: subprocess.Popen[str]) -> list[float]:
+    """Wait for the end of a loop, and return the weights that its last line contains."""
+    out, errors = loop.communicate(timeout=150)
+    assert loop.returncode == 0, errors
+    name, *found = out.splitlines()[-1].split()
+    assert name == "weights"
+    return [float(weight) for weight in found]
+
+
+def wait_for(loop: subprocess.Popen[str], words: str, *, is_output: bool = False) -> None:
+    """Wait until the loop prints a line with these words to its standard output, or else to its standard error."""
+    lines = []
+    stream = loop.stdout if is_output else loop.stderr
+    assert stream is not None
+    for line in stream:
+        lines.append(line)
+        if words in line:
+            return
+    pytest.fail(f"the loop never printed {words!r}, but: {lines}")
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.timeout(200)
+def test_the_first_machine_is_killed_and_finds_the_cluster_again(start: Start) -> None:
+    """The other machine goes on meanwhile, and both end with the same model. Each has the data for one of its weights.
+
+    All machines listen on the same port. So the first machine can find the others if it knows only their hosts."""
+    port = free_address().rpartition(":")[2]
+    addresses = f"127.0.0.2:{port},127.0.0.1:{port}"
+    first = start(addresses, 0, 100_000)
+    wait_for(first, f"other processes of this machine can join at 127.0.0.2:{port}")
+    second = start(addresses, 1, 100_000)
+    wait_for(second, "step 60", is_output=True)
+    first.kill()
+    found = weights(start(addresses, 0, 120))
+    assert found[:2] == pytest.approx([2, -3], abs=0.1)
+    assert weights(second) == found
+
+
+@pytest.mark.scripts
+@pytest.mark.processes
+def test_a_machine_with_another_model_is_refused(start: Start) -> None:
+    address = free_address()
+    first = start(address, 0, 60)
+    wait_for(first, "can join at")
+    second = start(address, 1, 60, width=4)
+    _, errors = second.communicate(timeout=100)
+    assert second.returncode == 1
+    assert "parameter 0 has the shape [1, 4] here, and [1, 3] on the other machine; run the same script" in errors
+    assert weights(first)[0] == pytest.approx(2, abs=0.1)
+
+
+def test_a_script_does_not_join_peers_that_train_a_task() -> None:
+    answer = InvitationAnswer(
+        new_keyring(), StatusReply(task="digits", num_peers=32), Invitation(options="{}", empty_slots=[1])
+    )
+    sentence = "train the task 'digits', not a script; to join them: grapevine join"
+    with pytest.raises(Fatal, match=sentence) as refused:
+        take_slot("10.0.0.1:7000", answer, set(), {}, is_script=True)
+    assert refused.value.code is ExitCode.REFUSED
+
+
+def test_the_optimizers_of_frameworks_are_unwrapped() -> None:
+    optimizer = torch.optim.SGD([torch.ones(1, requires_grad=True)])
+    wrapper = type("LightningSGD", (), {"__module__": "lightning.pytorch.core.optimizer", "optimizer": optimizer})()
+    assert _without_wrapper(wrapper) is _without_wrapper(optimizer) is optimizer
+
+
+def test_a_part_of_a_batch_is_the_whole_batch_outside_a_cluster() -> None:
+    batch = [1, 2, 3]
+    assert grapevine.part(batch) is batch
+
+
+#: Prints the size of each batch, and the weight after its step. The machines have different gradients.
+OPTIONS = """
+import sys
+import time
+
+import torch
+from torch.utils.data import DataLoader
+
+import grapevine
+
+model = torch.nn.Linear(1, 1, bias=False)
+optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+with grapevine.join(model, optimizer, sys.argv[1], min_peers=2, metrics_port=-1, whole_batches=True, local_steps=3):
+    for batch in DataLoader(torch.full((64, 1), 1.0 + 2 * int(sys.argv[2])), batch_size=8):
+        time.sleep(0.05)
+        optimizer.zero_grad()
+        model(batch).mean().backward()
+        optimizer.step()
+        print("weights", len(batch), model.weight.item())
+"""
+
+
+@pytest.mark.scripts
+@pytest.mark.processes
+def test_a_loop_can_make_local_steps_with_whole_batches(start: Start, tmp_path: Path) -> None:
+    (tmp_path / "loop.py").write_text(OPTIONS)
+    address = free_address()
+    outputs = [loop.communicate(timeout=150)[0].splitlines() for loop in [start(address, i, 0) for i in (0, 1)]]
+    assert [line.split()[1] for lines in outputs for line in lines] == ["8"] * 16
+    assert [step for step, (one, other) in enumerate(zip(*outputs, strict=True), 1) if one == other] == [5, 8]

@@ -1,0 +1,133 @@
+"""Tests that a script runs in `grapevine run` as with `python SCRIPT`."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import sys
+from contextlib import nullcontext
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from grapevine.script import script_process as script
+from grapevine.script.daemon_connection import ClusterError, DaemonConnection
+from grapevine.script.own_batches import num_samples
+from grapevine.script.shared_loop import Cluster
+from grapevine.sharing import channel
+from grapevine.sharing.channel import VARIABLE, Joined
+
+SCRIPT = """
+import sys
+from pathlib import Path
+
+from helper import fail
+
+def typed(number: int):
+    pass
+
+assert typed.__annotations__["number"] is int
+assert Path(__file__).is_absolute()
+assert __spec__ or (__builtins__.len is len and __loader__.path == __file__)
+assert sys.modules["__main__"].fail is fail
+try:
+    fail(sys.argv[1])
+except ValueError as error:
+    raise RuntimeError("second") from error
+"""
+HELPER = """
+def fail(word):
+    return sorted([word], key=int)
+"""
+
+
+class Broken:
+    def __len__(self) -> int:
+        raise ValueError("no length")
+
+
+def errors_of(words: list[str], folder: Path) -> str:
+    """Return what `python` prints to standard error."""
+    return subprocess.run([sys.executable, *words], cwd=folder, capture_output=True, text=True, timeout=60).stderr
+
+
+@pytest.mark.parametrize("words", [["train.py", "one"], ["-m", "package.train", "one"], ["syntax.py"]], ids=str)
+def test_an_error_has_the_traceback_of_python(
+    words: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / "package").mkdir()
+    (tmp_path / "package" / "train.py").write_text(SCRIPT)
+    (tmp_path / "train.py").write_text(SCRIPT)
+    (tmp_path / "helper.py").write_text(HELPER)
+    (tmp_path / "syntax.py").write_text("x = (\n")
+    monkeypatch.chdir(tmp_path)
+    for name in ("path", "argv"):
+        monkeypatch.setattr(sys, name, [*getattr(sys, name)])
+    monkeypatch.setitem(sys.modules, "__main__", sys.modules["__main__"])
+    is_module = words[0] == "-m"
+    with pytest.raises((RuntimeError, SyntaxError)) as error:
+        script.run(words[is_module:], is_module=is_module)
+    sys.modules.pop("helper", None)
+    assert error.value.__traceback__ is not None
+    script.print_error(error.value.with_traceback(error.value.__traceback__.tb_next))  # without the call in this test
+    expected = [line for line in errors_of(words, tmp_path).splitlines() if "runpy" not in line]
+    assert capsys.readouterr().err.splitlines() == expected
+
+
+def test_a_traceback_has_no_calls_inside_grapevine(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(ValueError, match="no length") as error:
+        num_samples(Broken())
+    script.print_error(error.value)
+    printed = capsys.readouterr().err
+    assert "in __len__" in printed
+    assert "own_batches.py" not in printed
+
+
+@pytest.mark.parametrize(
+    ("num_empty_passes", "line", "code"),
+    [
+        (0, "sum(losses) / len(losses)", 1),
+        (1, "sum(losses) / len(losses)", 0),
+        (1, "max(losses)", 0),
+        (1, "open('/')", 1),
+    ],
+)
+def test_the_mean_of_an_epoch_without_data_is_no_error(
+    num_empty_passes: int,
+    line: str,
+    code: int,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    """When the training is complete, a machine that was late gets no more data, and many scripts divide by the number of batches."""
+    (tmp_path / "train.py").write_text(f"losses = []\nprint({line})\n")
+    monkeypatch.setattr(DaemonConnection, "_join", lambda _: Joined(0, 0, 0, "", ""))
+    cluster = Cluster(Mock())
+    cluster._daemon.is_open, cluster.batches.num_empty_passes = False, num_empty_passes
+    monkeypatch.setattr(script, "connect", lambda variable, number: None)
+    monkeypatch.setattr(script, "Cluster", lambda *args, **options: cluster)
+    monkeypatch.setattr(signal, "signal", lambda *args: None)
+    monkeypatch.setenv(VARIABLE, "")
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    monkeypatch.setattr(sys, "argv", ["", "0", "1", "1", "parts", "path", str(tmp_path / "train.py")])
+    monkeypatch.setitem(sys.modules, "__main__", sys.modules["__main__"])
+    with pytest.raises(SystemExit) as ended:
+        script.main()
+    assert ended.value.code == code
+    assert ("Traceback" in capsys.readouterr().err) == bool(code)
+    with nullcontext() if code == 0 else pytest.raises((OSError, ZeroDivisionError)), cluster:  # as in `grapevine.join`
+        eval(line, {"losses": []})
+
+
+def test_a_loop_with_a_seed_needs_its_daemon_only_at_the_first_step(monkeypatch: pytest.MonkeyPatch) -> None:
+    """If the daemon has failed, a loop that catches the error gets the same one again."""
+    receive = Mock(side_effect=[channel.DaemonFailed("no port", 2), EOFError])
+    monkeypatch.setattr(channel, "receive", receive)
+    Cluster(Mock(), seed=7).close()
+    receive.assert_not_called()
+    cluster = Cluster(Mock(), seed=7)
+    for _ in range(2):
+        with pytest.raises(ClusterError, match="no port"):
+            cluster.allocate(1)

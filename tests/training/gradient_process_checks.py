@@ -1,0 +1,180 @@
+"""Contains the checks of test_gradient_process.py. Each one runs in a new process, because `GradientProcess` must fork before any other
+thread starts.
+
+If an assertion fails, the exit code of that process is not 0. This module imports only what it needs, to keep the processes small.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import tempfile
+import threading
+import time
+import warnings
+
+import numpy as np
+import pytest
+import torch
+from torch import Tensor, nn
+
+from grapevine.training.chunk import LocalGradientWorker
+from grapevine.training.data import Indices
+from grapevine.training.flat import FlatModel
+from grapevine.training.gradient_process import GradientProcess, GradientWorkerDied, GradientWorkerFailed, shared_model
+from grapevine.training.task import Task, build_model, load_task
+from tests.training.counting import Counting
+from tests.training.random_task import RandomTask
+
+FIRST = np.array([0, 1])
+
+
+def make_both(task: Task, first: Indices = FIRST, device: str = "cpu") -> tuple[LocalGradientWorker, GradientProcess]:
+    """Return two gradient workers for the same task: one computes in this process, and the other one in a process of its own.
+
+    first: the samples with which the new process tests itself. device: on which it computes."""
+    torch.set_num_threads(1)
+    data = task.train_data()
+    model = shared_model(build_model(task, 0))
+    process = GradientProcess(LocalGradientWorker(task, model, data), model, first, device=device)
+    return LocalGradientWorker(task, FlatModel(build_model(task, 0)), data), process
+
+
+def gradients_have_the_same_bits(device: str = "cpu") -> None:
+    """The model has BatchNorm. So the gradient also contains the changes of its buffers."""
+    warnings.simplefilter("error")
+    local_worker, process = make_both(load_task("digits-cnn"), device=device)
+    assert local_worker.dim == process.dim
+    params = build_vector("digits-cnn")
+    for step in range(4):
+        indices = np.arange(3 * step, 3 * step + 2 + step)
+        if step != 2:  # the third chunk is computed at the parameters of the second
+            for gradient_worker in (local_worker, process):
+                gradient_worker.load(params)
+        expected, found = local_worker.compute(indices), process.compute(indices)
+        assert torch.equal(expected.gradient, found.gradient)
+        assert (expected.num_samples, expected.loss_sum, expected.finite) == (
+            found.num_samples,
+            found.loss_sum,
+            found.finite,
+        )
+        params = params - 0.01 * expected.gradient
+    for name, number in process.integers.items():  # the process has also computed a first chunk as a test
+        assert number == local_worker.integers[name] + 1 == 5
+    process.close()
+    process.close()
+
+
+def another_device_has_its_own_model() -> None:
+    """The name cpu:0 stands for a GPU here: the process copies the model to this device, and the gradients back."""
+    gradients_have_the_same_bits("cpu:0")
+
+
+def random_numbers_depend_on_the_seed_only() -> None:
+    """The task uses random numbers for dropout, and to change its samples. With the same seed, both gradient workers must use the same
+    numbers."""
+    local_worker, process = make_both(RandomTask())
+    indices = np.arange(4)
+    for seed in (1, 2**63 - 1):
+        expected, found = local_worker.compute(indices, seed), process.compute(indices, seed)
+        assert torch.equal(expected.gradient, found.gradient)
+    assert not torch.equal(local_worker.compute(indices, 1).gradient, found.gradient)
+    process.close()
+
+
+def build_vector(name: str) -> Tensor:
+    return FlatModel(build_model(load_task(name), 0)).vector
+
+
+class SpecialSamples(Counting):
+    """A task that raises an error for sample 7, never finishes sample 8, and computes for half a second with sample 9."""
+
+    def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        assert targets is not None
+        if outputs.detach().eq(7).any():
+            raise ValueError("no sevens")
+        while outputs.detach().eq(8).any():
+            time.sleep(1)
+        until = time.process_time() + 0.5
+        while outputs.detach().eq(9).any() and time.process_time() < until:
+            pass
+        return super().loss(outputs, targets)
+
+
+class Numbered(SpecialSamples):
+    """The output of the initial model for sample i is i."""
+
+    def model(self) -> nn.Module:
+        module = super().model()
+        with torch.no_grad():
+            next(module.parameters()).copy_(torch.arange(30.0).view_as(next(module.parameters())))
+        return module
+
+
+def start_process(first: int = 0) -> GradientProcess:
+    return make_both(Numbered(), np.array([first]))[1]
+
+
+def an_error_of_the_task_is_raised_and_the_process_continues() -> None:
+    process = start_process()
+    with pytest.raises(GradientWorkerFailed, match=r"^ValueError: no sevens$"):
+        process.compute(np.array([6, 7]))
+    assert process.compute(np.array([5, 6])).loss_sum == 11.0
+    process.close()
+
+
+def the_error_names_the_signal_that_killed_the_process() -> None:
+    process = start_process()
+    os.kill(process.pid, signal.SIGKILL)
+    with pytest.raises(GradientWorkerDied, match="was killed by signal 9"):
+        process.compute(np.array([1]))
+    process.close()
+
+
+def close_interrupts_a_chunk() -> None:
+    process = start_process()
+    threading.Timer(0.3, process.close).start()
+    with pytest.raises(GradientWorkerDied):
+        process.compute(np.array([8]))
+    with pytest.raises(ProcessLookupError):
+        os.kill(process.pid, 0)
+
+
+def the_self_test_detects_a_process_without_progress() -> None:
+    process = start_process(8)
+    with pytest.raises(TimeoutError):
+        process.test(0.1, 30.0)
+    process.close()
+    process = start_process(9)
+    process.test(30.0, 0.1)  # returns before the chunk is finished; its result is discarded later
+    assert process.compute(np.array([5, 6])).loss_sum == 11.0
+    process.close()
+    process = start_process(5)
+    process.test(30.0, 30.0)
+    assert process.compute(np.array([5, 6])).loss_sum == 11.0
+    process.close()
+
+
+class OpenFiles(Counting):
+    """A task that opens a file and a pair of sockets. In the gradient process, the file must be open and the sockets must be closed.
+
+    Otherwise the loss raises an error."""
+
+    def __init__(self) -> None:
+        self.file, self.sockets = tempfile.TemporaryFile(), socket.socketpair()  # noqa: SIM115
+        self.file.write(b"data")
+        self.file.flush()
+
+    def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        assert os.pread(self.file.fileno(), 4, 0) == b"data"
+        with pytest.raises(OSError, match="Bad file descriptor"):
+            self.sockets[0].send(b"data")
+        return super().loss(outputs, targets)
+
+
+def files_of_the_task_stay_open_and_its_sockets_are_closed() -> None:
+    _, process = make_both(OpenFiles())
+    process.load(torch.ones(30))
+    assert process.compute(np.array([1, 2])).loss_sum == 2.0
+    process.close()

@@ -1,0 +1,78 @@
+"""Decides which peers exchange vectors in which round, and with what weight they average them.
+
+This package is pure mathematics. It imports no other module of `grapevine`.
+"""
+
+from grapevine_topology.describe import describe, describe_varying, draw_facts, draw_rounds, draw_schedule
+from grapevine_topology.graph import (
+    RANDOM_TOPOLOGIES,
+    TOPOLOGIES,
+    VARYING,
+    Edge,
+    Matching,
+    Topology,
+    TopologyError,
+    build,
+    from_file,
+    star,
+)
+from grapevine_topology.matcha import MatchaPlan, Solutions, periodic_rho, reuse_solutions, solve
+from grapevine_topology.matching import decompose, misra_gries
+from grapevine_topology.randomness import stable_seed, stable_uniform
+from grapevine_topology.schedule import (
+    AlternatingSchedule,
+    FixedSchedule,
+    MatchaSchedule,
+    MixingMatrix,
+    PairSchedule,
+    RandomGraphSchedule,
+    RingSchedule,
+    RoundPlan,
+    Schedule,
+    metropolis,
+    metropolis_row,
+    solutions,
+)
+from grapevine_topology.varying import RandomPairsSchedule, VaryingSchedule, build_varying
+
+__all__ = [
+    "RANDOM_TOPOLOGIES",
+    "TOPOLOGIES",
+    "VARYING",
+    "AlternatingSchedule",
+    "Edge",
+    "FixedSchedule",
+    "MatchaPlan",
+    "MatchaSchedule",
+    "Matching",
+    "MixingMatrix",
+    "PairSchedule",
+    "RandomGraphSchedule",
+    "RandomPairsSchedule",
+    "RingSchedule",
+    "RoundPlan",
+    "Schedule",
+    "Solutions",
+    "Topology",
+    "TopologyError",
+    "VaryingSchedule",
+    "build",
+    "build_varying",
+    "decompose",
+    "describe",
+    "describe_varying",
+    "draw_facts",
+    "draw_rounds",
+    "draw_schedule",
+    "from_file",
+    "metropolis",
+    "metropolis_row",
+    "misra_gries",
+    "periodic_rho",
+    "reuse_solutions",
+    "solutions",
+    "solve",
+    "stable_seed",
+    "stable_uniform",
+    "star",
+]

@@ -1,0 +1,92 @@
+"""The output of `grapevine plan`, which shows the properties of a topology: as JSON values, and as text with a chart of the rounds."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from grapevine_topology.graph import Topology
+from grapevine_topology.matcha import solve
+from grapevine_topology.schedule import MatchaSchedule, metropolis
+from grapevine_topology.varying import VaryingSchedule
+
+
+def describe(topology: Topology, budget: float) -> dict[str, Any]:
+    """Return the properties of a topology as JSON values. spectral_gap is that of the Metropolis weights. For the rest, see
+    `MatchaPlan`."""
+    plan = solve(topology, budget)
+    return {
+        "num_peers": topology.num_peers,
+        "num_edges": len(topology.edges),
+        "matchings": [[list(edge) for edge in matching] for matching in plan.matchings],
+        "activation_probabilities": list(plan.activation_probabilities),
+        "lambda2": plan.lambda2,
+        "alpha": plan.alpha,
+        "rho": plan.rho,
+        "spectral_gap": metropolis(topology).spectral_gap,
+        "expected_matchings_per_round": sum(plan.activation_probabilities),
+    }
+
+
+def describe_varying(schedule: VaryingSchedule, rounds: int) -> dict[str, Any]:
+    """Return the properties of a topology whose edges change, as JSON values. num_edges and max_degree refer to the edges of all rounds
+    together. `rounds` has so many rounds, each as a list of edges [i, j, weight]."""
+    union = schedule.control_graph(0)
+    plans = [[schedule.plan(k, i) for i in range(schedule.num_peers)] for k in range(rounds)]
+    return {
+        "num_peers": schedule.num_peers,
+        "num_edges": len(union.edges),
+        "max_degree": union.max_degree,
+        "max_degree_in_a_round": max((len(plan.neighbors) for plans_k in plans for plan in plans_k), default=0),
+        "rounds_to_consensus": schedule.period,
+        "contraction": schedule.contraction,
+        "rounds": [
+            [[p.peer, j, w] for p in plans_k for j, w in zip(p.neighbors, p.weights, strict=True) if p.peer < j]
+            for plans_k in plans
+        ],
+    }
+
+
+def draw_rounds(facts: dict[str, Any], width: int = 110) -> str:
+    """Return a line with the edges of each round, grouped by weight. facts: from `describe_varying`. width: the longest list."""
+    lines = []
+    for number, edges in enumerate(facts["rounds"]):
+        by_weight: dict[str, list[str]] = {}
+        for i, j, w in edges:
+            by_weight.setdefault(f"{w:.4g}", []).append(f"{i}-{j}")
+        parts = [f"{' '.join(pairs)} ({weight})" for weight, pairs in by_weight.items()]
+        lines.append(f"{number:>5}  {_shorten('  '.join(parts) or 'no edges', width)}")
+    return "\n".join(["round  edges (with their weight)", *lines])
+
+
+def draw_facts(facts: dict[str, Any]) -> str:
+    """Return the numbers in a result of `describe` as a table in plain text."""
+    shown = {"matchings": len(facts["matchings"])} | {key: v for key, v in facts.items() if isinstance(v, int | float)}
+    names = {key: key.replace("_", " ") for key in facts if key in shown}
+    column_width = max(map(len, names.values()))
+    values = {key: v if isinstance(v := shown[key], int) else f"{v:.6f}" for key in names}
+    return "\n".join(f"{name:{column_width}}  {values[key]}" for key, name in names.items())
+
+
+def draw_schedule(schedule: MatchaSchedule, rounds: int, width: int = 36) -> str:
+    """Return a chart in plain text with a row for each matching and a column for each round. A block means that the matching is active.
+
+    The last row has the number of active matchings in each round, where 9 means 9 or more. width: the maximum length of a matching's
+    name."""
+    plan = schedule.solution
+    active = [schedule.active(k) for k in range(rounds)]
+    labels = [_shorten(" ".join(f"{i}-{j}" for i, j in matching), width) for matching in plan.matchings]
+    column_width = max(len("active at once"), *map(len, labels))
+    lines = [f"{'matching':{column_width}}  {'p':>5}  rounds 0 .. {rounds - 1}"]
+    for index, (label, p) in enumerate(zip(labels, plan.activation_probabilities, strict=True)):
+        blocks = "".join("█" if index in active_indices else "·" for active_indices in active)
+        lines.append(f"{label:{column_width}}  {p:5.3f}  {blocks}")
+    counts = "".join(str(min(len(active_indices), 9)) for active_indices in active)
+    lines.append(f"{'active at once':{column_width}}  {'':5}  {counts}")
+    return "\n".join(lines)
+
+
+def _shorten(text: str, width: int) -> str:
+    if len(text) <= width:
+        return text
+    kept = text[: width - 4].rsplit(" ", 1)[0]
+    return f"{kept} ..."

@@ -1,0 +1,407 @@
+"""Topologies: connected, undirected graphs that determine which of the peers 0 .. n-1 are neighbours.
+
+Random graphs are the same on every platform and with every library version. They use only `random()` of Python's generator, because Python
+guarantees the sequence of this method alone, and only arithmetic that IEEE 754 defines exactly."""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+import json
+import math
+import os
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from random import Random
+from typing import TYPE_CHECKING, Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from grapevine_topology.randomness import stable_seed, stable_uniform
+from grapevine_topology.suggestion import suggest
+
+if TYPE_CHECKING:
+    import networkx as nx
+
+Edge = tuple[int, int]
+Matching = tuple[Edge, ...]
+Matrix = NDArray[np.float64]
+MAX_ATTEMPTS = 200
+
+
+class TopologyError(ValueError):
+    """A topology or a schedule is invalid. The message is one sentence: what is wrong, and what the user must change."""
+
+
+def check_num_peers(name: str, num_peers: int) -> None:
+    if num_peers < 2:
+        raise TopologyError(f"{name}: {num_peers} peer{'s' * (num_peers != 1)} is too few; a topology needs at least 2")
+
+
+@dataclass(frozen=True)
+class Topology:
+    """A connected, undirected graph of peers. The constructor raises TopologyError if it is invalid.
+
+    edges: pairs (i, j) with i < j, sorted.
+    matchings: the edges divided into groups in which no two edges have a peer in common, if the user's file contains such groups."""
+
+    name: str
+    num_peers: int
+    edges: tuple[Edge, ...]
+    matchings: tuple[Matching, ...] | None = None
+
+    def __post_init__(self) -> None:
+        check_num_peers(self.name, self.num_peers)
+        for i, j in self.edges:
+            if not 0 <= i < j < self.num_peers:
+                raise TopologyError(
+                    f"{self.name}: edge [{i}, {j}] is not a pair i < j of peers 0 .. {self.num_peers - 1}"
+                )
+        for previous, current in itertools.pairwise(self.edges):
+            if previous == current:
+                raise TopologyError(f"{self.name}: edge {list(current)} is there twice; remove one of them")
+            if previous > current:
+                raise TopologyError(f"{self.name}: edge {list(current)} comes after {list(previous)}; sort the edges")
+        self._check_connected()
+        if self.matchings is not None:
+            self._check_matchings(self.matchings)
+
+    def _check_connected(self) -> None:
+        if len(self.edges) < self.num_peers - 1:  # before any allocation of size n, because ids may be huge
+            raise TopologyError(
+                f"{self.name}: the graph is disconnected, {len(self.edges)} edges can't connect {self.num_peers} peers; number the"
+                " peers from 0 without gaps and add edges between the parts"
+            )
+        reached = _reachable(self._neighbors)
+        if num_unreachable := self.num_peers - len(reached):
+            unreachable = next(peer for peer in range(self.num_peers) if peer not in reached)
+            raise TopologyError(
+                f"{self.name}: the graph is disconnected, {num_unreachable} of {self.num_peers} peers (peer {unreachable} among them)"
+                " can't be reached from peer 0; add an edge between the parts"
+            )
+
+    def _check_matchings(self, matchings: tuple[Matching, ...]) -> None:
+        for index, matching in enumerate(matchings):
+            if not matching:
+                raise TopologyError(f"{self.name}: matching {index} is empty; remove it")
+            seen: set[int] = set()
+            for edge in matching:
+                if repeated := seen.intersection(edge):
+                    raise TopologyError(
+                        f"{self.name}: matching {index} has peer {min(repeated)} twice; a matching is a set of disjoint edges"
+                    )
+                seen.update(edge)
+        if sorted(itertools.chain.from_iterable(matchings)) != list(self.edges):
+            raise TopologyError(
+                f"{self.name}: the matchings do not have exactly the graph's edges; put each edge into one matching"
+            )
+
+    @cached_property
+    def _neighbors(self) -> tuple[tuple[int, ...], ...]:
+        return tuple(tuple(sorted(row)) for row in _adjacency(self.num_peers, self.edges))
+
+    def neighbors(self, peer: int) -> tuple[int, ...]:
+        """Return the neighbours of a peer, in ascending order."""
+        return self._neighbors[peer]
+
+    def degree(self, peer: int) -> int:
+        return len(self._neighbors[peer])
+
+    @property
+    def max_degree(self) -> int:
+        return max(map(len, self._neighbors))
+
+    def laplacian(self) -> Matrix:
+        """Return the Laplacian matrix [n, n]: the numbers of neighbours on the diagonal, minus the adjacency matrix."""
+        return laplacian(self.num_peers, self.edges)
+
+    @cached_property
+    def diameter(self) -> int:
+        """The largest distance between two peers, as the number of edges on the shortest path between them."""
+        import networkx as nx
+
+        return int(nx.diameter(self.as_networkx()))
+
+    def as_networkx(self) -> nx.Graph[int]:
+        import networkx as nx  # imported here, because the import takes 0.17 s and few commands need it
+
+        graph: nx.Graph[int] = nx.Graph()
+        graph.add_nodes_from(range(self.num_peers))
+        graph.add_edges_from(self.edges)
+        return graph
+
+    def relabelled(self, seed: int) -> Topology:
+        """Return the same graph and matchings, but with the peers at other, random places in it."""
+        ids = sorted(range(self.num_peers), key=lambda peer: stable_uniform(seed, "relabelled", peer))
+
+        def moved(edges: Iterable[Edge]) -> tuple[Edge, ...]:
+            return tuple(sorted(_sorted(ids[i], ids[j]) for i, j in edges))
+
+        matchings = None if self.matchings is None else tuple(map(moved, self.matchings))
+        return Topology(self.name, self.num_peers, moved(self.edges), matchings)
+
+    def digest(self) -> str:
+        """Return a hash of the graph, and of its matchings from a file."""
+        return hashlib.sha256(json.dumps([self.num_peers, self.edges, self.matchings]).encode()).hexdigest()[:16]
+
+
+def _adjacency(num_peers: int, edges: Iterable[Edge]) -> list[list[int]]:
+    lists: list[list[int]] = [[] for _ in range(num_peers)]
+    for i, j in edges:
+        lists[i].append(j)
+        lists[j].append(i)
+    return lists
+
+
+def _reachable(neighbors: Sequence[Sequence[int]]) -> set[int]:
+    """Return the peers that can be reached from peer 0 over edges of the graph. neighbors: the neighbours of each peer."""
+    reached, frontier = {0}, [0]
+    while frontier:
+        new_peers = set(neighbors[frontier.pop()]) - reached
+        reached |= new_peers
+        frontier += new_peers
+    return reached
+
+
+def laplacian(num_peers: int, edges: Iterable[Edge]) -> Matrix:
+    matrix = np.zeros((num_peers, num_peers))
+    for i, j in edges:
+        matrix[i, j] -= 1
+        matrix[j, i] -= 1
+        matrix[i, i] += 1
+        matrix[j, j] += 1
+    return matrix
+
+
+@dataclass(frozen=True)
+class RandomOptions:
+    """The options of random graphs. None: a default with which the graph is very likely connected."""
+
+    seed: int = 0
+    degree: int | None = None
+    probability: float | None = None
+    radius: float | None = None
+
+
+Constructor = Callable[[int, RandomOptions], Iterable[Edge]]
+
+
+def _ring(n: int, _: RandomOptions) -> Iterable[Edge]:
+    return {_sorted(i, (i + 1) % n) for i in range(n)}
+
+
+def _torus(n: int, _: RandomOptions) -> Iterable[Edge]:
+    """Return the edges of a grid of a x b peers that is closed in both directions. a is the divisor of n that is nearest to sqrt(n), but
+    not above it."""
+    rows = max((a for a in range(2, math.isqrt(n) + 1) if n % a == 0), default=0)
+    if rows == 0:
+        raise TopologyError(
+            f"torus: {n} peers do not fill a grid of at least 2 x 2; use another number, for example {4 * max(1, round(n / 4))},"
+            " or --topology ring"
+        )
+    columns = n // rows
+    edges = set()
+    for r in range(rows):
+        for c in range(columns):
+            edges.add(_sorted(r * columns + c, r * columns + (c + 1) % columns))
+            edges.add(_sorted(r * columns + c, (r + 1) % rows * columns + c))
+    return edges
+
+
+def _complete(n: int, _: RandomOptions) -> Iterable[Edge]:
+    return itertools.combinations(range(n), 2)
+
+
+def _star(n: int, _: RandomOptions) -> Iterable[Edge]:
+    return ((0, j) for j in range(1, n))
+
+
+def star(topology: Topology, center: int, algorithm: str) -> Topology:
+    """Return the graph in which all peers are connected only with `center`, the parameter server of this algorithm. Raise TopologyError if
+    `topology`, the choice of the user, has another name and other edges."""
+    n = topology.num_peers
+    if not 0 <= center < n:
+        raise TopologyError(f"--head: there is no peer {center} among {n}; ids go from 0 to {n - 1}")
+    expected = Topology("star", n, tuple(sorted(_sorted(center, j) for j in range(n) if j != center)))
+    if topology.name != "star" and topology.edges != expected.edges:
+        raise TopologyError(
+            f"{algorithm} has a parameter server, peer {center}, and workers exchange vectors only with it: use --topology star, "
+            f"not {topology.name}"
+        )
+    return expected
+
+
+def _exponential(n: int, _: RandomOptions) -> Iterable[Edge]:
+    """Return the edges of a graph in which each peer i is connected with the peers i + 1, i + 2, i + 4, i + 8, ... mod n (Ying et al. 2021,
+    arXiv 2110.13363)."""
+    hops = [2**t for t in range(max(1, math.ceil(math.log2(n))))]
+    return {_sorted(i, (i + hop) % n) for i in range(n) for hop in hops if hop % n}
+
+
+def _random_regular(n: int, options: RandomOptions) -> Iterable[Edge]:
+    degree = options.degree
+    if degree is None:
+        degree = min(4, n - 1)
+        degree -= (n * degree) % 2
+    if not 1 <= degree < n:
+        raise TopologyError(f"random-regular: --degree {degree} must be between 1 and {n - 1} for {n} peers")
+    if n * degree % 2:
+        raise TopologyError(
+            f"random-regular: {n} peers can't all have degree {degree}, because the product is odd; use --degree {degree + 1}"
+        )
+    if degree == 1 and n > 2:
+        raise TopologyError(
+            f"random-regular: with --degree 1 the graph of {n} peers is never connected; use at least 2"
+        )
+    return _draw_connected(n, options.seed, lambda draw: _pair_open_ends(n, degree, draw), "raise --degree")
+
+
+def _pair_open_ends(num_peers: int, degree: int, draw: Random) -> set[Edge] | None:
+    """Return the edges of a random graph in which every peer has `degree` neighbours, or None if this attempt failed.
+
+    All such graphs are almost equally likely. Each peer has as many open ends as its degree, and the function pairs open ends at random. If
+    a pair would connect a peer with itself or repeat an edge, its two ends are paired again (Steger & Wormald 1999).
+    """
+    edges: set[Edge] = set()
+    open_ends = [peer for peer in range(num_peers) for _ in range(degree)]
+    while open_ends:
+        for last in range(len(open_ends) - 1, 0, -1):  # the shuffle of Fisher & Yates
+            other = int(draw.random() * (last + 1))
+            open_ends[last], open_ends[other] = open_ends[other], open_ends[last]
+        conflicting: list[int] = []
+        for i, j in zip(open_ends[::2], open_ends[1::2], strict=True):
+            edge = _sorted(i, j)
+            if i == j or edge in edges:
+                conflicting += edge
+            else:
+                edges.add(edge)
+        if len(conflicting) == len(open_ends) and edges.issuperset(itertools.combinations(sorted(set(conflicting)), 2)):
+            return None  # no further edge is possible
+        open_ends = conflicting
+    return edges
+
+
+def _erdos_renyi(n: int, options: RandomOptions) -> Iterable[Edge]:
+    """Connect each pair of peers with the same probability (Gilbert 1959). The default is 2 ln(n) / n, twice the threshold above which such
+    graphs are usually connected."""
+    p = options.probability if options.probability is not None else min(1.0, 2 * math.log(n) / n)
+    if not 0 < p <= 1:
+        raise TopologyError(f"erdos-renyi: --probability {p:g} is outside (0, 1]; 1 is the complete graph")
+
+    def edges(draw: Random) -> set[Edge]:
+        return {edge for edge in _complete(n, options) if draw.random() < p}
+
+    return _draw_connected(n, options.seed, edges, "raise --probability")
+
+
+def _geometric(n: int, options: RandomOptions) -> Iterable[Edge]:
+    """Give each peer a random point in the unit square, and connect two peers if their distance is at most the radius (Gilbert 1961). The
+    default is above the threshold from which on such graphs are usually connected."""
+    radius = options.radius if options.radius is not None else math.sqrt(2 * math.log(n) / (math.pi * n)) + 0.05
+    if not radius > 0:
+        raise TopologyError(f"geometric: --radius {radius:g} must be above 0; from 1.42 on it is the complete graph")
+
+    def edges(draw: Random) -> set[Edge]:
+        points = [(draw.random(), draw.random()) for _ in range(n)]
+        offsets = (((i, j), points[j][0] - points[i][0], points[j][1] - points[i][1]) for i, j in _complete(n, options))
+        return {edge for edge, x, y in offsets if x * x + y * y <= radius * radius}
+
+    return _draw_connected(n, options.seed, edges, "raise --radius")
+
+
+def _draw_connected(n: int, seed: int, draw: Callable[[Random], set[Edge] | None], hint: str) -> Iterable[Edge]:
+    """Draw random graphs until one of them is connected, and return its edges. hint: what the user can do if none is."""
+    for attempt in range(MAX_ATTEMPTS):
+        edges = draw(Random(stable_seed(seed, "graph", attempt)))
+        if edges is not None and len(_reachable(_adjacency(n, edges))) == n:
+            return edges
+    raise TopologyError(f"none of {MAX_ATTEMPTS} random graphs of {n} peers was connected; {hint}")
+
+
+def _sorted(i: int, j: int) -> Edge:
+    return (i, j) if i < j else (j, i)
+
+
+TOPOLOGIES: Mapping[str, Constructor] = {
+    "ring": _ring,
+    "torus": _torus,
+    "complete": _complete,
+    "star": _star,
+    "exponential": _exponential,
+    "random-regular": _random_regular,
+    "erdos-renyi": _erdos_renyi,
+    "geometric": _geometric,
+}
+RANDOM_TOPOLOGIES = frozenset({"random-regular", "erdos-renyi", "geometric"})
+#: The other possible values of `--topology`. The edges of these topologies change from round to round (varying.py).
+VARYING: Final = ("base", "equidyn")
+
+
+def build(
+    name: str,
+    num_peers: int | None,
+    *,
+    seed: int = 0,
+    degree: int | None = None,
+    probability: float | None = None,
+    radius: float | None = None,
+) -> Topology:
+    """Return the topology with this name, or read it from the JSON file with this path. Only a file needs no num_peers. Raise
+    TopologyError."""
+    if name in TOPOLOGIES:
+        if num_peers is None:
+            raise TopologyError(f"{name}: the number of peers is missing; set it with --peers")
+        check_num_peers(name, num_peers)
+        options = RandomOptions(seed, degree, probability, radius)
+        return Topology(name, num_peers, tuple(sorted(TOPOLOGIES[name](num_peers, options))))
+    if name.endswith(".json") or "/" in name or os.sep in name or Path(name).is_file():
+        return from_file(Path(name), num_peers)
+    hint = suggest(name, (*TOPOLOGIES, *VARYING))
+    raise TopologyError(f"--topology: unknown topology {name!r}; {hint} (or give a JSON file of edges)")
+
+
+def from_file(path: Path, num_peers: int | None = None) -> Topology:
+    """Read a topology from a JSON file. The file contains a list of edges [i, j], or a list of matchings, which are lists of edges.
+
+    num_peers: the expected number of peers. None: any number. Raise TopologyError if the file is invalid.
+    """
+    try:
+        content = json.loads(path.read_bytes())  # finds out the encoding, also with a byte-order mark
+    except OSError as error:
+        raise TopologyError(f"{path}: {error.strerror}; give a JSON file of edges") from None
+    except (ValueError, RecursionError) as error:
+        raise TopologyError(f"{path}: not valid JSON: {error}; give a list of edges [i, j]") from None
+    if not isinstance(content, list) or not content:
+        raise TopologyError(f"{path}: expected a JSON list of edges [i, j], or a list of such lists")
+    has_matchings = all(map(_is_list_of_edges, content))
+    groups = [[_edge(path, entry) for entry in group] for group in (content if has_matchings else [content])]
+    edges = sorted(itertools.chain.from_iterable(groups))
+    ids = sorted(set(itertools.chain.from_iterable(edges)))
+    num_found = len(ids)
+    missing = next((expected for expected, found in enumerate(ids) if expected != found), None)
+    if missing is not None:
+        raise TopologyError(
+            f"{path}: the {num_found} peers must have the numbers 0 to {num_found - 1}, but no edge has peer {missing}"
+        )
+    if num_peers is not None and num_peers != num_found:
+        raise TopologyError(f"{path}: the file has {num_found} peers, not {num_peers}; use --peers {num_found}")
+    matchings = tuple(tuple(sorted(group)) for group in groups) if has_matchings else None
+    return Topology(path.stem, num_found, tuple(edges), matchings)
+
+
+def _is_list_of_edges(entry: object) -> bool:
+    return isinstance(entry, list) and all(isinstance(edge, list) for edge in entry)
+
+
+def _edge(path: Path, entry: object) -> Edge:
+    match entry:
+        case [int(i), int(j)] if i != j and min(i, j) >= 0 and not isinstance(i, bool) and not isinstance(j, bool):
+            return _sorted(i, j)
+    text = json.dumps(entry)
+    shown = text if len(text) <= 40 else f"{text[:37]}..."
+    raise TopologyError(
+        f"{path}: {shown} is not an edge [i, j]; write the numbers of two different peers, as in [0, 1]"
+    )

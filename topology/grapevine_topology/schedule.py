@@ -1,0 +1,351 @@
+"""Schedules: they determine which peers exchange vectors in each round, and with what weight they average them.
+
+A schedule depends only on its options, the seed and the round. So all peers compute the same schedule, on every platform, without messages.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from functools import cached_property, lru_cache
+from typing import NamedTuple, Protocol
+
+import numpy as np
+
+from grapevine_topology.graph import RANDOM_TOPOLOGIES, Edge, Matrix, Topology, TopologyError, build
+from grapevine_topology.matcha import MatchaPlan, Solutions, solve
+from grapevine_topology.randomness import stable_seed, stable_uniform
+
+
+@dataclass(frozen=True, eq=False)
+class MixingMatrix:
+    """W [n, n]: W_ij is the weight of the vector of peer j in the average of peer i. The constructor makes a read-only copy. It raises
+    TopologyError unless the matrix is symmetric and the sum of each row is 1."""
+
+    weights: Matrix
+
+    def __post_init__(self) -> None:
+        weights = np.array(self.weights, dtype=np.float64)
+        if weights.ndim != 2 or weights.shape[0] != weights.shape[1]:
+            raise TopologyError(
+                f"the mixing matrix has shape {list(weights.shape)}, but it must be square, with one row and one column per peer"
+            )
+        if not np.allclose(weights, weights.T, rtol=0, atol=1e-9):
+            raise TopologyError("the mixing matrix is not symmetric; give both ends of each edge the same weight")
+        if not np.allclose(weights.sum(1), 1, rtol=0, atol=1e-9):
+            raise TopologyError(
+                "the rows of the mixing matrix do not sum to 1; add the rest of each row to the diagonal"
+            )
+        weights.setflags(write=False)
+        object.__setattr__(self, "weights", weights)
+
+    def self_weight(self, peer: int) -> float:
+        return float(self.weights[peer, peer])
+
+    def row(self, peer: int) -> Mapping[int, float]:
+        """Return the weight that a peer gives to each of its neighbours. Its own weight is left out."""
+        return {int(j): float(self.weights[peer, j]) for j in np.flatnonzero(self.weights[peer]) if j != peer}
+
+    @cached_property
+    def second_eigenvalue(self) -> float:
+        """max(|lambda_2|, |lambda_n|). One round of averaging multiplies the distance of the vectors from their mean by at most this."""
+        eigenvalues = np.linalg.eigvalsh(self.weights)  # ascending; the last is 1, for the constant vector
+        return float(max(abs(eigenvalues[0]), abs(eigenvalues[-2])))
+
+    @property
+    def spectral_gap(self) -> float:
+        """How fast the peers' vectors become equal by averaging, from 0 (never) to 1 (after one round). This is 1 - second_eigenvalue."""
+        return 1.0 - self.second_eigenvalue
+
+
+def metropolis_row(topology: Topology, peer: int) -> Mapping[int, float]:
+    """Return the weight that a peer i gives to each neighbour j when it averages vectors: W_ij = 1 / (1 + max(d_i, d_j)). d_i is the number
+    of neighbours of peer i (Xiao & Boyd 2004; Lian et al. 2017, arXiv 1705.09056)."""
+    degree = topology.degree(peer)
+    return {j: 1.0 / (1 + max(degree, topology.degree(j))) for j in topology.neighbors(peer)}
+
+
+def metropolis(topology: Topology) -> MixingMatrix:
+    """Return the Metropolis-Hastings weights of all peers. They are not negative, and the sum of each row and column is 1."""
+    weights = np.zeros((topology.num_peers, topology.num_peers))
+    for i in range(topology.num_peers):
+        for j, w in metropolis_row(topology, i).items():
+            weights[i, j] = w
+    np.fill_diagonal(weights, 1 - weights.sum(1))
+    return MixingMatrix(weights)
+
+
+class RoundPlan(NamedTuple):
+    """What one peer does in one round: with which neighbours it exchanges vectors, and with what weights it averages them.
+
+    The peer sets x_i <- self_weight x_i + sum_j weights[j] x_j, over its neighbours j in this round. `neighbors` is sorted, and `weights`
+    has the same order.
+    active_matchings: the groups of edges that exchange in this round, for MATCHA.
+
+    For algorithms without common rounds:
+    alternatives: neighbours to try, in this order, if the chosen one is not available.
+    requesters: neighbours that may choose this peer at any time.
+    """
+
+    round: int
+    peer: int
+    neighbors: tuple[int, ...]
+    weights: tuple[float, ...]
+    self_weight: float
+    active_matchings: tuple[int, ...] = ()
+    alternatives: tuple[int, ...] = ()
+    requesters: tuple[int, ...] = ()
+
+
+class Schedule(Protocol):
+    """Determines for all peers and rounds which peers exchange vectors, and with what weight they average them.
+
+    Both ends of an edge must have the same plan: j is in plan(k, i).neighbors if and only if i is in plan(k, j).neighbors, with equal
+    weight.
+    """
+
+    @property
+    def num_peers(self) -> int: ...
+
+    def plan(self, round: int, peer: int) -> RoundPlan: ...
+
+    def control_graph(self, round: int) -> Topology:
+        """Return the graph over which peers forward control messages in this round. It contains the edges of all its exchanges."""
+
+    def links(self, round: int, peer: int) -> tuple[int, ...]:
+        """Return the peers to which this peer needs an open connection in this round."""
+
+    def digest(self) -> str:
+        """Return a hash of the whole schedule, which two peers compare when they connect."""
+
+
+def digest_of(*facts: object) -> str:
+    """Return a hash of these values, with 64 bits in hexadecimal form. The values must be serializable as JSON."""
+    return hashlib.sha256(json.dumps(facts).encode()).hexdigest()[:16]
+
+
+def make_plan(round: int, peer: int, weights: Mapping[int, float], active: tuple[int, ...] = ()) -> RoundPlan:
+    """Return the plan of a peer whose neighbours have these weights. Its own vector gets the rest of 1."""
+    neighbors = tuple(sorted(weights))
+    values = tuple(weights[j] for j in neighbors)
+    return RoundPlan(round, peer, neighbors, values, 1.0 - sum(values), active)
+
+
+def partners_in(pairs: Iterable[Edge]) -> dict[int, int]:
+    """Return the partner of each peer in a matching."""
+    return {i: j for pair in pairs for i, j in (pair, pair[::-1])}
+
+
+@dataclass(frozen=True)
+class FixedSchedule:
+    """A schedule in which the peers have the same neighbours in every round, with Metropolis weights."""
+
+    topology: Topology
+
+    @cached_property
+    def _first_plans(self) -> dict[int, RoundPlan]:
+        """The plans that were requested so far, by peer. A peer needs only its own, so the whole mixing matrix is never computed."""
+        return {}
+
+    @property
+    def num_peers(self) -> int:
+        return self.topology.num_peers
+
+    def plan(self, round: int, peer: int) -> RoundPlan:
+        first = self._first_plans.get(peer)
+        if first is None:
+            first = self._first_plans[peer] = make_plan(0, peer, metropolis_row(self.topology, peer))
+        return RoundPlan(round, peer, first.neighbors, first.weights, first.self_weight)
+
+    def control_graph(self, round: int) -> Topology:
+        return self.topology
+
+    def links(self, round: int, peer: int) -> tuple[int, ...]:
+        return self.topology.neighbors(peer)
+
+    def digest(self) -> str:
+        return digest_of("fixed", self.topology.digest())
+
+
+class RingSchedule(FixedSchedule):
+    """A schedule in which the peers form a ring, but each peer has connections to all others. So if a peer is lost, its two neighbours in
+    the ring can become neighbours at once."""
+
+    def links(self, round: int, peer: int) -> tuple[int, ...]:
+        return tuple(j for j in range(self.num_peers) if j != peer)
+
+
+@dataclass(frozen=True)
+class RandomGraphSchedule:
+    """A schedule that connects the peers by a new random graph every `every` rounds, with Metropolis weights. Peers open the connections of
+    the next graph while they still use the present one."""
+
+    name: str
+    num_peers: int
+    every: int
+    seed: int
+    degree: int | None = None
+    probability: float | None = None
+    radius: float | None = None
+
+    def __post_init__(self) -> None:
+        if self.every < 1:
+            raise TopologyError(f"--random-graph-every: {self.every} is not a number of rounds; use 1 or more")
+        if self.name not in RANDOM_TOPOLOGIES:
+            raise TopologyError(
+                f"--random-graph-every: {self.name} is the same graph every time; use --topology {', '.join(sorted(RANDOM_TOPOLOGIES))}"
+            )
+
+    def graph(self, number: int) -> Topology:
+        """Return the random graph with this number, counted from 0."""
+        return _random_graph(self, number)
+
+    def plan(self, round: int, peer: int) -> RoundPlan:
+        return make_plan(round, peer, metropolis_row(self.control_graph(round), peer))
+
+    def control_graph(self, round: int) -> Topology:
+        return self.graph(round // self.every)
+
+    def links(self, round: int, peer: int) -> tuple[int, ...]:
+        number = round // self.every
+        return tuple(sorted({*self.graph(number).neighbors(peer), *self.graph(number + 1).neighbors(peer)}))
+
+    def digest(self) -> str:
+        options = (self.degree, self.probability, self.radius, self.seed)
+        return digest_of("random", self.name, self.num_peers, self.every, *options, self.graph(0).digest())
+
+
+@lru_cache(maxsize=8)
+def _random_graph(schedule: RandomGraphSchedule, number: int) -> Topology:
+    return build(
+        schedule.name,
+        schedule.num_peers,
+        seed=stable_seed(schedule.seed, "random graph", number),
+        degree=schedule.degree,
+        probability=schedule.probability,
+        radius=schedule.radius,
+    )
+
+
+@dataclass(frozen=True)
+class MatchaSchedule:
+    """The schedule of MATCHA (matcha.py). The constructor raises TopologyError for an invalid budget.
+
+    With B_j(k) = 1 if matching j is active in round k, and 0 otherwise, the mixing matrix is W(k) = I - alpha sum_j B_j(k) L_j."""
+
+    topology: Topology
+    budget: float
+    seed: int = 0
+
+    def __post_init__(self) -> None:
+        _ = self.solution
+
+    @cached_property
+    def solution(self) -> MatchaPlan:
+        return solve(self.topology, self.budget)
+
+    @cached_property
+    def _partner(self) -> list[dict[int, int]]:
+        return list(map(partners_in, self.solution.matchings))
+
+    def active(self, round: int) -> tuple[int, ...]:
+        """Return the indices of the matchings that are active in this round."""
+        return _active(self.seed, round, self.solution.activation_probabilities)
+
+    @property
+    def num_peers(self) -> int:
+        return self.topology.num_peers
+
+    def plan(self, round: int, peer: int) -> RoundPlan:
+        active = self.active(round)
+        partners = [self._partner[j][peer] for j in active if peer in self._partner[j]]
+        return make_plan(round, peer, dict.fromkeys(partners, self.solution.alpha), active)
+
+    def control_graph(self, round: int) -> Topology:
+        return self.topology
+
+    def links(self, round: int, peer: int) -> tuple[int, ...]:
+        return self.topology.neighbors(peer)
+
+    def digest(self) -> str:
+        solution = self.solution
+        facts = (solution.matchings, solution.activation_probabilities, solution.alpha)
+        return digest_of("matcha", self.topology.digest(), *facts, self.seed)
+
+
+@dataclass(frozen=True)
+class AlternatingSchedule:
+    """Uses several schedules in turn: with R schedules, round k follows the one with the number k mod R. Connections to the neighbours in
+    all of them stay open."""
+
+    schedules: tuple[Schedule, ...]
+
+    @property
+    def num_peers(self) -> int:
+        return self.schedules[0].num_peers
+
+    def plan(self, round: int, peer: int) -> RoundPlan:
+        return self.schedules[round % len(self.schedules)].plan(round, peer)
+
+    def control_graph(self, round: int) -> Topology:
+        return self.schedules[round % len(self.schedules)].control_graph(round)
+
+    @cached_property
+    def _links(self) -> dict[int, tuple[int, ...]]:
+        return {}
+
+    def links(self, round: int, peer: int) -> tuple[int, ...]:
+        links = self._links.get(peer)
+        if links is None:
+            linked = {j for schedule in self.schedules for j in schedule.links(0, peer)}
+            links = self._links[peer] = tuple(sorted(linked))
+        return links
+
+    def digest(self) -> str:
+        return digest_of("alternating", [schedule.digest() for schedule in self.schedules])
+
+
+def solutions(schedule: Schedule) -> Solutions:
+    """Return what a schedule has computed for MATCHA, so that another process can use it (`reuse_solutions`)."""
+    return {schedule.topology.digest(): schedule.solution} if isinstance(schedule, MatchaSchedule) else {}
+
+
+@lru_cache(maxsize=64)  # a simulator calls this for each of its peers
+def _active(seed: int, round: int, probabilities: tuple[float, ...]) -> tuple[int, ...]:
+    return tuple(j for j, p in enumerate(probabilities) if stable_uniform(seed, "matcha", round, j) < p)
+
+
+@dataclass(frozen=True)
+class PairSchedule:
+    """A schedule for algorithms without common rounds: after each batch, a peer averages its vector with one random neighbour.
+
+    In its own round k, peer i chooses a random neighbour of higher id. Peers without such a neighbour choose nobody, and are only chosen by
+    others. So a peer waits only for peers of higher id, and peers can never wait for each other in a circle (a deadlock).
+    """
+
+    topology: Topology
+    seed: int
+
+    @property
+    def num_peers(self) -> int:
+        return self.topology.num_peers
+
+    def plan(self, round: int, peer: int) -> RoundPlan:
+        neighbors = self.topology.neighbors(peer)
+        lower, higher = tuple(j for j in neighbors if j < peer), [j for j in neighbors if j > peer]
+        if not higher:
+            return RoundPlan(round, peer, (), (), 1.0, requesters=lower)
+        chosen = higher.pop(int(stable_uniform(self.seed, "pair", peer, round) * len(higher)))
+        higher.sort(key=lambda j: stable_uniform(self.seed, "instead", peer, round, j))
+        return RoundPlan(round, peer, (chosen,), (0.5,), 0.5, alternatives=tuple(higher), requesters=lower)
+
+    def control_graph(self, round: int) -> Topology:
+        return self.topology
+
+    def links(self, round: int, peer: int) -> tuple[int, ...]:
+        return self.topology.neighbors(peer)
+
+    def digest(self) -> str:
+        return digest_of("pairs", self.topology.digest(), self.seed)
