@@ -62,7 +62,7 @@ def test_the_readme_is_short() -> None:
 def test_the_page_of_the_package_needs_no_other_file() -> None:
     """A package index shows only this text. It has no files to which a relative link could lead."""
     text = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["readme"]["text"]
-    assert "pip install grapevine-train" in text
+    assert "grapevine run" in text
     assert not re.findall(r"\]\((?!https://)", text)
 
 
