@@ -1,7 +1,7 @@
-"""Grapevine: peer-to-peer training for PyTorch, in which no machine waits for a slow one.
+"""Grapevine: peer-to-peer data-parallel training for PyTorch that does not wait for stragglers.
 
 `grapevine.join` connects a training loop of the user to a cluster (grapevine/script/own_loop.py). `grapevine.part` returns this machine's
-part of a batch that the loop makes itself (grapevine/script/batches.py).
+shard of a batch that the loop makes itself (grapevine/script/batches.py).
 """
 
 from __future__ import annotations

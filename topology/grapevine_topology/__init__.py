@@ -1,6 +1,6 @@
-"""Decides which peers exchange vectors in which round, and with what weight they average them.
+"""Communication graphs, mixing matrices and MATCHA schedules: which peers exchange vectors in which round, and with what weights.
 
-This package is pure mathematics. It imports no other module of `grapevine`.
+This package is pure mathematics. It imports neither `grapevine` nor torch. Its public name is `grapevine.topology`.
 """
 
 from grapevine_topology.describe import describe, describe_varying, draw_facts, draw_rounds, draw_schedule

@@ -1,1 +1,4 @@
-"""The daemon: runs one peer with asyncio, a trainer thread and a transport. Begin to read at peer.py."""
+"""The training daemon: runs one peer on an asyncio event loop, with links, membership, all-reduce, checkpoints and Prometheus metrics.
+
+It drives the protocols of `gossip` and `sharing` with a real clock and network. Begin to read at peer.py.
+"""

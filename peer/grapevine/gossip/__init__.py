@@ -1,12 +1,12 @@
-"""The training algorithms and the protocol between peers. This package has no clock, socket, thread or log. Time is an argument.
+"""Decentralized SGD: ring all-reduce, D-PSGD, MATCHA and related algorithms, with rounds that do not wait for stragglers (Non-blocking SGD).
 
-Besides the terms of docs/reference/glossary.md, its modules use these:
+This package has no clock, socket, thread or log. Time is an argument. Besides the terms of docs/reference/glossary.md, its modules use these:
 
 - [d] after a name is the shape of a vector. A model has d elements: p parameters, and then its float buffers.
 - Sample clock: the number of samples in all updates of the cluster so far. The learning rate depends on it.
 - Displacement: the change of a model by the local steps of one round.
-- Record: what a peer publishes about itself (members.py).
+- Record: what a peer publishes about itself (grapevine/members/records.py).
 - CLOSED message: reports that a peer has finished its batch of a round, or has closed the round (coordination.py).
-- Suspect: a peer that sent nothing before a deadline (deadlines.py).
-- View: the agreed set of peers that take part in a sum along the ring (views.py).
+- Suspect: a peer that sent nothing before a deadline (grapevine/members/deadlines.py).
+- View: the agreed set of peers that take part in a ring all-reduce (views.py).
 - Origin: the random id of a process in a broadcast (broadcast.py)."""

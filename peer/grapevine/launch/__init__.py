@@ -1,1 +1,2 @@
-"""The start of a peer for all commands (start.py, process.py, results.py), `grapevine up` (up.py), and the views of a running cluster."""
+"""Starts processes, as torchrun does for DDP: a peer in its slot (start.py, process.py), the local cluster of `grapevine up` (up.py), and
+the processes and the daemon of `grapevine run` (copies.py, loop_daemon.py)."""

@@ -1,1 +1,1 @@
-"""Saves and restores the training state of a peer: as an object, as bytes, and as checkpoint files."""
+"""Checkpoints and state transfer: the model and optimizer state of a peer as an object, as bytes, and as files."""

@@ -1,4 +1,7 @@
-"""Connects peers, and transfers vectors and control messages between them. README.md in this folder describes the package."""
+"""Point-to-point links between peers, for tensors and control messages: gRPC with mutual TLS, or shared memory on one machine.
+
+README.md in this folder describes the package.
+"""
 
 import os
 

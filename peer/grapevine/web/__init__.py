@@ -1,1 +1,1 @@
-"""The HTTP server of a peer: its web page, the data of the page, and the metrics. It runs on the event loop of the peer."""
+"""The HTTP server of a peer: its web page, the data of the page, and the Prometheus endpoint. It runs on the event loop of the peer."""
