@@ -3,18 +3,28 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
-from grapevine.cli.options import PANELS, default_of, described
+from typer.main import get_command
+
+from grapevine.cli.app import app
+from grapevine.cli.options import DEFAULT, PANELS, default_of, described
 from grapevine.options.config import declared, flag, is_alike
 
 PAGE = Path(__file__).resolve().parents[1] / "docs" / "reference" / "options.md"
 HEADER = """\
 # Options
 
-<!-- Written by `make options` from peer/grapevine/options/config.py and peer/grapevine/options/methods.py. Change the descriptions there.
--->
+<!-- Written by `make options` from peer/grapevine/cli/script.py and peer/grapevine/options/. Change the descriptions there. -->
 
-Set an option in one of these places. The first one wins:
+## Options for a script
+
+`grapevine run [OPTIONS] SCRIPT [ARGS...]` runs [your own script](../guides/own-script.md). Write its options before the name of the script.
+"""
+TASKS = """\
+## Options for a task
+
+These options apply to `grapevine up`, `peer`, `join`, `simulate` and `compare`. Set an option in one of these places. The first one wins:
 
 1. on the command line: `--batch-size 32`
 2. in the environment: `GRAPEVINE_BATCH_SIZE=32`
@@ -24,16 +34,31 @@ Set an option in one of these places. The first one wins:
 Options with a star (*) must be equal on all peers. Peers that differ in one refuse each other.
 `grapevine COMMAND --help-all` shows the options of a command.
 """
+COLUMNS = ("| option | default | what it does |", "|---|---|---|")
 
 
 def reference() -> str:
     """Return the text of docs/reference/options.md."""
-    lines = [HEADER]
+    run = get_command(app).commands["run"]  # type: ignore[attr-defined]
+    options = [each for each in run.params if each.param_type_name == "option" and not each.hidden]
+    lines = [HEADER, *COLUMNS, *map(_script_row, options), "", TASKS]
     for title, names in PANELS.items():
-        lines += [f"## {title}\n", "| option | default | what it does |", "|---|---|---|"]
+        lines += [f"### {title}\n", *COLUMNS]
         lines += [_row(name) for name in names]
         lines.append("")
     return "\n".join(lines)
+
+
+def _script_row(option: Any) -> str:
+    """Return the row of an option of `grapevine run`, from its declaration."""
+    if stated := DEFAULT.search(option.help):
+        default = stated[1]
+    elif option.is_flag:
+        default = "on" if option.default else "off"
+    else:
+        default = "" if option.default is None else str(option.default)
+    spelled = ", ".join(f"`{name}`" for name in (*option.opts, *option.secondary_opts))
+    return f"| {spelled} | {default} | {DEFAULT.sub('', option.help)} |"
 
 
 def _row(name: str) -> str:
