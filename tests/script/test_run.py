@@ -151,7 +151,7 @@ def numbers(text: str) -> list[float]:
 def test_two_copies_share_the_batches_and_reach_the_same_loss(tmp_path: Path) -> None:
     """The two copies also show that nothing is needed that only Linux has."""
     alone, _ = run(tmp_path)
-    shared, notices = run(tmp_path, copies=2, PYTHONPATH=f"{HOME / 'tests' / 'other_system'}{os.pathsep}{HOME}")
+    shared, notices = run(tmp_path, copies=2, PYTHONPATH=f"{HOME / 'tests/system/other_system'}{os.pathsep}{HOME}")
     steps, loss, samples, _ = numbers(alone)
     shared_steps, shared_loss, shared_samples, _ = numbers(shared)
     assert shared_steps == steps == 48

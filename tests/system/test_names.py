@@ -12,9 +12,11 @@ from pathlib import Path
 import pytest
 
 from grapevine.system import own_process
+from grapevine.system.former_names import MOVED, present_name
 from grapevine.system.user_modules import put_first
 from grapevine.training.task import load_task
 
+ROOT = Path(__file__).parents[2]
 #: Names that modules of Python, of Grapevine, or of version 0.1 have too.
 NAMES = ("peer", "topology", "statistics", "secrets", "queue", "signal", "random", "config")
 TASK = f"""
@@ -80,13 +82,46 @@ def test_the_names_of_version_0_1_lead_to_the_same_modules(tmp_path: Path) -> No
 import peer.exit_codes, topology.graph
 from topology import *
 from topology.mixing import MixingMatrix, metropolis
-import grapevine.system.exit_codes, grapevine.topology
-assert peer.exit_codes is grapevine.system.exit_codes and topology.graph.Topology is grapevine.topology.Topology
+from grapevine.topology import Topology
+import grapevine.exit_codes, grapevine_topology
+assert peer.exit_codes is grapevine.exit_codes is grapevine.system.exit_codes
+assert topology.graph.Topology is Topology is grapevine_topology.Topology
 assert peer.__version__ == grapevine.__version__ and peer.__all__ == grapevine.__all__
-assert grapevine.system.exit_codes.__spec__.name == "grapevine.system.exit_codes" and build("ring", 3).num_peers == 3
+assert grapevine.exit_codes.__spec__.name == "grapevine.system.exit_codes" and build("ring", 3).num_peers == 3
 """
-    for folder in (tmp_path, Path(__file__).parents[2]):  # the root of the repository has folders with these names
+    for folder in (tmp_path, ROOT):  # the root of the repository has folders with these names
         python(folder, "-c", program)
+        assert python(folder, "-m", "peer", "--version").startswith("grapevine ")
+
+
+def test_each_former_path_leads_to_the_present_module(tmp_path: Path) -> None:
+    """This runs in another process, because the import of a former name changes `sys.meta_path` and adds attributes to packages."""
+    program = """
+import json, sys
+from importlib import import_module
+for former, present in json.loads(sys.argv[1]).items():
+    package, _, name = former.rpartition(".")
+    found = getattr(__import__(package, fromlist=[name]), name) if package else import_module(former)  # from PACKAGE import NAME
+    module = import_module(present)
+    assert module.__name__ == module.__spec__.name == present, former
+    if present in ("grapevine", "grapevine_topology"):  # their other names are small modules with the same content
+        assert all(getattr(found, each) is getattr(module, each) for each in module.__all__), former
+    else:
+        assert found is import_module(former) is module, former
+"""
+    released = [
+        line for line in Path(__file__).with_name("former_modules.txt").read_text().splitlines() if line[0] != "#"
+    ]
+    names = [*MOVED, *released, *(name.replace("grapevine", "peer", 1) for name in released)]
+    names += [name.removeprefix("grapevine.") for name in released if name.startswith("grapevine.topology")]
+    python(tmp_path, "-c", program, json.dumps({name: present_name(name) for name in names}))
+
+
+def test_no_row_of_the_table_hides_a_present_module() -> None:
+    for home in (ROOT / "peer", ROOT / "topology"):
+        for path in home.glob("grapevine*/**/*.py"):
+            name = ".".join(path.relative_to(home).with_suffix("").parts).removesuffix(".__init__")
+            assert present_name(name) == name or name == "grapevine.topology"
 
 
 @pytest.mark.slow

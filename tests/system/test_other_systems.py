@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 HOME = Path(__file__).parents[2]
+OTHER_SYSTEM = Path(__file__).with_name("other_system")
 
 
 @pytest.mark.slow
@@ -18,7 +19,7 @@ HOME = Path(__file__).parents[2]
 def test_a_cluster_trains_without_what_only_linux_has(tmp_path: Path) -> None:
     words = ["up", "--peers", "2", "--max-rounds", "20", "--checkpoint", "checkpoints"]
     words += ["--report", "report.json", "--save", "model.safetensors"]
-    environment = {**os.environ, "PYTHONPATH": f"{HOME / 'tests' / 'other_system'}{os.pathsep}{HOME}"}
+    environment = {**os.environ, "PYTHONPATH": f"{OTHER_SYSTEM}{os.pathsep}{HOME}"}
     command = [sys.executable, "-m", "grapevine", *words]
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=150)
     assert done.returncode == 0, done.stderr

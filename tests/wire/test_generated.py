@@ -12,6 +12,7 @@ import pytest
 from packaging.requirements import Requirement
 
 ROOT = Path(__file__).parents[2]
+WIRE = ROOT / "peer" / "grapevine" / "wire"
 
 
 def test_generated_code_is_up_to_date(tmp_path: Path) -> None:
@@ -19,14 +20,14 @@ def test_generated_code_is_up_to_date(tmp_path: Path) -> None:
     environment = {**os.environ, "PYTHON": sys.executable}
     subprocess.run([ROOT / "proto" / "generate.sh", tmp_path], check=True, env=environment, capture_output=True)
     for name in ("gossip.binpb", "gossip_pb2.pyi"):
-        generated, committed = (tmp_path / name).read_bytes(), (ROOT / "peer" / "wire" / name).read_bytes()
+        generated, committed = (tmp_path / name).read_bytes(), (WIRE / name).read_bytes()
         assert generated == committed, f"{name} is out of date; run proto/generate.sh"
 
 
 def test_the_messages_need_no_certain_version_of_protobuf() -> None:
     """Other packages of the user require version 5 (TensorFlow 2.19), 6 (Flower) or 7. Code that protoc generates would accept only two of
     them."""
-    for path in (ROOT / "peer" / "wire").glob("*.py"):
+    for path in (WIRE).glob("*.py"):
         assert "runtime_version" not in path.read_text()
     dependencies = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
     (protobuf,) = [each for each in map(Requirement, dependencies) if each.name == "protobuf"]

@@ -7,7 +7,7 @@ folder is still first on the path. It therefore imports only modules that a file
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from importlib import import_module
 from importlib.machinery import ModuleSpec
 from types import MappingProxyType, ModuleType
@@ -18,8 +18,8 @@ MOVED: Final = MappingProxyType(
     {
         "peer": "grapevine",
         "topology": "grapevine_topology",
+        "topology.mixing": "grapevine_topology.schedule",
         "grapevine.topology": "grapevine_topology",
-        "grapevine_topology.mixing": "grapevine_topology.schedule",
         "grapevine.certificates": "grapevine.security.certificates",
         "grapevine.cluster": "grapevine.launch",
         "grapevine.cluster.console": "grapevine.terminal.console",
@@ -58,10 +58,23 @@ MOVED: Final = MappingProxyType(
 )
 
 
+def _with_present_packages(moved: Mapping[str, str]) -> dict[str, str]:
+    """Add the paths that Python tries for `from PACKAGE import MODULE`. It uses the present name of a package that has moved."""
+    paths = dict(moved)
+    for former, present in moved.items():
+        package, _, name = former.rpartition(".")
+        if package in moved:
+            paths[f"{moved[package]}.{name}"] = present
+    return paths
+
+
+_PATHS: Final = MappingProxyType(_with_present_packages(MOVED))
+
+
 def present_name(name: str) -> str:
     """Return the path that the module `name` has today."""
-    former = max((each for each in MOVED if f"{name}.".startswith(f"{each}.")), key=len, default=None)
-    return name if former is None else present_name(MOVED[former] + name.removeprefix(former))
+    former = max((each for each in _PATHS if f"{name}.".startswith(f"{each}.")), key=len, default=None)
+    return name if former is None else present_name(_PATHS[former] + name.removeprefix(former))
 
 
 class _FormerNames:

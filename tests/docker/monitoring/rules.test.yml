@@ -1,7 +1,7 @@
 # Tests the rules of Prometheus with example metrics. To run them: promtool test rules tests/docker/monitoring/rules.test.yml
 rule_files:
-  - ../../docker/prometheus/rules/recording.yml
-  - ../../docker/prometheus/rules/alerts.yml
+  - ../../../docker/prometheus/rules/recording.yml
+  - ../../../docker/prometheus/rules/alerts.yml
 
 evaluation_interval: 5s
 # Alerts use the series that the recording rules compute. So these rules come first; otherwise an alert would use outdated values.
