@@ -1,4 +1,4 @@
-"""Writes the picture of the live view in docs/getting-started.md: one frame of a real run, as SVG.
+"""Writes the picture of the live view in docs/getting-started.md: one frame of a real run with the options of `make run`, as SVG.
 
 python bench/live_picture.py [--at 15] [--out docs/images/live-view.svg]
 """
@@ -47,8 +47,8 @@ def main() -> None:
     parser.add_argument("--out", type=Path, default=Path("docs/images/live-view.svg"))
     arguments = parser.parse_args()
     start_early()
-    options = {"straggler": ("0=4x",), "chunk_seconds": 0.01, "target_loss": 0.1, "max_seconds": arguments.at}
-    config = validated({**options, "metrics_port": -1, "save": "none"})
+    options = {"straggler": ("0=4x",), "batch_size": 64, "lr": 0.3, "chunk_seconds": 0.1, "target_loss": 0.1}
+    config = validated({**options, "max_seconds": arguments.at, "metrics_port": -1, "save": "none"})
     frame = LastFrame(config)
     with Results(config, frame) as results:
         run_loop(LocalRun(results, frame, alone=True).run())
