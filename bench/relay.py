@@ -62,8 +62,8 @@ CASES: Mapping[str, Case] = {
 }
 #: All-reduce tries these multiples of the learning rate of one machine.
 SCALES = (1.0, 2.0, 4.0, 8.0)
-#: For each number of equal machines, the goal for the speed-up over one machine on Fashion-MNIST.
-PEERS: Mapping[int, float] = {2: 1.8, 4: 2.95, 8: 4.3}
+#: The numbers of equal machines.
+PEERS = (2, 4, 8)
 #: The fifth machine, which joins four equal ones. For each name in the table: how many times slower it is, and how many seconds its
 #: messages take.
 MORE: Mapping[str, tuple[float, float]] = {
@@ -220,14 +220,13 @@ def tables(saved: ResultFile) -> Iterable[str]:
     results = {name: Results(saved, name) for name in CASES}
     yield "Speed-up over one machine alone, with its 95 % confidence interval:"
     yield ""
-    yield "| task | equal peers | relay | goal | all-reduce, best rate | dpsgd |"
-    yield "|---" * 6 + "|"
+    yield "| task | equal peers | relay | all-reduce, best rate | dpsgd |"
+    yield "|---" * 5 + "|"
     for name, found in results.items():
         alone = found.times(blocking, 1, found.lr)
-        for peers, goal in PEERS.items():
+        for peers in PEERS:
             relay, dpsgd = (ratio(alone, found.times(grapevine, a, peers, "", found.lr)) for a in ("relay", "dpsgd"))
-            cells = [name, str(peers), relay, str(goal) if name == "Fashion-MNIST" else "-"]
-            cells += [ratio(alone, found.all_reduce(peers)), dpsgd]
+            cells = [name, str(peers), relay, ratio(alone, found.all_reduce(peers)), dpsgd]
             yield f"| {' | '.join(cells)} |"
     yield ""
     for name, found in results.items():
@@ -237,14 +236,14 @@ def tables(saved: ResultFile) -> Iterable[str]:
             yield f"{name}: one machine needs {median:.0f} s with its best learning rate {found.lr:g} ({len(alone)} seeds)."
     yield ""
     found = results["Fashion-MNIST"]
-    yield "| Fashion-MNIST, 4 peers and one more: time with it / without it | relay | goal | dpsgd |"
-    yield "|---" * 4 + "|"
+    yield "| Fashion-MNIST, 4 peers and one more: time with it / without it | relay | dpsgd |"
+    yield "|---" * 3 + "|"
     for more in MORE:
         relay, dpsgd = (
             ratio(found.times(grapevine, a, 4, more, found.lr), found.times(grapevine, a, 4, "", found.lr))
             for a in ("relay", "dpsgd")
         )
-        yield f"| {more} | {relay} | at most 1.03 | {dpsgd} |"
+        yield f"| {more} | {relay} | {dpsgd} |"
 
 
 def main() -> None:

@@ -59,7 +59,6 @@ class Run:
     script: the script in bench/workloads, and its arguments. `{peer}` becomes the number of the machine.
     method: `grapevine` starts all machines with one command. With `links`, each has a daemon of its own, and they are connected over the
     loopback interface. With `slow links`, each is a host of its own with a link of MBIT (slow_links.py).
-    goal: how many times as fast as alone it should be, or another text.
     threads: of one machine alone.
     options: more options for `grapevine run`.
     fault: `pause` pauses the last machine. `kill` kills the last two machines, and another one joins."""
@@ -68,7 +67,6 @@ class Run:
     script: str
     method: Method = "grapevine"
     machines: int = 1
-    goal: str = ""
     threads: int = 1
     options: str = ""
     fault: Literal["", "pause", "kill"] = ""
@@ -218,17 +216,17 @@ def times(part: Part, results: Sequence[Sequence[Result]]) -> str:
 
     The speed of the computer changes over minutes, so each run is compared with the first one of the same repetition."""
     lines = [
-        f"| {part.title} | training | times as fast | from, to | goal | final loss | with start |",
-        "|---|--:|--:|--:|--:|--:|--:|",
+        f"| {part.title} | training | times as fast | from, to | final loss | with start |",
+        "|---|--:|--:|--:|--:|--:|",
     ]
     for run, found in zip(part.runs, results, strict=True):
         seconds, loss, whole = (median(found, name) for name in ("seconds", "loss", "whole"))
         gains = [first["seconds"] / one["seconds"] for first, one in zip(results[0], found, strict=False)]
         if not gains:
-            lines.append(f"| {run.name} | – | – | | {run.goal} | – | – |")
+            lines.append(f"| {run.name} | – | – | | – | – |")
             continue
         spread = "" if found is results[0] else f"{min(gains):.2f}, {max(gains):.2f}"
-        cells = f"{seconds:.1f} s | {statistics.median(gains):.2f} | {spread} | {run.goal} | {loss:.4f} | {whole:.0f} s"
+        cells = f"{seconds:.1f} s | {statistics.median(gains):.2f} | {spread} | {loss:.4f} | {whole:.0f} s"
         lines.append(f"| {run.name} | {cells} |")
     return "\n".join(lines)
 
@@ -236,28 +234,25 @@ def times(part: Part, results: Sequence[Sequence[Result]]) -> str:
 def times_to_target(part: Part, results: Sequence[Sequence[Result]]) -> str:
     """Return a table with the usual duration of a step, and the time from the first step to the target loss."""
     lines = [
-        f"| {part.title} | a step | to the target loss | goal | final loss | with start |",
-        "|---|--:|--:|--:|--:|--:|",
+        f"| {part.title} | a step | to the target loss | final loss | with start |",
+        "|---|--:|--:|--:|--:|",
     ]
     for run, found in zip(part.runs, results, strict=True):
         if not found:
             continue
         step = statistics.median(one["seconds"] / one["steps"] for one in found)
         reached, loss, whole = (median(found, name) or 0.0 for name in ("reached", "loss", "whole"))
-        cells = f"{reached:.0f} s | {run.goal} | {loss:.4f} | {whole:.0f} s" if reached < math.inf else "– | | – | –"
+        cells = f"{reached:.0f} s | {loss:.4f} | {whole:.0f} s" if reached < math.inf else "– | – | –"
         lines.append(f"| {run.name} | {step:.2f} s | {cells} |")
     return "\n".join(lines)
 
 
 def parts_of_speeds(part: Part, results: Sequence[Sequence[Result]]) -> str:
     """Return a table with the part of the sum of all speeds that the machines reach together."""
-    head = "times as fast as the fastest | part of the sum of the speeds | goal | the same with DDP, calculated"
-    lines = [f"| {part.title} | {head} |", "|---|--:|--:|--:|--:|"]
+    head = "times as fast as the fastest | part of the sum of the speeds | the same with DDP, calculated"
+    lines = [f"| {part.title} | {head} |", "|---|--:|--:|--:|"]
     for run, found in zip(part.runs, results, strict=True):
-        lines += [
-            f"| {run.name} | {one['gain']:.2f} | {one['part']:.2f} | {run.goal} | {one['blocking']:.2f} |"
-            for one in found
-        ]
+        lines += [f"| {run.name} | {one['gain']:.2f} | {one['part']:.2f} | {one['blocking']:.2f} |" for one in found]
     return "\n".join(lines)
 
 
@@ -282,22 +277,22 @@ def pauses(part: Part, results: Sequence[Sequence[Result]]) -> str:
 
 def costs(part: Part, results: Sequence[Sequence[Result]]) -> str:
     """Return a table with the processor time that a sum takes in the process of the script."""
-    lines = [f"| {part.title} | processor time of a sum | goal |", "|---|--:|--:|"]
+    lines = [f"| {part.title} | processor time of a sum |", "|---|--:|"]
     for run, found in zip(part.runs, results, strict=True):
         cost = median(found, "processor")
-        lines.append(f"| {run.name} | {'–' if cost is None else f'{1000 * cost:.1f} ms'} | {run.goal} |")
+        lines.append(f"| {run.name} | {'–' if cost is None else f'{1000 * cost:.1f} ms'} |")
     return "\n".join(lines)
 
 
 def losses(part: Part, results: Sequence[Sequence[Result]]) -> str:
     """Return a table with the mean final loss over all seeds, and its difference from that of the first run."""
-    lines = [f"| {part.title} | mean final loss | difference | goal |", "|---|--:|--:|--:|"]
+    lines = [f"| {part.title} | mean final loss | difference |", "|---|--:|--:|"]
     means = [statistics.fmean(one["loss"] for one in found) if found else None for found in results]
     for run, mean in zip(part.runs, means, strict=True):
         if mean is None or means[0] is None:
-            lines.append(f"| {run.name} | – | – | {run.goal} |")
+            lines.append(f"| {run.name} | – | – |")
             continue
-        lines.append(f"| {run.name} | {mean:.4f} | {mean / means[0] - 1:+.2%} | {run.goal} |")
+        lines.append(f"| {run.name} | {mean:.4f} | {mean / means[0] - 1:+.2%} |")
     return "\n".join(lines)
 
 
@@ -309,18 +304,18 @@ ONE_SLOW = f"{LOOP} --machine {{peer}} --slowness 1 1 1 10"
 PAUSED = "loop.py --sample-ms 2 --steps 300"
 SHORT = "loop.py --task recurrent --steps 500"
 FASHION = "loop.py --task fashion --batch 16 --steps 2000"
-SUMS = [("1,000", 1000, ""), ("25M", 25_000_000, "50 ms")]
+SUMS = [("1,000", 1000), ("25M", 25_000_000)]
 LINKS_1M = "loop.py --sample-ms 7.8 --ballast 1000000 --steps 40"
 LINKS_25M = "loop.py --sample-ms 7.8 --ballast 25000000 --idle"
 #: The target is about the loss that one machine has at the end.
 TO_TARGET = f"{LINKS_25M} --steps 98 --target-loss 0.46"
 
 
-def both_ways(script: str, machines: int, goal: str) -> list[Run]:
+def both_ways(script: str, machines: int) -> list[Run]:
     """Return the runs of a script alone, with Grapevine and with DDP."""
     return [
         Run("one machine alone", script, "alone"),
-        Run(f"{machines} machines", script, machines=machines, goal=goal),
+        Run(f"{machines} machines", script, machines=machines),
         Run(f"{machines} machines, torch DDP", script, "ddp", machines),
     ]
 
@@ -329,9 +324,9 @@ PARTS = {
     "loop": Part(
         "own loop, 2 ms a sample",
         [
-            *both_ways(LOOP, 2, "1.9"),
-            *both_ways(LOOP, 4, "3.2")[1:],
-            Run("4 machines, one 10x slower", ONE_SLOW, machines=4, goal="2.4"),
+            *both_ways(LOOP, 2),
+            *both_ways(LOOP, 4)[1:],
+            Run("4 machines, one 10x slower", ONE_SLOW, machines=4),
             Run("4 machines, one 10x slower, torch DDP", ONE_SLOW.replace("--machine {peer} ", ""), "ddp", 4),
             Run("the same without the slow machine", LOOP, machines=3),
             Run("the same without the slow machine, torch DDP", LOOP, "ddp", 3),
@@ -342,7 +337,7 @@ PARTS = {
         f"one of 4 machines is paused for {PAUSE_SECONDS:g} s",
         [
             Run("4 machines", PAUSED, machines=4),
-            Run("Grapevine (goal: at most 0.5 s beyond its share)", PAUSED, machines=4, fault="pause"),
+            Run("Grapevine", PAUSED, machines=4, fault="pause"),
             Run("4 machines, torch DDP", PAUSED, "ddp", 4),
             Run("torch DDP", PAUSED, "ddp", 4, fault="pause"),
         ],
@@ -353,25 +348,23 @@ PARTS = {
         [
             Run("alone, one thread", "lora.py", "alone"),
             Run("alone, both cores", "lora.py", "alone", threads=2),
-            Run("2 processes", "lora.py", machines=2, goal="1.7"),
+            Run("2 processes", "lora.py", machines=2),
             Run("2 processes, torch DDP", "lora.py", "ddp", 2),
         ],
         times,
     ),
-    "short": Part("small recurrent network, steps of 10 ms", both_ways(SHORT, 2, "1.0"), times, repeats=9),
-    "fashion": Part(
-        "the model of examples/fashion.py, steps of 1.5 ms", both_ways(FASHION, 2, "1.0"), times, repeats=5
-    ),
+    "short": Part("small recurrent network, steps of 10 ms", both_ways(SHORT, 2), times, repeats=9),
+    "fashion": Part("the model of examples/fashion.py, steps of 1.5 ms", both_ways(FASHION, 2), times, repeats=5),
     "sum": Part(
         "cost of a sum in the process of the script",
-        [Run(f"{name} parameters", f"sum.py --size {size}", "alone", goal=goal) for name, size, goal in SUMS],
+        [Run(f"{name} parameters", f"sum.py --size {size}", "alone") for name, size in SUMS],
         costs,
     ),
     "links-1m": Part(
         f"links of {MBIT} Mbit/s, 1M parameters, steps of 0.5 s",
         [
             Run("one machine alone", LINKS_1M, "alone"),
-            Run("4 machines", LINKS_1M, "slow links", 4, "above 1.0 and DDP"),
+            Run("4 machines", LINKS_1M, "slow links", 4),
             Run("4 machines, torch DDP", LINKS_1M, "ddp, slow links", 4),
         ],
         times,
@@ -380,18 +373,15 @@ PARTS = {
         f"links of {MBIT} Mbit/s, 25M parameters, steps of 0.5 s",
         [
             Run("one machine alone", TO_TARGET, "alone"),
-            Run("4 machines", TO_TARGET, "slow links", 4, "as alone"),
-            Run("4 machines, `--local-steps 16`", TO_TARGET, "slow links", 4, "sooner", options="--local-steps 16"),
+            Run("4 machines", TO_TARGET, "slow links", 4),
+            Run("4 machines, `--local-steps 16`", TO_TARGET, "slow links", 4, options="--local-steps 16"),
             Run("4 machines, torch DDP, only 3 steps", f"{LINKS_25M} --steps 3 --warm-up 1", "ddp, slow links", 4),
         ],
         times_to_target,
     ),
     "simulator": Part(
         "simulator, speeds of 1 to 10",
-        [
-            Run(f"{peers} machines", f"simulated.py --peers {peers}", "alone", goal="0.85")
-            for peers in (2, 4, 8, 16, 32, 64)
-        ],
+        [Run(f"{peers} machines", f"simulated.py --peers {peers}", "alone") for peers in (2, 4, 8, 16, 32, 64)],
         parts_of_speeds,
         repeats=1,  # every run has the same result
     ),
@@ -399,7 +389,7 @@ PARTS = {
         "4 machines, five seeds",
         [
             Run("no faults", LOOP, "links", 4),
-            Run("two are killed, one joins", LOOP, "links", 4, goal="within 1 %", fault="kill"),
+            Run("two are killed, one joins", LOOP, "links", 4, fault="kill"),
         ],
         losses,
         repeats=5,
