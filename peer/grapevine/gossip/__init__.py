@@ -1,6 +1,8 @@
-"""Decentralized SGD: ring all-reduce, D-PSGD, MATCHA and related algorithms, with rounds that do not wait for stragglers (Non-blocking SGD).
+"""Decentralized SGD: ring all-reduce, D-PSGD, MATCHA and others, with rounds that do not wait for stragglers (Non-blocking SGD).
 
-This package has no clock, socket, thread or log. Time is an argument. Besides the terms of docs/reference/glossary.md, its modules use these:
+This package has no clock, socket, thread or log. Time is an argument.
+
+Besides the terms of docs/reference/glossary.md, its modules use these:
 
 - [d] after a name is the shape of a vector. A model has d elements: p parameters, and then its float buffers.
 - Sample clock: the number of samples in all updates of the cluster so far. The learning rate depends on it.
