@@ -156,8 +156,9 @@ class Peer:
         )
         self.snapshots: Snapshots = Snapshots(config, parts, control, self.runner, self.seconds)
         self._joining = Joining(config, parts, control, self._checkpoints, self.snapshots, begins=begins)
+        self._task_steps: TaskSteps | None = None
         if parts.algorithm.shares_batches and parts.task is not None:
-            self.runner.task_steps = TaskSteps(
+            self._task_steps = self.runner.task_steps = TaskSteps(
                 control,
                 self.runner,
                 self.snapshots,
@@ -224,9 +225,9 @@ class Peer:
                     await unless_stopped(self._stop_requested, self._joining.run())
             if not self.stop_reason:
                 await self._train()
-            if self.runner.task_steps is not None and self.has_reached_limit:
+            if self._task_steps is not None and self.has_reached_limit:
                 with suppress(Interrupted):
-                    await unless_stopped(self._stop_requested, self.runner.task_steps.finish())
+                    await unless_stopped(self._stop_requested, self._task_steps.finish())
             if linger and not self._stop_requested.is_set():
                 last = control.round + 1 if self.parts.algorithm.has_rounds else AFTER_ALL_ROUNDS
                 # Neighbours that still want to exchange vectors get a refusal at once. Otherwise they would wait until their deadlines.
@@ -272,7 +273,7 @@ class Peer:
             self._fail(taken)
 
     async def _train(self) -> None:
-        control, trainer, task_steps = self.control, self.parts.trainer, self.runner.task_steps
+        control, trainer, task_steps = self.control, self.parts.trainer, self._task_steps
         self._checkpoints.begin(self.parts.algorithm.state.samples_clock, is_late=self._joining.is_late)
         control.announce(State.TRAINING, checkpoints=())
         self._started_at = self._loop.time()
@@ -324,8 +325,8 @@ class Peer:
             self.metrics.round(report)
             self.monitor.round(report)
             self._log_refused(report)
-            if self.runner.task_steps is not None:
-                await self.runner.task_steps.round_ended()
+            if self._task_steps is not None:
+                await self._task_steps.round_ended()
             self._check_samples()
             is_last = control.round == limit or bool(self.stop_reason)
             await self.snapshots.between_rounds(self._checkpoints, is_last=is_last)
@@ -359,7 +360,7 @@ class Peer:
 
     def _reach_time_limit(self) -> None:
         """End the training. A peer with an old model only ends its own part, because all peers get the model of the one that ends it."""
-        steps, reason = self.runner.task_steps, f"{self.config.max_seconds:g} s are over"
+        steps, reason = self._task_steps, f"{self.config.max_seconds:g} s are over"
         if steps is not None and steps.is_behind and steps.newer_peer() is not None:
             self._time_limit = self._loop.call_later(OLD_MODEL_SECONDS, self._end_with_old_model, reason)
         else:
@@ -367,7 +368,7 @@ class Peer:
 
     def _end_with_old_model(self, reason: str) -> None:
         """End the training of this peer, unless another one has ended it for all. Then this one gets the final model first."""
-        if (steps := self.runner.task_steps) is not None and not steps.is_ending:
+        if (steps := self._task_steps) is not None and not steps.is_ending:
             self._end(reason)
 
     def _reach_limit(self, reason: str) -> None:

@@ -11,7 +11,7 @@ import time
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 import torch
 from torch import Tensor
@@ -21,7 +21,7 @@ from grapevine.daemon.exchanging import LinkCarrier, LinkExchange
 from grapevine.daemon.peer_parts import Parts
 from grapevine.gossip.algorithm import RoundBroken, Update, zeros
 from grapevine.gossip.closing import CloseReason
-from grapevine.gossip.effects import Accumulated, AddUp, ComputePart, Effect, Inbox, MakeSteps, Publish
+from grapevine.gossip.effects import Accumulated, AddUp, BatchGradient, ComputePart, Effect, Inbox, MakeSteps, Publish
 from grapevine.gossip.host import (
     Action,
     Advance,
@@ -41,9 +41,6 @@ from grapevine.members.digest import MAX_SHARES
 from grapevine.report.totals import Totals
 from grapevine.system.logs import event
 from grapevine.transport.base import ExchangeKey
-
-if TYPE_CHECKING:
-    from grapevine.daemon.task_steps import TaskSteps
 
 log = logging.getLogger("grapevine.peer")
 
@@ -69,6 +66,14 @@ class Master:
     rounds: int = 0
 
 
+class BatchSharing(Protocol):
+    """Divides each batch among the peers and all-reduces their gradients (`TaskSteps`)."""
+
+    def part(self, num_samples: int) -> slice: ...
+
+    async def add_up(self, effect: AddUp, part: Accumulated, seconds: float) -> BatchGradient: ...
+
+
 class RoundRunner:
     """Runs the rounds of one peer, one after the other. It is the `Driver` of its host.
 
@@ -90,7 +95,7 @@ class RoundRunner:
         self.exchanges.waited = self.host.waited
         self.master = Master(state.params, threading.Lock())
         self.num_parameters = state.num_parameters
-        self.task_steps: TaskSteps | None = None
+        self.task_steps: BatchSharing | None = None
         self._algorithm = algorithm
         self._schedule = parts.schedule
         self._trainer = parts.trainer

@@ -7,15 +7,27 @@ class in this module. This module must not import torch, so that `grapevine --he
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Annotated, ClassVar, Final
+from typing import Annotated, ClassVar, Final, Protocol
 
 from pydantic import BaseModel, ConfigDict, Field
 
-if TYPE_CHECKING:
-    from grapevine.options.config import Config
-
 #: The default of --chunks.
 CHUNKS: Final = 8
+
+
+class RunOptions(Protocol):
+    """The options of every run (`Config`) with which the options in this module can conflict."""
+
+    @property
+    def peers(self) -> int: ...
+    @property
+    def num_computing(self) -> int: ...
+    @property
+    def closing(self) -> str: ...
+    @property
+    def in_flight(self) -> str: ...
+    @property
+    def weighting(self) -> str: ...
 
 
 class Options(BaseModel):
@@ -42,7 +54,7 @@ class Options(BaseModel):
         """Whether peers get other neighbours during the run, so that they must open new connections."""
         return False
 
-    def conflict(self, config: Config) -> str | None:
+    def conflict(self, config: RunOptions) -> str | None:
         """Return an error message if these options are invalid together with the other options of `config`, else None."""
         return None
 
@@ -175,7 +187,7 @@ class NoLoCoOptions(OuterStep):
         pulled = (num_peers // 2) / (num_peers - 1)  # q
         return 2 * (1 - self.outer_momentum**2) / (1 + self.outer_momentum * (1 - 2 * pulled))
 
-    def conflict(self, config: Config) -> str | None:
+    def conflict(self, config: RunOptions) -> str | None:
         limit = self.max_consensus_step(config.peers)
         if self.consensus_step < limit:
             return None
@@ -199,7 +211,7 @@ class HasParameterServer(Options):
     def idle_peer(self) -> int | None:
         return self.head
 
-    def conflict(self, config: Config) -> str | None:
+    def conflict(self, config: RunOptions) -> str | None:
         if self.head < config.peers:
             return None
         return f"--head: there is no peer {self.head} among {config.peers}; ids go from 0 to {config.peers - 1}"
@@ -225,7 +237,7 @@ class SyncSGDOptions(HasParameterServer, LocalStepsOptions):
     def idle_peer(self) -> int | None:
         return None if self.head_computes else self.head
 
-    def conflict(self, config: Config) -> str | None:
+    def conflict(self, config: RunOptions) -> str | None:
         if not self.backup_workers:
             return super().conflict(config)
         if config.closing != "barrier":
@@ -256,7 +268,7 @@ class ADPSGDOptions(Options):
 
 
 class RelayOptions(ADPSGDOptions):
-    def conflict(self, config: Config) -> str | None:
+    def conflict(self, config: RunOptions) -> str | None:
         if config.weighting == "samples":
             return "--weighting: relay has its own rule for the weights of the peers; leave this option out"
         return None

@@ -10,16 +10,14 @@ end that is still in the future.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Sequence
+from typing import Final, Protocol
 
 from torch import Tensor
 
 from grapevine.gossip.effects import Exchange
-
-if TYPE_CHECKING:
-    from grapevine.sim.driver import SimPeer
-    from grapevine.sim.simulator import Simulation
+from grapevine.sim.event_queue import EventQueue
+from grapevine.sim.network import NetworkModel
 
 Key = tuple[int, int]  # the round, and the number of the exchange within the round (phase)
 
@@ -27,6 +25,33 @@ Key = tuple[int, int]  # the round, and the number of the exchange within the ro
 VECTOR: Final = 1
 VOTE: Final = 2
 REPLY: Final = 4
+
+
+class Endpoint(Protocol):
+    """The part of a simulated peer (`SimPeer`) that carriers use."""
+
+    peer: int
+    carrier: SimCarrier
+    has_stopped: bool
+    bytes_sent: int
+
+    def exchange_changed(self, exchange: SimExchange) -> None: ...
+
+    def vector_arrives(self, sender: int, round: int, num_bytes: int) -> None: ...
+
+
+class Fabric(Protocol):
+    """The part of a `Simulation` that carriers use: its clock, its network and the peers in it."""
+
+    event_queue: EventQueue
+    network: NetworkModel
+
+    @property
+    def peers(self) -> Sequence[Endpoint]: ...
+
+    def linked_peers(self, peer: int) -> set[int]: ...
+
+    def vector_bytes(self, vector: Tensor, num_members: int = 0) -> int: ...
 
 
 class SimExchange:
@@ -83,7 +108,7 @@ class SimCarrier:
 
     num_members: how many peers form the ring of this peer; 0 until the peers have agreed on a ring."""
 
-    def __init__(self, owner: SimPeer, simulation: Simulation) -> None:
+    def __init__(self, owner: Endpoint, simulation: Fabric) -> None:
         self.events = simulation.event_queue
         self.num_members = 0
         self.on_change = owner.exchange_changed

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from copy import deepcopy
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, Protocol, cast
 
 from grapevine.gossip.algorithm import Algorithm, RoundBroken
 from grapevine.gossip.broadcast import BroadcastFrame, BroadcastLinks, encode
@@ -29,14 +29,48 @@ from grapevine.gossip.ring import RingAlgorithm
 from grapevine.gossip.round import RoundReport, advance
 from grapevine.members.records import Member, State
 from grapevine.report.totals import Totals
-from grapevine.sim.carrier import SimCarrier, SimExchange
+from grapevine.sim.carrier import Fabric, SimCarrier, SimExchange
 from grapevine.sim.device import Device
-from grapevine.sim.shared_steps import SharedSteps
 from grapevine.system.exit_codes import Fatal
 from grapevine.training.optimizer import MasterOptimizer
+from grapevine_topology import Schedule
 
-if TYPE_CHECKING:
-    from grapevine.sim.simulator import Simulation
+
+class Environment(Fabric, Protocol):
+    """The part of a `Simulation` that its peers use."""
+
+    schedule: Schedule
+
+    @property
+    def peers(self) -> Sequence[SimPeer]: ...
+
+    def model_bytes(self) -> int: ...
+
+    def round_ended(self, peer: SimPeer, report: RoundReport) -> bool: ...
+
+    def training_ended(self, peer: SimPeer) -> None: ...
+
+    def broken(self, peer: SimPeer, error: RoundBroken | Fatal) -> None: ...
+
+    def diverged(self, peer: SimPeer) -> bool: ...
+
+
+class Sharing(Protocol):
+    """Makes the steps of a peer that shares its batches with the others (`SharedSteps`)."""
+
+    def has_begun(self) -> bool: ...
+
+    def compute(self, effect: ComputePart) -> None: ...
+
+    def add_up(self, effect: AddUp) -> None: ...
+
+    def round_ended(self) -> None: ...
+
+    def end(self) -> None: ...
+
+    def link_up(self, peer: int) -> None: ...
+
+    def link_down(self, peer: int) -> None: ...
 
 
 class SimPeer:
@@ -49,7 +83,7 @@ class SimPeer:
     def __init__(
         self,
         peer: int,
-        simulation: Simulation,
+        simulation: Environment,
         algorithm: Algorithm,
         device: Device,
         closing: ClosingPolicy,
@@ -60,7 +94,7 @@ class SimPeer:
         self.device = device
         self.has_stopped = self.has_finished = False
         self.ended_at = 0.0
-        self.sharing: SharedSteps | None = None
+        self.sharing: Sharing | None = None
         self.totals = Totals(device.accumulator.quota_chunks)
         self.bytes_sent = self.bytes_received = 0
         self.coordination = Coordination(

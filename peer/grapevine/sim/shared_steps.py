@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple, cast
 
 import torch
 from torch import Tensor
@@ -22,10 +22,7 @@ from grapevine.sharing.messages import Close, Done, Message, Origin
 from grapevine.sharing.rounding import Rounded, num_bytes_of
 from grapevine.sharing.steps import Steps
 from grapevine.sim.device import Device
-
-if TYPE_CHECKING:
-    from grapevine.sim.driver import SimPeer
-    from grapevine.sim.simulator import Simulation
+from grapevine.sim.driver import Environment, SimPeer
 
 #: So many of the last sums of large vectors are kept, for peers that are late.
 KEPT_SUMS: Final = 16
@@ -86,7 +83,7 @@ class SharedSteps:
     def __init__(
         self,
         host: SimPeer,
-        environment: Simulation,
+        environment: Environment,
         all_steps: Sequence[SharedSteps],
         sums: dict[tuple[int, int, int], PendingSum],
         chunk_samples: int,

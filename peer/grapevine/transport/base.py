@@ -11,7 +11,7 @@ import itertools
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from grapevine.gossip.coordination import Closed
 from grapevine.members.records import Member
@@ -28,6 +28,7 @@ from grapevine.transport.handshake import (
 )
 from grapevine.transport.handshake import Identity as Identity
 from grapevine.transport.link import Link
+from grapevine.transport.link import Listener as Listener
 from grapevine.transport.message_stream import MessageStream, SlowNetwork, SlowStream, StreamClosed
 from grapevine.transport.records import to_wire
 from grapevine.wire import gossip_pb2 as wire
@@ -45,36 +46,6 @@ FLUSH_SECONDS: Final = 0.3
 
 READ_SECONDS: Final = 2.0
 """How long `stop` waits until a remote peer has read the last vectors, or the reason why this peer refused its connection."""
-
-
-class Listener(Protocol):
-    """Receives the events of a transport, on the event loop, so each method must return at once.
-
-    peer: the neighbour that sent or forwarded a message; None if unknown."""
-
-    def on_closed(self, peer: int, closed: Closed) -> None: ...
-
-    def on_members(self, peer: int, members: Sequence[Member]) -> None:
-        """Handle records. The transport has checked that their values are valid."""
-
-    def on_link_up(self, peer: int, process: int) -> None: ...
-
-    def on_link_down(self, peer: int, reason: str) -> None: ...
-
-    def on_refused(self, peer: int | None, field: str, sentence: str) -> None:
-        """Handle a connection that one of the two peers has refused (`Refusal`)."""
-
-    def on_dropped(self, peer: int | None, reason: str) -> None:
-        """Count a received message that was invalid or came too late. README.md lists the reasons."""
-
-    def on_first_frame(self, peer: int, round: int) -> None:
-        """Handle the first bytes of a vector. They show that the peer has reached this round."""
-
-    def on_message(self, peer: int, data: bytes) -> str:
-        """Handle a message of `Transport.send`. Return "" if it is valid. Otherwise return what is wrong, which closes the link."""
-
-    def on_trace(self, peer: int, key: ExchangeKey, traceparent: str) -> None:
-        """Handle the id of the OpenTelemetry span that the peer records for an exchange. The transport has not checked the text."""
 
 
 class _Fault(NamedTuple):

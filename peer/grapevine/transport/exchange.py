@@ -20,17 +20,16 @@ import asyncio
 import enum
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from grapevine.transport.codec import Assembly, DType, ExchangeKey, Frame
+from grapevine.transport.control import ControlSender
+from grapevine.transport.handshake import Handshake
 from grapevine.wire import gossip_pb2 as wire
-
-if TYPE_CHECKING:
-    from grapevine.transport.link import Link
 
 DTYPES: Final = {torch.float32: DType.FLOAT32, torch.uint8: DType.BYTES}
 """The dtypes that a vector can have, with their codes in the messages between peers."""
@@ -55,6 +54,19 @@ class Outcome(NamedTuple):
     seconds: float
 
 
+class ExchangeLink(Protocol):
+    """The part of a `Link` that its exchanges use."""
+
+    session: Handshake
+    control: ControlSender
+
+    def send_payload(self, exchange: ExchangeHandle) -> None: ...
+
+    def send_abort(self, key: ExchangeKey, reason: wire.AbortReason.ValueType) -> None: ...
+
+    def on_exchange_ended(self, exchange: ExchangeHandle) -> None: ...
+
+
 class ExchangeHandle:
     """An exchange with another peer. It uses the memory of the vectors until it ends. For the parameters, see `Transport.exchange`.
 
@@ -75,7 +87,7 @@ class ExchangeHandle:
         self.outcome: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
         self.payload: memoryview | None = None if send is None else byte_view(send)
         self.dtype = DType.FLOAT32 if send is None else DTYPES[send.dtype]
-        self.link: Link | None = None
+        self.link: ExchangeLink | None = None
         self.atomic = atomic
         self.is_open = True
         self._peer = peer

@@ -25,10 +25,11 @@ these frames, and lets the exchange fail when it is opened. The link also stores
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Coroutine, Sequence
+from typing import Any, Final, Protocol
 
 from grapevine.gossip.coordination import Closed
+from grapevine.members.records import Member
 from grapevine.transport.codec import HEADER_BYTES, ExchangeKey, Frame, Malformed, decode, encode_header, pieces
 from grapevine.transport.control import ControlSender, Traffic
 from grapevine.transport.exchange import ExchangeHandle, LossReason
@@ -36,9 +37,6 @@ from grapevine.transport.handshake import Handshake, parse_control
 from grapevine.transport.message_stream import MessageStream, StreamClosed
 from grapevine.transport.records import from_wire
 from grapevine.wire import gossip_pb2 as wire
-
-if TYPE_CHECKING:
-    from grapevine.transport.base import Listener
 
 MAX_EARLY: Final = 1024
 """The maximum number of votes and ABORT messages that a link stores for exchanges that this peer has not opened yet."""
@@ -53,6 +51,36 @@ MAX_MALFORMED: Final = 100
 """After this number of invalid messages from the remote peer, the link is closed."""
 
 _NO_KEY: Final = ExchangeKey(-1, 0)
+
+
+class Listener(Protocol):
+    """Receives the events of a transport, on the event loop, so each method must return at once.
+
+    peer: the neighbour that sent or forwarded a message; None if unknown."""
+
+    def on_closed(self, peer: int, closed: Closed) -> None: ...
+
+    def on_members(self, peer: int, members: Sequence[Member]) -> None:
+        """Handle records. The transport has checked that their values are valid."""
+
+    def on_link_up(self, peer: int, process: int) -> None: ...
+
+    def on_link_down(self, peer: int, reason: str) -> None: ...
+
+    def on_refused(self, peer: int | None, field: str, sentence: str) -> None:
+        """Handle a connection that one of the two peers has refused (`Refusal`)."""
+
+    def on_dropped(self, peer: int | None, reason: str) -> None:
+        """Count a received message that was invalid or came too late. README.md lists the reasons."""
+
+    def on_first_frame(self, peer: int, round: int) -> None:
+        """Handle the first bytes of a vector. They show that the peer has reached this round."""
+
+    def on_message(self, peer: int, data: bytes) -> str:
+        """Handle a message of `Transport.send`. Return "" if it is valid. Otherwise return what is wrong, which closes the link."""
+
+    def on_trace(self, peer: int, key: ExchangeKey, traceparent: str) -> None:
+        """Handle the id of the OpenTelemetry span that the peer records for an exchange. The transport has not checked the text."""
 
 
 class Link:
