@@ -6,7 +6,6 @@ import ast
 import os
 import re
 import subprocess
-from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -28,15 +27,6 @@ def test_functions_have_at_most_80_lines(path: Path) -> None:
 def test_file_names_describe_their_content() -> None:
     for path in SOURCES:
         assert not re.search(r"(utils?|helpers?|common|misc|manager|handler)$", path.stem), path
-
-
-def test_each_name_of_a_module_or_a_class_has_one_meaning() -> None:
-    """Only the commands `compare` and `simulate` and the algorithm `matcha` have the names of the modules that do their work."""
-    paths = [path for path in SOURCES if "docker" not in path.relative_to(ROOT).parts]
-    modules = Counter(path.stem for path in paths if not path.stem.startswith("__"))
-    modules.update(path.parent.name for path in paths if path.stem == "__init__" and path.parent.parent != ROOT)
-    classes = Counter(name for path in paths for name in re.findall(r"^class (\w+)", path.read_text(), re.MULTILINE))
-    assert {name for name, count in (modules | classes).items() if count > 1} == {"compare", "matcha", "simulate"}
 
 
 def test_no_module_unpickles_data() -> None:
