@@ -83,6 +83,8 @@ import peer.exit_codes, topology.graph
 from topology import *
 from topology.mixing import MixingMatrix, metropolis
 from grapevine.topology import Topology
+import grapevine.topology.describe
+assert callable(grapevine.topology.describe) and grapevine.topology.graph is topology.graph
 import grapevine.exit_codes, grapevine_topology
 assert peer.exit_codes is grapevine.exit_codes is grapevine.system.exit_codes
 assert topology.graph.Topology is Topology is grapevine_topology.Topology
@@ -106,14 +108,16 @@ for former, present in json.loads(sys.argv[1]).items():
     assert module.__name__ == module.__spec__.name == present, former
     if present in ("grapevine", "grapevine_topology"):  # their other names are small modules with the same content
         assert all(getattr(found, each) is getattr(module, each) for each in module.__all__), former
+    elif present == "grapevine_topology.describe":  # the package has a function with this name
+        assert import_module(former) is module and callable(found), former
     else:
         assert found is import_module(former) is module, former
 """
     released = [
         line for line in Path(__file__).with_name("former_modules.txt").read_text().splitlines() if line[0] != "#"
     ]
-    names = [*MOVED, *released, *(name.replace("grapevine", "peer", 1) for name in released)]
-    names += [name.removeprefix("grapevine.") for name in released if name.startswith("grapevine.topology")]
+    oldest = [name.replace("grapevine.topology", "topology").replace("grapevine", "peer") for name in released]
+    names = [*MOVED, *released, *oldest]
     python(tmp_path, "-c", program, json.dumps({name: present_name(name) for name in names}))
 
 

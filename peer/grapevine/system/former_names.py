@@ -107,6 +107,19 @@ def install(package: str) -> None:
     sys.meta_path.insert(0, _FormerNames(package))
 
 
+def share_modules(name: str) -> None:
+    """Make the loaded modules of the package that has replaced `name` available below `name` too, without an import.
+
+    An import of `grapevine.topology.describe` would replace the function `describe` of that package by the module."""
+    prefix = f"{MOVED[name]}."
+    for present, module in list(sys.modules.items()):
+        if present.startswith(prefix):
+            leaf = present.removeprefix(prefix)
+            sys.modules[f"{name}.{leaf}"] = module
+            if not hasattr(sys.modules[name], leaf):
+                setattr(sys.modules[name], leaf, module)
+
+
 def keep(name: str) -> None:
     """Give the top-level module `name`, which is being imported, the content of the package that has replaced it."""
     module, package = sys.modules[name], import_module(MOVED[name])
