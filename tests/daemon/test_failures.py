@@ -16,6 +16,7 @@ from grapevine.options.config import validated
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.training.task import TaskError
 from tests.daemon.rig import Rig, config, grpc_transport
+from tests.daemon.tasks import Linear, Wider
 from tests.transport.faulty import FaultyWiring
 from tests.virtual.trainer import in_virtual_time
 
@@ -27,13 +28,14 @@ async def fails(rig: Rig) -> Fatal:
     return fatal.value
 
 
-async def test_peers_that_train_another_model_refuse_each_other() -> None:
-    rig = Rig(config(start_timeout=10.0))
-    rig.build()
-    rig.peers[3] = Peer(config(task="tests.daemon.tasks:Wider"), 3, rig.network.transport_of)
+async def test_peers_that_train_another_model_refuse_each_other(monkeypatch: pytest.MonkeyPatch) -> None:
+    """All options are equal, also --task. One peer has another version of the task's file."""
+    rig = Rig(config(start_timeout=10.0)).build()
+    monkeypatch.setattr(Linear, "model", Wider.model)
+    rig.peers[3] = Peer(rig.config, 3, rig.network.transport_of)
     fatal = await fails(rig)
     assert fatal.code is ExitCode.REFUSED
-    assert "fingerprint" in fatal.sentence or "--task" in fatal.sentence
+    assert "trains another model: it has the fingerprint" in fatal.sentence
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="this machine has a GPU")

@@ -18,8 +18,7 @@ from tests.transport.memory import MemoryNetwork, MemoryStream
 from tests.virtual.trainer import in_virtual_time
 
 ROUNDS = 3
-LAST = (ROUNDS - 1, 0)  # round and phase of the last exchange in a ring of two peers
-_KEY = struct.Struct("<QI")  # round and phase, from byte 8 of a frame
+_ROUND = struct.Struct("<Q")  # from byte 8 of a frame. A ring of two peers sends one frame in each round.
 
 
 @dataclass
@@ -47,7 +46,7 @@ class SlowStream:
 
     async def read(self) -> bytes:
         message = await self._stream.read()
-        if _KEY.unpack_from(message, 8) == LAST:
+        if _ROUND.unpack_from(message, 8) == (ROUNDS - 1,):
             await self._until_allowed()
         return message
 
@@ -67,16 +66,19 @@ async def test_a_slow_reader_finishes_all_rounds_with_the_same_model() -> None:
     """The sender has finished its rounds while its last vector is still on the way. It must not exit before the slow peer has read this
     vector."""
     is_over = asyncio.Event()
+    was_linked: list[bool] = []
 
     async def read_after_exit() -> None:
         await until_peer_0_leaves(rig, is_over)
-        await asyncio.sleep(1.5 * FLUSH_SECONDS)
+        await asyncio.sleep(base.READ_SECONDS + 2 * FLUSH_SECONDS)  # longer than `Transport.stop` waits
+        was_linked.append(0 in rig.transports[1].linked())
 
     rig = ring(read_after_exit)
     try:
         assert [summary.rounds for summary in await rig.run()] == [ROUNDS] * 2
     finally:
         is_over.set()
+    assert was_linked == [True]
     assert torch.equal(rig.peers[0].runner.master.params, rig.peers[1].runner.master.params)
 
 
@@ -86,14 +88,20 @@ async def test_after_a_request_to_stop_a_peer_does_not_wait_for_a_slow_reader(mo
     has_stopped = asyncio.Event()
     rig = ring(has_stopped.wait)
 
-    async def request_stop() -> None:
+    async def request_stop() -> float:
+        """Return the seconds from the request until the link has ended."""
         await until_peer_0_leaves(rig, has_stopped)
+        await asyncio.sleep(1.0)
+        assert 0 in rig.transports[1].linked(), "without a request, the peer waits for the reader"
+        loop = asyncio.get_running_loop()
+        requested_at = loop.time()
         rig.peers[0].request_stop("enough")
         while 0 in rig.transports[1].linked():
             await asyncio.sleep(0.005)
         has_stopped.set()
+        return loop.time() - requested_at
 
     stopping = asyncio.create_task(request_stop())
     summaries = await rig.run()
-    await stopping
+    assert await stopping < base.READ_SECONDS + FLUSH_SECONDS + 0.1
     assert [summary.rounds for summary in summaries] == [ROUNDS, ROUNDS], "the slow reader repeats the last round alone"
