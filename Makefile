@@ -1,12 +1,12 @@
 # make run    eight peers train the digits on this machine while peer 0 is four times slower, and one machine alone beside them
-# make test   everything CI checks: ruff, mypy, import contracts, generated code, pytest
+# make test   ruff, mypy, import contracts, generated code, pytest
 # make test-fast   the same without the tests marked slow
 # make test-docker   the image and the compose cluster on the Docker engine that answers
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 
-.PHONY: run test test-fast lint types contracts unit unit-fast test-docker test-scripts explore soak proto docs options dashboards race agreement study laboratory bench-scripts bench-exchange bench-relay clean
+.PHONY: run test test-fast lint types contracts unit unit-fast test-docker test-scripts test-trackers explore soak proto docs options dashboards race agreement study laboratory bench-scripts bench-exchange bench-relay clean
 
 run: $(VENV)/run-ready
 	$(BIN)/grapevine up --peers 8 --straggler 0=4x --batch-size 64 --lr 0.3 --chunk-seconds 0.1 --target-loss 0.1 --alone
@@ -33,10 +33,16 @@ unit: $(VENV)/test-ready
 unit-fast: $(VENV)/test-ready
 	$(BIN)/pytest -m "not slow and not scripts"
 
-# training scripts of ten other frameworks, and rare situations of `grapevine run`: about 15 minutes. Installs the frameworks
-test-scripts: $(VENV)/test-ready
-	$(PIP) -c constraints.txt -e '.[dev,scripts]'
-	$(BIN)/pytest -n 0 -m scripts
+# training scripts of ten other frameworks, and rare situations of `grapevine run`: about 15 minutes. Installs the frameworks.
+# TESTS=FILE runs only the tests of one file
+TESTS ?= tests
+test-scripts: $(VENV)/scripts-ready
+	$(BIN)/pytest -n 0 -m scripts --ignore tests/script/test_trackers.py $(TESTS)
+
+# --track with the real TensorBoard, Weights & Biases and MLflow. Installs them
+test-trackers: $(VENV)/test-ready
+	$(PIP) -c constraints.txt -e '.[dev,trackers]'
+	$(BIN)/pytest -n 0 -m scripts tests/script/test_trackers.py
 
 # builds the image (minutes the first time) and starts clusters of containers
 test-docker: $(VENV)/test-ready
@@ -69,8 +75,7 @@ dashboards: $(VENV)/test-ready
 
 # unchanged scripts alone, with `grapevine run` and with torch DDP: the first tables of docs/reference/results.md; about an hour on a machine
 # that does nothing else. It needs the Debian package dataset-fashion-mnist
-bench-scripts: $(VENV)/test-ready
-	$(PIP) -c constraints.txt -e '.[dev,scripts]'
+bench-scripts: $(VENV)/scripts-ready
 	$(BIN)/python bench/scripts.py
 
 # the race of docs/reference/results.md: one machine alone, torch DDP and Grapevine; about 10 minutes
@@ -113,6 +118,10 @@ $(VENV)/run-ready: pyproject.toml constraints.txt | $(VENV)/made
 $(VENV)/test-ready: pyproject.toml constraints.txt | $(VENV)/made
 	$(PIP) -c constraints.txt -e '.[dev]'
 	touch $(VENV)/run-ready $@
+
+$(VENV)/scripts-ready: $(VENV)/test-ready
+	$(PIP) -c constraints.txt -e '.[dev,scripts]'
+	touch $@
 
 $(VENV)/docs-ready: pyproject.toml constraints.txt | $(VENV)/made
 	$(PIP) -c constraints.txt -e '.[docs]'
