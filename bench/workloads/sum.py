@@ -14,7 +14,7 @@ import time
 import torch
 from torch import Tensor, nn
 
-from grapevine.script.gradients import Gradients
+from grapevine.script.split.gradients import Gradients
 from grapevine.sharing.contribution import Contribution, Sum
 
 NUM_LAYERS = 25

@@ -13,8 +13,8 @@ import pytest
 
 from grapevine.script import script_process as script
 from grapevine.script.daemon_connection import ClusterError, DaemonConnection
-from grapevine.script.own_batches import num_samples
-from grapevine.script.shared_loop import Cluster
+from grapevine.script.split.own_batches import num_samples
+from grapevine.script.split.shared_loop import Cluster
 from grapevine.sharing import channel
 from grapevine.sharing.channel import VARIABLE, Joined
 

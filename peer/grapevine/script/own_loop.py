@@ -19,7 +19,7 @@ from typing import Any, Final, Literal
 from torch import nn
 
 from grapevine.script.daemon_connection import ClusterError, connect
-from grapevine.script.shared_loop import Cluster, Optimizer
+from grapevine.script.split.shared_loop import Cluster, Optimizer
 from grapevine.system.own_process import command
 
 #: The time, in seconds, that the daemon has to leave the cluster. After that, it is killed.

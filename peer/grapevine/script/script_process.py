@@ -30,12 +30,12 @@ if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
 
 import torch
 
-from grapevine.script.batches import TrainingComplete
 from grapevine.script.daemon_connection import ClusterError, connect
 from grapevine.script.files import OwnFiles, common_folders, own_files, place_of_model, recorded_files
-from grapevine.script.model_buffers import models_of
-from grapevine.script.passes import OWN_FOLDER
-from grapevine.script.shared_loop import Cluster
+from grapevine.script.split.batches import TrainingComplete
+from grapevine.script.split.model_buffers import models_of
+from grapevine.script.split.passes import OWN_FOLDER
+from grapevine.script.split.shared_loop import Cluster
 from grapevine.sharing.channel import CORES, FILES, SEED, STARTED, VARIABLE
 from grapevine.system.own_process import print_notice
 from grapevine.system.user_modules import search_as_script

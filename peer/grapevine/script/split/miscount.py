@@ -19,9 +19,9 @@ from typing import Any, Final
 
 import torch
 
-from grapevine.script.lightning_count import add_to_count
-from grapevine.script.passes import Pass, Source, pass_of, place_in_script
-from grapevine.script.step_samples import StepSamples
+from grapevine.script.split.lightning_count import add_to_count
+from grapevine.script.split.passes import Pass, Source, pass_of, place_in_script
+from grapevine.script.split.step_samples import StepSamples
 
 #: The machine requests an empty part so many steps in advance, because a new plan applies only to later batches.
 STEPS_AHEAD: Final = 2

@@ -14,8 +14,8 @@ import pytest
 import torch
 from torch.utils.data import DataLoader
 
-from grapevine.script import quick_steps, shared_loop
-from grapevine.script.shared_loop import Cluster
+from grapevine.script.split import quick_steps, shared_loop
+from grapevine.script.split.shared_loop import Cluster
 from grapevine.sharing import channel
 from grapevine.sharing.contribution import Sum
 from grapevine.sharing.parts import Part, Share

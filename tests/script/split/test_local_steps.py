@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.script.test_run import started
+from tests.script.split.test_run import started
 
 #: The loss is linear, so the gradient does not depend on the model. The mean change of the machines' models is then that of one machine.
 SCRIPT = """

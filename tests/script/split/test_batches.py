@@ -36,8 +36,8 @@ from torch.utils.data import (
 )
 from torch.utils.data._utils.pin_memory import pin_memory
 
-from grapevine.script.batches import Batches, take_part
-from grapevine.script.streams import StreamBatch
+from grapevine.script.split.batches import Batches, take_part
+from grapevine.script.split.streams import StreamBatch
 from grapevine.sharing.parts import WHOLE, Part
 
 Loaders = Callable[[], DataLoader[Any]]

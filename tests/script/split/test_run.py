@@ -22,7 +22,7 @@ from tests.launch.test_finding import find
 from tests.ports import free_address
 from tests.transport.proxy import Proxy
 
-HOME = Path(__file__).parents[2]
+HOME = Path(__file__).parents[3]
 #: An ordinary training script. A step takes some time for each sample, as on an accelerator.
 SCRIPT = """
 import sys
@@ -114,7 +114,7 @@ def started(folder: Path, script: str, *words: str) -> Iterator[subprocess.Popen
     """Run two copies of a script inside a `with` block."""
     (folder / "train.py").write_text(script)
     command = [sys.executable, "-m", "grapevine", "run", "--local", "2", "--metrics-port", "-1", *words, "train.py"]
-    environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[2])}
+    environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[3])}
     process = subprocess.Popen(
         command,
         cwd=folder,

@@ -13,8 +13,8 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 
-from grapevine.script.model_buffers import ModelBuffers, untrained_weights
-from grapevine.script.step_settings import numbers, replace
+from grapevine.script.split.model_buffers import ModelBuffers, untrained_weights
+from grapevine.script.split.step_settings import numbers, replace
 
 #: Nested lists, and dictionaries with strings as keys, of tensors, numbers, strings and None.
 TrainingState = dict[str, Any]

@@ -22,7 +22,7 @@ from numpy.random.mtrand import get_bit_generator, set_bit_generator
 from torch import Tensor
 from torch.utils.data import BatchSampler, DataLoader
 
-from grapevine.script.patching import Method, patched
+from grapevine.script.patching import patched
 
 #: `rotate` changes the order of at most so many batches.
 MAX_ROTATED: Final = 100_000
@@ -213,13 +213,6 @@ def remembers(loader: DataLoader[Any]) -> bool:
     return not draws_at_start(loader) or any(generator is not None for generator in generators)
 
 
-def seed_generators(seed: int) -> None:
-    """Give the random generators the same first state on all machines, for scripts that set no seed."""
-    torch.manual_seed(seed % 2**63)
-    random.seed(seed)
-    numpy.random.seed(seed % 2**32)
-
-
 class _SortedEntries:
     """The entries of a folder in the order of their names. Works like the result of `os.scandir`."""
 
@@ -251,18 +244,6 @@ def sorted_folders() -> Iterator[None]:
         patched(os, "listdir", lambda old: lambda path=".": sorted(old(path))),
         patched(os, "scandir", lambda old: lambda path=".": _SortedEntries(old(path))),
     ):
-        yield
-
-
-@contextmanager
-def seeded_numpy() -> Iterator[None]:
-    """Inside a `with` block, give each new generator of numpy that has no seed one from the global generator, so that it is the same on all
-    machines."""
-
-    def replace(make: Method) -> Method:
-        return lambda seed=None: make(numpy.random.randint(1 << 31) if seed is None else seed)
-
-    with patched(numpy.random, "default_rng", replace):
         yield
 
 

@@ -22,9 +22,11 @@ from torch.nn.modules.batchnorm import _NormBase
 from torch.utils.data import DataLoader, IterableDataset
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
-from grapevine.script.miscount import Miscount
-from grapevine.script.own_batches import cut, num_samples, problem_with
-from grapevine.script.passes import (
+from grapevine.script.patching import Method, patched
+from grapevine.script.seeds import seed_generators, seeded_numpy
+from grapevine.script.split.miscount import Miscount
+from grapevine.script.split.own_batches import cut, num_samples, problem_with
+from grapevine.script.split.passes import (
     LoaderBatch,
     Modes,
     Pass,
@@ -41,19 +43,16 @@ from grapevine.script.passes import (
     read_batch,
     replay,
 )
-from grapevine.script.patching import Method, patched
-from grapevine.script.quick_steps import QuickSteps, Record
-from grapevine.script.random_order import (
+from grapevine.script.split.quick_steps import QuickSteps, Record
+from grapevine.script.split.random_order import (
     OrderState,
     StepRandom,
     advance_generators,
     has_drawn,
-    seed_generators,
-    seeded_numpy,
     sorted_folders,
 )
-from grapevine.script.step_samples import StepSamples
-from grapevine.script.streams import StreamRequest, divided_streams, filled, prepared_workers
+from grapevine.script.split.step_samples import StepSamples
+from grapevine.script.split.streams import StreamRequest, divided_streams, filled, prepared_workers
 from grapevine.sharing.parts import EMPTY, WHOLE, Part, PartSchedule
 
 T = TypeVar("T")

@@ -18,7 +18,7 @@ from torch import nn
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset, Subset
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
-from grapevine.script.random_order import (
+from grapevine.script.split.random_order import (
     CommonRandom,
     OrderState,
     draws_at_start,
@@ -27,10 +27,10 @@ from grapevine.script.random_order import (
     rotate,
     samplers,
 )
-from grapevine.script.streams import StreamBatch
+from grapevine.script.split.streams import StreamBatch
 
 #: The folder of Grapevine's code.
-OWN_FOLDER: Final = str(Path(__file__).parents[1]) + os.sep
+OWN_FOLDER: Final = str(Path(__file__).parents[2]) + os.sep
 
 
 class Position(TypedDict):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Final
 
-from grapevine.script.passes import LoaderBatch, Modes, Progress
+from grapevine.script.split.passes import LoaderBatch, Modes, Progress
 
 #: So many batches between two steps are enough to remember. A script that only evaluates makes no steps at all.
 MAX_RECEIVED: Final = 10_000

@@ -26,14 +26,14 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 from torch.utils.hooks import RemovableHandle
 
-from grapevine.script.agreement import Agreement
-from grapevine.script.gradient_vector import GradientVector, one_thread
-from grapevine.script.losses import Losses
-from grapevine.script.model_buffers import ModelBuffers
 from grapevine.script.patching import Method, before_clipping, patched
-from grapevine.script.quick_steps import QuickSteps
-from grapevine.script.step_settings import StepSettings
-from grapevine.script.training_state import TrainingState, read_state, restore_state
+from grapevine.script.split.agreement import Agreement
+from grapevine.script.split.gradient_vector import GradientVector, one_thread
+from grapevine.script.split.losses import Losses
+from grapevine.script.split.model_buffers import ModelBuffers
+from grapevine.script.split.quick_steps import QuickSteps
+from grapevine.script.split.step_settings import StepSettings
+from grapevine.script.split.training_state import TrainingState, read_state, restore_state
 from grapevine.sharing.contribution import Adder, Contribution
 
 Closure = Callable[[], Any]

@@ -23,12 +23,12 @@ from typing import Final, TypeAlias
 import torch
 from torch import Tensor
 
-from grapevine.script.agreement import Agreement
-from grapevine.script.batches import Batches, TrainingComplete
 from grapevine.script.daemon_connection import ClusterError, DaemonConnection
-from grapevine.script.gradients import Gradients
-from grapevine.script.local_steps import Averaging
-from grapevine.script.training_state import StateError
+from grapevine.script.split.agreement import Agreement
+from grapevine.script.split.batches import Batches, TrainingComplete
+from grapevine.script.split.gradients import Gradients
+from grapevine.script.split.local_steps import Averaging
+from grapevine.script.split.training_state import StateError
 from grapevine.sharing import channel
 from grapevine.sharing.channel import (
     Alone,

@@ -12,7 +12,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader
 
-from grapevine.script.batches import Batches
+from grapevine.script.split.batches import Batches
 from grapevine.sharing.parts import Part
 
 NUM_BATCHES = 10
@@ -124,7 +124,7 @@ def test_the_steps_end_with_the_same_batches_after_several_skips(name: str) -> N
 @pytest.mark.parametrize("name", ["step at the last number", "leaves at the last number", "Trainer"])
 def test_a_skip_can_come_when_the_loop_has_reached_its_count(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for module in ("batches", "miscount"):  # as in a framework, where all calls come from one line of the script
-        monkeypatch.setattr(f"grapevine.script.{module}.place_in_script", lambda: 0)
+        monkeypatch.setattr(f"grapevine.script.split.{module}.place_in_script", lambda: 0)
     others = Machine().train(LOOPS[name], 1, 60)
     for second in range(25, 40):
         steps = Machine(others, (17, 22), (24, second)).train(LOOPS[name], 1, 60)

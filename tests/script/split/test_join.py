@@ -56,7 +56,7 @@ Start = Callable[..., subprocess.Popen[str]]
 def start(tmp_path: Path) -> Iterator[Start]:
     """Return a function that starts the loop as a process."""
     (tmp_path / "loop.py").write_text(LOOP)
-    environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[2]), "OMP_NUM_THREADS": "1"}
+    environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[3]), "OMP_NUM_THREADS": "1"}
     with ExitStack() as running:
 
         def begin(address: str, number: int, steps: int, width: int = 3) -> subprocess.Popen[str]:

@@ -11,8 +11,8 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from grapevine.script.agreement import NUM_MARKS
-from grapevine.script.model_buffers import Buffer
+from grapevine.script.split.agreement import NUM_MARKS
+from grapevine.script.split.model_buffers import Buffer
 from grapevine.sharing.contribution import Adder
 
 #: The attribute of a gradient which shows that it is the mean of all machines.

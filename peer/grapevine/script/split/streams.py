@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, get_worker_info
 from torch.utils.data._utils import fetch
 
 from grapevine.script.patching import Method, patched
-from grapevine.script.random_order import CommonRandom
+from grapevine.script.split.random_order import CommonRandom
 from grapevine.sharing.parts import Part
 
 #: Keeps the patches of a worker process until it ends.
