@@ -17,7 +17,7 @@ from torch import Tensor
 
 from grapevine.sharing.contribution import Contribution
 from grapevine.sharing.events import Begin, Copy, Donate, Ended, Failed, Load, Result, Transfer
-from grapevine.sharing.lead import weighted_mean
+from grapevine.sharing.lead import Stragglers, weighted_mean
 from grapevine.sharing.messages import Close, Done, Gradient, Message, Origin, decode, encode
 from grapevine.sharing.steps import Steps
 
@@ -32,7 +32,7 @@ class Machine:
     def __init__(self, cluster: Cluster, slot: int, seconds: float, num_steps: int, min_machines: int) -> None:
         self.slot = slot
         self.seconds = seconds
-        self.steps = Steps(slot, min_machines)
+        self.steps = Steps(slot, min_machines, stragglers=cluster.stragglers)
         self.x = torch.full((3,), float(slot))
         self.step = 0
         self.vector = self.x  # its last gradient
@@ -42,7 +42,7 @@ class Machine:
         self.samples = 0
         self._saving = 0.0  # seconds by which the next gradient is late
         self._cluster = cluster
-        self._num_steps = num_steps
+        self.num_steps = num_steps
         self._tick_at: float | None = None
         self._copy: tuple[int, Tensor] | None = None
         self._backlog: deque[Callable[[float], None]] = deque()
@@ -106,7 +106,7 @@ class Machine:
     def _compute(self) -> None:
         if self.has_ended:
             return
-        if self.step == self._num_steps:
+        if self.step >= self.num_steps:
             self.has_ended = True
             self._cluster.at(self._cluster.now, lambda: self.call(self.steps.end))
             return
@@ -120,7 +120,7 @@ class Machine:
                 self.samples += samples
                 self.vector = gradient
                 sent = None if self._cluster.exchange_seconds else gradient
-                self.steps.add(Gradient(step, about, seconds, float(samples), step + 1, 3, sent), now)
+                self.steps.add(Gradient(step, about, seconds, float(samples), 0, 3, sent), now)
 
         self._cluster.at(self._cluster.now + self._saving + seconds, lambda: self.call(finish))
         self._saving = 0.0
@@ -167,7 +167,9 @@ class Cluster:
         together: bool = True,
         exchange_seconds: float = 0.0,
         num_elements: int = 0,
+        stragglers: Stragglers = "drop",
     ) -> None:
+        self.stragglers = stragglers
         self.num_elements, self.rates, self.num_sums = num_elements, dict[int, float](), 0
         self.exchange_seconds = exchange_seconds
         self.weights: dict[int, float] = {}  # the samples in each step

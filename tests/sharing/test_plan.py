@@ -47,33 +47,33 @@ def train(duration: Callable[[int], float], seconds: float, num_all: int = 8) ->
     while now < seconds:
         step = duration(size)
         now, num_steps = now + step, num_steps + 1
-        if (chosen := team.add(size, num_all, step, duration(1) / size, now)) is not None:
+        if (chosen := team.add(size, num_all, step, now)) is not None:
             size = chosen
             sizes.append(size)
     return sizes, num_steps
 
 
 @pytest.mark.parametrize("exchange", [0.001, 0.3, 10.0])
-def test_in_the_long_run_the_steps_are_hardly_slower_than_with_the_best_team(exchange: float) -> None:
+def test_in_the_long_run_the_steps_are_hardly_slower_than_with_all_machines_or_one(exchange: float) -> None:
     """The exchange of a large model can take much longer than a step of one machine alone."""
 
     def duration(size: int) -> float:
         return 0.3 / size + (exchange * size / 8 if size > 1 else 0.0)
 
-    best = min(map(duration, (1, 2, 4, 8)))
+    best = min(map(duration, (1, 8)))
     _, num_steps = train(duration, 2000.0)
     assert num_steps > 0.85 * 2000.0 / best
 
 
 def test_a_team_that_is_much_too_slow_makes_only_a_few_steps() -> None:
     sizes, _ = train(lambda size: 10.0 * (size > 1) + 0.3, 200.0)
-    assert sizes == [8, 4, 2, 1]
+    assert sizes == [8, 1]
 
 
 def test_an_exchange_that_takes_longer_than_several_steps_happens_only_once() -> None:
     team = Team()
     team.alone_seconds = {0: 0.9, 1: 1.0}
-    assert team.add(4, 4, 15.5, 0.3, 15.5, exchanging=15.0) == 1
+    assert team.add(4, 4, 15.5, 15.5, exchanging=15.0) == 1
     assert not team.is_hopeless(1.7)
     team.alone_seconds.clear()
     assert not team.is_hopeless(15.0), "one machine alone may be even slower"
@@ -101,7 +101,7 @@ def test_on_slow_links_vectors_are_rounded_if_this_saves_time() -> None:
 def test_a_team_that_is_clearly_slower_than_one_machine_ends_after_a_few_short_steps() -> None:
     team = Team()
     team.alone_seconds = {0: 0.002}
-    assert [team.add(2, 2, 0.003, 0.001, 0.003 * step) for step in range(8)] == [None] * 7 + [1]
+    assert [team.add(2, 2, 0.003, 0.003 * step) for step in range(8)] == [None] * 7 + [1]
 
 
 def test_an_evaluation_during_the_comparison_does_not_make_the_rest_longer() -> None:
@@ -110,11 +110,26 @@ def test_an_evaluation_during_the_comparison_does_not_make_the_rest_longer() -> 
     while now < 100:
         step = 30.0 if not now else 0.1 * size
         now += step
-        if (chosen := team.add(size, 2, step, 0.1 / size, now)) is not None:
+        if (chosen := team.add(size, 2, step, now)) is not None:
             sizes.append(size := chosen)
     assert sizes[:2] == [1, 2]
 
 
-@pytest.mark.parametrize(("together", "sizes"), [(0.0095, [2, 1]), (0.008, [2, 1, 2])])
+@pytest.mark.parametrize(("together", "sizes"), [(0.0095, [2, 1]), (0.008, [2])])
 def test_two_machines_continue_together_only_if_they_are_clearly_faster(together: float, sizes: list[int]) -> None:
     assert train(lambda size: together if size > 1 else 0.01, 10.0, num_all=2)[0] == sizes
+
+
+def test_the_machines_return_at_once_if_a_step_alone_takes_longer_than_calculated() -> None:
+    team = Team()
+    team.alone_seconds = {0: 0.002}
+    assert [team.add(2, 2, 0.003, 0.0) for _ in range(8)][-1] == 1
+    assert [team.add(1, 2, 0.005, 0.1) for _ in range(9)][-1] == 2
+    assert {team.add(2, 2, 0.003, 0.2) for _ in range(1000)} == {None}
+
+
+@pytest.mark.parametrize(("sum_seconds", "sizes"), [(0.2, {None}), (0.9, {None, 1})])
+def test_without_a_step_alone_the_speed_of_the_shards_decides(sum_seconds: float, sizes: set[int | None]) -> None:
+    team = Team()
+    team.at_most = 4 * 0.25
+    assert {team.add(4, 4, 0.25 + sum_seconds, 0.0) for _ in range(30)} == sizes

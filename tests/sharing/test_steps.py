@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import get_args
 
 import pytest
 import torch
 
 from grapevine.sharing.contribution import Contribution, Sum
 from grapevine.sharing.events import Copy, Donate, Ended, Load, Result, Transfer
-from grapevine.sharing.lead import HAVE_SECONDS, Lead
+from grapevine.sharing.lead import HAVE_SECONDS, Lead, Stragglers
 from grapevine.sharing.messages import (
     Close,
     Complete,
@@ -26,7 +26,7 @@ from grapevine.sharing.messages import (
     Wake,
     Welcome,
 )
-from grapevine.sharing.parts import WHOLE, divide
+from grapevine.sharing.parts import divide
 from grapevine.sharing.steps import SILENT_SECONDS, Steps
 from tests.sharing.cluster import BATCH, Cluster
 
@@ -35,7 +35,7 @@ SECONDS = 0.002
 
 def gradient_of(step: int) -> Gradient:
     """Return the gradient of a machine for this step."""
-    return Gradient(step, Contribution("model", 1.0, 1, True, ""), 0.1, 1.0, step + 1, 3, torch.ones(3))
+    return Gradient(step, Contribution("model", 1.0, 1, True, ""), 0.1, 1.0, 0, 3, torch.ones(3))
 
 
 @pytest.mark.parametrize("num_machines", [1, 2, 4, 8])
@@ -129,7 +129,7 @@ def test_a_machine_that_was_too_slow_for_a_single_sample_is_measured_again() -> 
         for slot, samples in ((0, BATCH - sizes[-1]), (1, sizes[-1])):
             about = Contribution("model", samples, 1, True, "", batch_size=BATCH)
             took = samples * (seconds if slot else 0.001)
-            lead.add(slot, Gradient(step, about, took, samples, step + 1, 3, torch.ones(3)), 0.1 * step)
+            lead.add(slot, Gradient(step, about, took, samples, 0, 3, torch.ones(3)), 0.1 * step)
     assert sizes[1:150] == [1] + 148 * [0]
     assert sizes[-1] == BATCH // 2
 
@@ -214,12 +214,13 @@ def test_a_machine_that_joins_late_makes_the_same_steps() -> None:
     assert late.samples > 0.15 * 300 * BATCH
 
 
+@pytest.mark.parametrize("stragglers", get_args(Stragglers))
 @pytest.mark.parametrize("seed", range(12))
-def test_random_faults(seed: int) -> None:
+def test_random_faults(seed: int, stragglers: Stragglers) -> None:
     """Whatever fails, all machines that train have the same model before each step, and the training ends."""
     exchange_seconds = 0.01 * (seed // 2 % 2)
     latency, together = 10 ** -(2 + seed % 3), seed % 2 == 0
-    cluster = Cluster([SECONDS] * 4, 600, seed, latency, together, exchange_seconds)
+    cluster = Cluster([SECONDS] * 4, 600, seed, latency, together, exchange_seconds, stragglers=stragglers)
     random = cluster.random
     while cluster.now < 12 and not cluster.is_over:
         cluster.run(until=cluster.now + random.uniform(0.05, 2.0))
@@ -265,108 +266,14 @@ def test_a_restarted_lead_sends_its_model_to_a_machine_with_one_from_before_the_
     assert [message.donor for _, message in restarted.outbox if isinstance(message, Welcome)] == [0]
 
 
-@pytest.mark.parametrize(
-    ("digests", "num_made", "copies"),
-    [((7, 7, 8), 1, True), ((7, 7, 8), 9, False), ((7, 0, 7), 1, False)],
-)
-def test_a_loop_that_has_skipped_steps_copies_the_state_when_it_gets_to_other_batches(
-    digests: tuple[int, ...], num_made: int, copies: bool
-) -> None:
-    machine = Steps(1)
-    machine.link_up(0, 0.0)
-    machine.receive(0, Hello(1, 0, 0), 0.0)
-    machine.begin(0.0, origin=Origin())
-    machine.receive(0, Welcome(Origin(), None, None), 0.0)
-    for step, digest in enumerate(digests):
-        gradient = gradient_of(step)
-        machine.add(gradient._replace(about=gradient.about._replace(digest=digest, num_made=num_made)), 0.1)
-        total = Sum(1.0, 1, True, "", num_made=9, digest=7)
-        machine.receive(0, Done(Origin(step), Origin(step + 1), total, None, (), torch.ones(3)), 0.1)
-    assert sum(isinstance(event, Result) for event in machine.events) == 3 - copies
-    assert (machine.outbox[-1] == (0, Join(Origin(2, -1), "model"))) == copies
-    if copies:  # not again at once, because its data may differ
-        machine.receive(0, Welcome(Origin(9), 0, None), 0.2)
-        machine.copied(True, 0.2)
-        gradient = gradient_of(9)
-        machine.add(gradient._replace(about=gradient.about._replace(digest=8)), 0.3)
-        machine.receive(0, Done(Origin(9), Origin(10), total, None, (), torch.ones(3)), 0.3)
-        assert isinstance(machine.events[-1], Result)
-
-
-@pytest.mark.parametrize("ends_epoch", [(False, True, False), (False, True, True)])
-def test_no_machine_joins_after_the_last_step_of_an_epoch_unless_each_has_only_one(
-    ends_epoch: tuple[bool, ...],
-) -> None:
-    lead = Lead(0, 1, Origin(), 0.0)
-    lead.join(0, Join(Origin()), 0.0)
-    members = []
-    for step, is_last in enumerate(ends_epoch):
-        gradient = gradient_of(step)
-        lead.add(0, gradient._replace(about=gradient.about._replace(ends_epoch=is_last)), 0.1)
-        members.append(len(lead.machines))
-        if step == 0:
-            lead.join(1, Join(None), 0.1)
-    assert members == [1, 1, 2]
-
-
-def test_a_machine_that_has_stood_aside_gets_its_part_again() -> None:
-    """Its steps with one sample take almost as long as those with half a batch, as on a GPU."""
-    lead = Lead(0, 1, Origin(), 0.0, 2, can_rest=False)
-    for slot in (0, 1):
-        lead.join(slot, Join(Origin()), 0.0)
-    for step in range(14):
-        assert lead.plan is not None
-        for slot, part in sorted(lead.plan.parts.items(), reverse=True):
-            samples, stands_aside = round(BATCH * part.size), slot == 1 and 2 <= step < 13
-            about = Contribution("model", samples, 1, True, "", batch_size=BATCH, stands_aside=stands_aside)
-            lead.add(
-                slot,
-                gradient_of(step)._replace(about=about, samples=samples, seconds=0.02 + 0.0005 * samples),
-                0.1 * step,
-            )
-    assert lead.plan is not None
-    assert lead.plan.parts[1].size > 0.35
-
-
-def test_a_step_does_not_wait_for_a_member_that_copies_the_state_and_gets_none_from_one_that_has_drifted() -> None:
+def test_a_step_does_not_wait_for_a_member_that_copies_the_state() -> None:
     lead = Lead(0, 1, Origin(), 0.0, 3)
     for slot in (0, 1, 2):
         lead.join(slot, Join(Origin()), 0.0)
     lead.join(2, Join(Origin(0, -1)), 0.1)
-    for slot, digest in enumerate((8, 7)):
-        gradient = gradient_of(0)
-        lead.add(slot, gradient._replace(about=gradient.about._replace(digest=digest, num_made=slot)), 0.1)
-    assert lead.outbox[-1] == (2, Welcome(lead.origin, 1, lead.plan))
-
-
-def test_no_step_waits_for_a_machine_that_stands_aside() -> None:
-    lead = Lead(0, 1, Origin(), 0.0, 2)
     for slot in (0, 1):
-        lead.join(slot, Join(Origin()), 0.0)
-
-    def add(slot: int, samples: float = 1.0, **about: Any) -> None:
-        gradient = gradient_of(lead.origin.step)
-        lead.add(slot, gradient._replace(samples=samples, about=gradient.about._replace(weight=samples, **about)), 0.1)
-
-    def parts() -> list[int]:
-        assert lead.plan is not None
-        return [slot for slot, part in lead.plan.parts.items() if part.size]
-
-    add(1, stands_aside=True)
-    add(0, stands_aside=True)
-    assert parts() == [0, 1], "if all machines stand aside, all keep their parts"
-    for samples in (1.0, 0.0):
-        add(1, samples, stands_aside=True)
-        add(0)
-        assert parts() == [0]
-    add(0, ends_epoch=True)
-    assert lead.last is not None
-    assert (lead.origin.step, lead.last.sum.ends_epoch) == (4, True)
-    assert lead.plan is not None
-    assert lead.plan.share_of(0).num_machines == 2, "otherwise the summary would describe one machine alone"
-    add(1, 0.0)
-    add(0)
-    assert parts() == [0, 1]
+        lead.add(slot, gradient_of(0), 0.1)
+    assert lead.outbox[-1] == (2, Welcome(lead.origin, 0, lead.plan))
 
 
 def test_a_machine_that_begins_after_the_end_copies_the_final_model() -> None:
@@ -624,42 +531,6 @@ def test_a_machine_that_becomes_slower_soon_gets_a_smaller_part(factor: int) -> 
     cluster.run(until=100)
     cluster.check()
     assert 200 * BATCH - sum(cluster.weights.values()) <= 3 * BATCH
-
-
-def test_a_machine_rests_only_after_the_parts_that_its_loader_has_fetched() -> None:
-    lead = Lead(0, 1, Origin(), 0.0, 2)
-    for slot in (0, 1):
-        lead.join(slot, short_join(0.05, is_copy=bool(slot)), 0.0)
-
-    def step(samples: float) -> Plan | None:
-        gradient, now = gradient_of(lead.origin.step), 0.1 * (lead.origin.step + 1)
-        gradient = gradient._replace(about=gradient.about._replace(is_ahead=True))
-        lead.add(0, gradient, now)
-        lead.add(1, gradient._replace(samples=samples), now)
-        return lead.plan
-
-    for _ in range(40):
-        plan = step(1.0)
-    assert plan == Plan({0: WHOLE}, plan.first if plan else 0, speeds={0: 1.0})
-    assert list(lead.machines) == [0, 1]
-    assert (plan := step(0.0)) is not None
-    assert (plan.resting, list(lead.machines)) == ((1,), [0])
-
-
-@pytest.mark.parametrize("is_copy", [True, False])
-def test_the_only_process_that_writes_results_skips_no_step_after_a_stall(is_copy: bool) -> None:
-    cluster = Cluster([SECONDS] * 2, num_steps=100)
-    first, second = cluster.machines.values()
-    second.steps = Steps(1, 2, is_copy=is_copy)
-    second.steps.link_up(0, 0.0)
-    cluster.run(until=1)
-    first.seconds *= 50  # only its loop stands still, for one step
-    cluster.run(until=1.1)
-    first.seconds /= 50
-    cluster.run(until=60)
-    cluster.check()
-    assert torch.equal(first.x, second.x)
-    assert (len(first.models) == 100) == is_copy
 
 
 def test_a_script_that_is_too_slow_for_one_sample_loses_no_samples_and_returns_when_it_is_faster() -> None:

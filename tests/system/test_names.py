@@ -71,7 +71,8 @@ def test_a_joined_program_imports_no_other_modules_of_python_than_torch_and_nump
     """The program of the user searches its own folder first. So such a module could be a file of the user. torch imports numpy.random as
     soon as the program makes an optimizer."""
     program = (
-        "import json, numpy.random, sys, torch; before = set(sys.modules); import grapevine.script.own_loop, grapevine.script.split.batches\n"
+        "import json, numpy.random, sys, torch; before = set(sys.modules)\n"
+        "import grapevine.script.own_loop, grapevine.script.split.batches\n"
         "print(json.dumps(sorted((sys.modules.keys() - before) & sys.stdlib_module_names)))"
     )
     assert json.loads(python(Path.cwd(), "-c", program)) == []

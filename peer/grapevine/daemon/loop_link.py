@@ -24,15 +24,14 @@ from grapevine.training.accumulator import Samples
 INLINE_ELEMENTS: Final = 1 << 18
 #: If no other machine takes part, the loop makes steps for so many seconds without this process.
 ALONE_SECONDS: Final = 0.25
-#: While the loop waits for `NextStep`, the daemon checks after each pause whether this step has ended.
-NEXT_PAUSE_SECONDS: Final = 0.005
 
 
 class LoopLink:
     """The training loop of a peer, in another process. All methods run on the event loop.
 
     stepping: set it before `run`. on_finished: called when the loop has ended, with whether it has ended normally. is_complete: this or
-    another machine has completed the training. was_interrupted: the loop has sent `Interrupt`."""
+    another machine has completed the training. was_interrupted: the loop has sent `Interrupt`.
+    is_stopped: returns whether a signal has stopped the loop. Then its normal end does not mean that the training is complete."""
 
     stepping: Stepping
 
@@ -41,6 +40,7 @@ class LoopLink:
         self.local_optimizer = None
         self.position = 0
         self.is_complete = self.was_interrupted = False
+        self.is_stopped: Callable[[], bool] = lambda: False
         self._num_samples = self._seconds = 0.0
         self._began_at = time.monotonic()
         self._slot = slot
@@ -82,12 +82,12 @@ class LoopLink:
                 self._vectors[number] = _take(Path(path), num_elements, torch.float32)
             case channel.Step():
                 self._add(message)
-            case channel.AskNext(seconds):
-                self._spawn(self._report_next(seconds), "wait for the next step")
             case channel.Saved(path):
                 self.stepping.saved(_take(Path(path), Path(path).stat().st_size, torch.uint8))
             case channel.Interrupt():
                 self.was_interrupted = True
+            case channel.Finish() if self.is_stopped():
+                self.send(channel.Left())
             case channel.Finish():
                 self.is_complete = True
                 self.stepping.end()
@@ -100,14 +100,8 @@ class LoopLink:
         self._seconds += step.seconds + alone.seconds
         self.stepping.count(*alone, step.loss)
         number = steps.next_step + alone.num_steps
-        gradient = Gradient(number, step.about, step.seconds, step.samples, step.num_fetched, vector.numel(), None)
+        gradient = Gradient(number, step.about, step.seconds, step.samples, step.num_ahead, vector.numel(), None)
         self.stepping.add(gradient, vector, step.loss)
-
-    async def _report_next(self, seconds: float) -> None:
-        steps, until = self.stepping.steps, self._events.time() + seconds
-        while steps.next_result is None and steps.is_passed_by and self._events.time() < until:  # noqa: ASYNC110
-            await asyncio.sleep(NEXT_PAUSE_SECONDS)
-        self.send(channel.NextStep(steps.next_result is not None and steps.next_result.sum.ends_epoch))
 
     def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
         task = asyncio.create_task(work, name=name)

@@ -154,8 +154,14 @@ class Stepping:
     async def wait_until_needless(self) -> None:
         """After the end: wait until no other machine needs the final state of this one. A copy that has begun has its own deadline."""
         until = self.now + FINAL_SECONDS
-        while self.steps.is_needed and (self.now < until or SEND_STATE in [task.get_name() for task in self._tasks]):  # noqa: ASYNC110
+        while self.steps.is_needed and (self.now < until or self._sending):  # noqa: ASYNC110
             await asyncio.sleep(FINAL_PAUSE_SECONDS)
+        if self._sending and not self.steps.has_ended:  # a machine that has just joined continues with this state
+            await asyncio.wait(self._sending)
+
+    @property
+    def _sending(self) -> list[asyncio.Task[None]]:
+        return [task for task in self._tasks if task.get_name() == SEND_STATE]
 
     # events of the links
 

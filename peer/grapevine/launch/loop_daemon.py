@@ -125,12 +125,14 @@ class Session:
             steps = Steps(
                 slot.number,
                 self._request.min_peers,
+                stragglers="wait",
                 can_rest=not self._request.whole_batches,
                 is_copy=number > 0,
                 has_slow_links=self._request.local_steps > 1,
                 short_seconds=self._request.short_seconds,
             )
             loop.stepping = Stepping(steps, transport, loop, self._neighbors)
+            loop.is_stopped = self._stopped.is_set
             loop.stepping.pace.is_whole = self._request.whole_batches
             return loop.stepping
 

@@ -18,7 +18,6 @@ from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from functools import partial
 from importlib.machinery import SourceFileLoader
-from itertools import count
 from pathlib import Path
 from tempfile import mkdtemp
 from types import CodeType, FrameType, ModuleType, TracebackType
@@ -28,12 +27,10 @@ from typing import Final, NoReturn
 if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
     signal.signal(signal.SIGINT, signal.SIG_DFL)
 
-import torch
 
 from grapevine.script.daemon_connection import ClusterError, connect
 from grapevine.script.files import OwnFiles, common_folders, own_files, place_of_model, recorded_files
 from grapevine.script.split.batches import TrainingComplete
-from grapevine.script.split.model_buffers import models_of
 from grapevine.script.split.passes import OWN_FOLDER
 from grapevine.script.split.shared_loop import Cluster
 from grapevine.sharing.channel import CORES, FILES, SEED, STARTED, VARIABLE
@@ -44,8 +41,6 @@ from grapevine.system.user_modules import search_as_script
 SAME_SIGNAL_SECONDS: Final = 1.0
 #: Tracebacks never contain calls in the files that start the script.
 STARTING: Final = {"<frozen runpy>", runpy.__file__, __file__}
-#: The name of the file for a model that the script could not save.
-RESCUED: Final = "grapevine-model"
 FIXED_SIZE: Final = (
     "this error came with the first batch of which this machine got only a part; if the script expects a fixed batch size, use len(batch) "
     "instead, or --whole-batches"
@@ -83,20 +78,6 @@ def _summarize(cluster: Cluster, script: str, model: Path | None) -> None:
         print_notice("sums over training batches that the script has printed contain only the samples of this machine")
     if model is not None:
         print_notice(f"the model is in {model}")
-
-
-def _rescue(cluster: Cluster) -> list[Path]:
-    """Save the final model, because the only process that writes results has missed steps and does not reach its last lines."""
-    states = [model.state_dict() for model in models_of(cluster.gradients.float_tensors())]
-    names = (f"{RESCUED}-{number}.pt" if number else f"{RESCUED}.pt" for number in count())
-    path = next(Path(name) for name in names if not os.path.lexists(name))
-    try:
-        torch.save(states[0] if len(states) == 1 else states or cluster.gradients.float_tensors(), path)
-    except (OSError, RuntimeError) as error:
-        print_notice(f"can't save the model in {path}: {error}")
-        return []
-    print_notice("this process has missed steps, so the training was complete before the script could save the model")
-    return [path]
 
 
 def _interrupt_once() -> Callable[[int, FrameType | None], None]:
@@ -145,7 +126,6 @@ def main() -> NoReturn:
     variable = os.environ.pop(VARIABLE)
     started_at, folder = float(os.environ.pop(STARTED, 0)), os.environ.pop(FILES, None)
     cluster, code, written = None, 1, None
-    writes_for_all = bool(started_at) and not int(number)
     try:
         cluster = Cluster(
             connect(variable, int(number)),
@@ -172,7 +152,7 @@ def main() -> NoReturn:
         print_notice(str(error))
         code = error.code
     except TrainingComplete:
-        code, written = 0, _rescue(cluster) if cluster is not None and writes_for_all else written
+        code = 0
     except SystemExit as ended:
         code = ended.code if isinstance(ended.code, int) else int(ended.code is not None)
         if not isinstance(ended.code, int | None):
@@ -182,7 +162,7 @@ def main() -> NoReturn:
         code = 130
     except BaseException as error:
         if cluster is not None and cluster.has_run_out(error):
-            code, written = 0, _rescue(cluster) if writes_for_all else written
+            code = 0
         else:
             print_error(error)
             if cluster is not None and cluster.batches.is_first_part:

@@ -1,8 +1,11 @@
-"""Several machines make the same training steps together: each computes a part of every batch, and they add up their gradients.
+"""Synchronous data parallelism with uneven shards and an elected leader, for tasks and for `--split loader`.
 
-One machine of the cluster, the lead, decides which gradients a step contains (lead.py). All others send it their gradients and get the sum
-(steps.py). If the lead is lost, the next machine takes its place. The gradients of large models travel directly between all machines, and
-the lead only says whose gradients count.
+Each machine computes a shard of every batch, in proportion to its speed (parts.py). The leader closes each step (lead.py); the code calls
+it `Lead`. It averages small gradients itself. Large ones use an all-reduce between all machines. Every machine runs `Steps` (steps.py),
+which reports to the leader, and takes part in an election if the leader is lost (election.py).
+
+The rule for stragglers depends on the training (`Stragglers` in lead.py). For a task with common data, the other machines compute the
+straggler's rows (backups.py). For a script, a step waits for every machine that sends heartbeats.
 
 The protocol uses no clock, socket or thread: it gets messages and the time as arguments, and returns messages.
 """

@@ -78,22 +78,16 @@ class Alone(NamedTuple):
 class Step(NamedTuple):
     """The loop has computed the gradient of its part of a batch, and waits for the sum. memory: the number of the vector.
 
-    seconds, samples: how long it has computed, and for how many samples. num_fetched: the number of the next batch that its data loader
-    will fetch. loss: of this machine's part, or None."""
+    seconds, samples: how long it has computed, and for how many samples. num_ahead: how many batches its data loader has
+    requested in advance. loss: of this machine's part, or None."""
 
     memory: int
     about: Contribution
     seconds: float
     samples: float
-    num_fetched: int
+    num_ahead: int
     alone: Alone = Alone()
     loss: float | None = None
-
-
-class AskNext(NamedTuple):
-    """The loop waits for `NextStep`, at most so many seconds."""
-
-    seconds: float
 
 
 class Saved(NamedTuple):
@@ -148,13 +142,6 @@ class Summed(NamedTuple):
     num_behind: int
     saves: bool
     alone_seconds: float = 0.0
-
-
-class NextStep(NamedTuple):
-    """The reply to `AskNext`. ends_epoch: whether the next step of the other machines has ended an epoch. It is also False if the time is
-    over, or if they make no step without this machine."""
-
-    ends_epoch: bool
 
 
 class Restore(NamedTuple):
@@ -214,10 +201,8 @@ class Computed(NamedTuple):
     error: str = ""
 
 
-_FromLoop: TypeAlias = Enter | Ready | Memory | Step | AskNext | Saved | Finish | Interrupt
-_ToLoop: TypeAlias = (
-    Joined | Others | Start | Summed | NextStep | Restore | Resting | Save | TrainingEnded | Left | DaemonFailed
-)
+_FromLoop: TypeAlias = Enter | Ready | Memory | Step | Saved | Finish | Interrupt
+_ToLoop: TypeAlias = Joined | Others | Start | Summed | Restore | Resting | Save | TrainingEnded | Left | DaemonFailed
 Message: TypeAlias = _FromLoop | _ToLoop | Compute | Computed
 _ENCODING: Final = Encoding[Message](Message)
 

@@ -27,12 +27,7 @@ class Contribution(NamedTuple):
     settings of the one with the most gradients apply.
     last_kind: if the script adds up the gradients of several optimizers before their steps, the number of the last one. Only after this
     one can a state be copied.
-    is_ahead: whether the loop has fetched its parts of further batches already.
-    batch_size: the number of samples of the batches that the machines divide; 0: unknown, or they divide none.
-    stands_aside: whether the machine asks for no part of the next batches, because its loop counts them wrongly
-    (session/miscount.py).
-    ends_epoch: whether the step ends with the last batch of an epoch.
-    digest: identifies the last batch, which is the same on all machines; 0: unknown."""
+    batch_size: the number of samples of the batches that the machines divide; 0: unknown, or they divide none."""
 
     kind: str
     weight: Amount
@@ -43,11 +38,7 @@ class Contribution(NamedTuple):
     has_own_batch: bool = False
     num_made: Number = 0
     last_kind: str = ""
-    is_ahead: bool = False
     batch_size: Number = 0
-    stands_aside: bool = False
-    ends_epoch: bool = False
-    digest: Number = 0
 
 
 def optimizer_of(kind: str) -> str:
@@ -61,16 +52,12 @@ class Sum(NamedTuple):
     weight: the sum of the weights.
     present: one bit for each parameter, which is 1 if any machine had a gradient for it.
     is_finite: whether all gradients were finite. Otherwise all machines must skip this step.
-    settings: the settings that all machines use for this step. num_made: the greatest one of the contributions.
-    ends_epoch: whether any contribution ends an epoch. digest: that of the contribution with these settings."""
+    settings: the settings that all machines use for this step."""
 
     weight: Amount
     present: Bits
     is_finite: bool
     settings: str
-    num_made: Number = 0
-    ends_epoch: bool = False
-    digest: Number = 0
 
 
 class Adder(Protocol):

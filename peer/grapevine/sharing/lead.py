@@ -1,7 +1,7 @@
-"""The lead of a cluster: the machine that decides which gradients a step contains.
+"""The leader of a cluster: the machine that decides which gradients a step contains.
 
-It waits until all machines have sent their gradients. A machine that is late by more than a part of a usual step is left out, and the lead
-does not wait for it again before it has caught up. A machine that joins gets the state of another one directly after a step.
+It waits until all machines have sent their gradients, or until a deadline (`Stragglers`). It does not wait for a straggler again before
+that machine has caught up. A machine that joins gets the state of another one directly after a step.
 
 Small models travel to the lead, which sends back the mean gradient. Large ones travel directly between the machines (`Close`).
 """
@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Mapping
 from statistics import median
-from typing import Final
+from typing import Final, Literal, TypeAlias
 
 import torch
 from torch import Tensor
@@ -33,10 +33,18 @@ from grapevine.sharing.messages import (
     Welcome,
     lead_id,
 )
-from grapevine.sharing.parts import EMPTY, divide
+from grapevine.sharing.parts import divide
 from grapevine.sharing.planning import RETRY_COST, Speeds, Wire, is_balanced
 from grapevine.sharing.resting import FIRST_STEPS, EndedStep, RestingMachines
 
+#: What a step does about a straggler. `wait`: wait as long as its machine sends heartbeats; for scripts. `drop`: end without its rows after
+#: a deadline; for tasks whose peers have different data.
+Stragglers: TypeAlias = Literal["wait", "drop"]
+
+#: With `wait`, a machine is left out if it has sent nothing for so many seconds.
+NO_HEARTBEAT_SECONDS: Final = 1.0
+#: A new leader waits so many seconds until the machines of the last step have joined it.
+REJOIN_SECONDS: Final = 1.0
 #: The usual duration of a step is the median of so many steps.
 STEPS_OF_DURATION: Final = 9
 #: Gradients of at most so many bytes travel to the lead. Larger ones travel directly between all machines.
@@ -59,8 +67,6 @@ HAVE_SECONDS: Final = 0.3
 BEAT_SECONDS: Final = 0.15
 #: If a machine is behind by more steps, it gets no more results. It must copy the state when it returns.
 MAX_MISSED: Final = 8
-#: The same for the only process that writes results. If it skipped steps, their logs and checkpoints would be missing.
-MAX_MISSED_BY_WRITER: Final = 1000
 #: Each lead has so many numbers for its attempts to add up the gradients of a step.
 ATTEMPTS_OF_LEAD: Final = 16
 #: How long the first step waits until enough machines have joined.
@@ -81,13 +87,14 @@ MAX_HOLD_SECONDS: Final = 600.0
 class Machine:
     """What the lead knows about one machine. is_awaited: whether a step waits for its gradient. missed: how many steps it is
     behind. is_in_step: its next gradient is that of a further optimizer, and needs no computation. was_late: its last gradient with
-    samples came too late. samples: how many its part had in the first step that it has missed. stands_aside: as in its last gradient."""
+    samples came too late. samples: how many its part had in the first step that it has missed.
+    heard_at: when its last message arrived."""
 
     def __init__(self, *, is_awaited: bool) -> None:
         self.is_awaited = is_awaited
         self.missed = 0
-        self.samples = 0.0
-        self.is_in_step = self.was_late = self.stands_aside = False
+        self.samples = self.heard_at = 0.0
+        self.is_in_step = self.was_late = False
 
 
 def weighted_mean(vectors: Mapping[int, Tensor], weights: Mapping[int, float], out: Tensor) -> None:
@@ -105,7 +112,8 @@ class Lead:
     origin: the state of the model before the current step. term: the number of this lead; a new one has a greater number.
     min_machines: how many machines must have joined before the first step.
     resting: the machines that do not take part. For can_rest and short_seconds, see `RestingMachines`.
-    outbox: the messages to send, each with the number of the machine.
+    outbox: the messages to send, each with the number of the machine. stragglers: the rule for late machines.
+    expected: the machines that have made the last step with the former leader, and have not joined this one yet.
     is_away: whether the loop of this machine makes steps alone, which the lead does not see. Other machines must not join then.
     wire: chooses the format of large vectors. min_samples: as in `divide`.
     can_donate: whether the loop of this machine can send its state before the first step. It can't while it waits for this step."""
@@ -118,6 +126,7 @@ class Lead:
         now: float,
         min_machines: int = 1,
         *,
+        stragglers: Stragglers = "drop",
         can_rest: bool = True,
         short_seconds: float = 0.0,
     ) -> None:
@@ -132,6 +141,8 @@ class Lead:
         self.is_away = False
         self.can_donate = True
         self.min_samples = 1
+        self.expected: set[int] = set()
+        self._stragglers = stragglers
         self._id = lead_id(slot, now)
         self._min_machines = min_machines
         self._has_started = origin.step > 0
@@ -153,7 +164,6 @@ class Lead:
         self.wire = Wire()
         self._exchanging = 0.0  # how long the next exchange of a large vector takes; 0: unknown
         self._closed_at = now
-        self._leaving: tuple[int, ...] = ()  # machines that will rest when they have used the batches that they have
         self._donor: int | None = None  # the machine that saves its state for others in this step
         self._held: dict[int, float] = {}  # machines for which the steps wait, and until when
         self._was_held: set[int] = set()  # machines for which steps have waited since their last gradient
@@ -171,11 +181,6 @@ class Lead:
         """Whether this machine rests after the last step, so that another one leads."""
         plan = None if self.last is None else self.last.plan
         return plan is not None and self.slot in plan.resting
-
-    def max_missed(self, slot: int) -> int:
-        """Return by how many steps a machine may be behind."""
-        is_writer = slot == self.slot and self.machines.keys() - self.resting.copies == {slot}
-        return MAX_MISSED_BY_WRITER if is_writer else MAX_MISSED
 
     def come_back(self, num_steps: int) -> None:
         """Handle that this machine has made so many steps alone."""
@@ -198,12 +203,18 @@ class Lead:
 
     # events
 
+    def heard(self, slot: int, now: float) -> None:
+        """Record that any message of a machine has arrived."""
+        if slot in self.machines:
+            self.machines[slot].heard_at = now
+
     def probe(self, slot: int, probe: Probe, now: float) -> None:
         self.resting.links.add(slot, 0 if probe.vector is None else probe.vector.nbytes, probe.num_left, now)
 
     def join(self, slot: int, join: Join, now: float) -> None:
         """Handle a machine that wants to take part."""
         self._pending.pop(slot, None)
+        self.expected.discard(slot)
         self.resting.join(slot, join)
         if self._closing is not None and slot in self._closing.weights.keys() - self._have:
             self._repeat(slot, now)  # it has left the cluster for a moment, and will not report its sum
@@ -213,6 +224,7 @@ class Lead:
             self._has_started and self.resting.is_useless(slot, join, self._durations, self._num_steps)
         ):
             self.resting.send_away(slot, join)
+            self._proceed(now)
             return
         if self._has_started:
             self._expect(slot, join)
@@ -233,6 +245,7 @@ class Lead:
     def leave(self, slot: int, now: float) -> None:
         """Handle a machine that was lost or has left."""
         self._pending.pop(slot, None)
+        self.expected.discard(slot)
         self._held.pop(slot, None)
         self._next_hold.pop(slot, None)
         self.resting.forget(slot)
@@ -253,7 +266,7 @@ class Lead:
         is_late = gradient.step != self.origin.step or self._closing is not None
         if not machine.is_in_step:
             self._measure(slot, gradient, is_late=is_late)
-        machine.is_in_step, machine.stands_aside = bool(gradient.about.last_kind), gradient.about.stands_aside
+        machine.is_in_step = bool(gradient.about.last_kind)
         opened_at = {self.origin.step: self._opened_at, self.origin.step - 1: self._before_at}.get(gradient.step)
         if opened_at is not None:
             self._speeds.add_delay(slot, now - opened_at - gradient.seconds)
@@ -271,8 +284,7 @@ class Lead:
             if not is_right:
                 self._proceed(now)
                 return
-        has_part = gradient.samples > 0 or self.plan is None or self.plan.share_of(slot).part.size > 0
-        machine.is_awaited, machine.missed = has_part or not machine.stands_aside, 0
+        machine.is_awaited, machine.missed = True, 0
         self._end_hold(slot, now)
         self._was_held.discard(slot)
         self._first_at = now if not self._gradients else self._first_at
@@ -296,6 +308,11 @@ class Lead:
         """Do what is due at this time."""
         if self._stopped_until is not None and now >= self._stopped_until:
             self._stopped_until = None
+        if now >= self._beat_at + BEAT_SECONDS:  # this process was suspended, so heartbeats may wait in its sockets
+            for machine in self.machines.values():
+                machine.heard_at = now
+        if now >= self._started_at + REJOIN_SECONDS:
+            self.expected.clear()
         self._proceed(now)
         if now >= self._beat_at:
             self._beat_at = now + BEAT_SECONDS
@@ -368,7 +385,7 @@ class Lead:
             # A step without any samples would be lost, so it also waits for late machines.
             is_complete = all(slot in self._gradients for slot in (awaited if num_useful else self.machines))
             deadline = self._deadline()
-            if (is_complete and not self._held) or (deadline is not None and now >= deadline):
+            if (is_complete and not (self._held or self.expected)) or (deadline is not None and now >= deadline):
                 for slot in list(self._held):
                     self._end_hold(slot, now)
                 self._close(now)
@@ -384,14 +401,16 @@ class Lead:
             return self._started_at + START_SECONDS
         if self._closing is not None:
             return self._have_until if self._have else None
-        if not self._gradients:
+        if not self._gradients or self.expected:
             return None
-        if self._held:
-            return max(self._held.values())
         missing = [
             slot for slot, machine in self.machines.items() if machine.is_awaited and slot not in self._gradients
         ]
         saving = SAVE_SECONDS if self._donor in missing else 0.0
+        if self._stragglers == "wait":
+            return self._silent_at(missing, saving)
+        if self._held:
+            return max(self._held.values())
         if self._num_steps < FIRST_STEPS:
             return (self._first_at if self._half_at is None else self._half_at) + FIRST_SECONDS
         if self._half_at is None:  # the machines with the largest parts may be lost
@@ -401,6 +420,16 @@ class Lead:
         planned = max((self._samples_of(slot) / speeds[slot] for slot in missing), default=0.0)
         due_at = max(self._half_at, self._opened_at + min(planned, median(self._durations)))
         return due_at + self._grace() + max(map(self._speeds.delay, missing), default=0.0) + saving
+
+    def _silent_at(self, missing: list[int], saving: float) -> float | None:
+        """Return when all missing machines count as silent, unless further heartbeats arrive. None: never."""
+        if not any(gradient.about.weight for gradient in self._gradients.values()):
+            missing = [slot for slot in self.machines if slot not in self._gradients]
+        if self.slot in missing:
+            return None
+        seconds = saving + (FIRST_SECONDS if self.origin.step < FIRST_STEPS else NO_HEARTBEAT_SECONDS)
+        times = [max(self.machines[i].heard_at, self._opened_at) + self._speeds.delay(i) + seconds for i in missing]
+        return max([*times, *self._held.values()], default=self._opened_at)
 
     def _grace(self) -> float:
         """Return by how many seconds a machine may be late."""
@@ -415,7 +444,7 @@ class Lead:
                 machine.is_awaited, machine.missed = False, machine.missed + 1
                 if machine.missed == 1:
                     machine.samples = self._samples_of(slot)
-                if machine.missed > self.max_missed(slot):
+                if machine.missed > MAX_MISSED:
                     del self.machines[slot]
                     self.resting.measure_anew()
                     if machine.samples:
@@ -463,14 +492,9 @@ class Lead:
         after = Origin(before.step + 1, self.term, self._id)
         plan = self._next_plan(now)
         total = self._sum()
-        # A machine with other batches will copy the state itself.
-        donor = min(
-            gradients, key=lambda slot: (gradients[slot].about.digest not in (0, total.digest), slot != self.slot, slot)
-        )
+        donor = self.slot if self.slot in gradients else min(gradients)
         kind = next(iter(gradients.values())).about.kind
-        # After the last step of an epoch, a joining script would get an epoch without batches. So it joins one step later.
-        is_last = total.ends_epoch and not (self.last and self.last.sum.ends_epoch)
-        joining = {} if is_last else self._take_joining(kind)
+        joining = self._take_joining(kind)
         attempt = 0 if self._closing is None else self._closing.attempt
         done = Done(before, after, total, plan, (), vector, attempt, kind)
         self.outbox += [
@@ -523,9 +547,6 @@ class Lead:
             present=present,
             is_finite=all(about.is_finite for about in abouts),
             settings=gradients[model].about.settings,
-            num_made=gradients[model].about.num_made,
-            ends_epoch=any(about.ends_epoch for about in abouts),
-            digest=gradients[model].about.digest,
         )
 
     # the plan
@@ -543,8 +564,6 @@ class Lead:
                 self._speeds.forget(slot)
             self._speeds.add(slot, gradient.samples, gradient.seconds)
             machine.was_late = is_late
-        elif machine.stands_aside or gradient.about.stands_aside:
-            pass  # its part is empty although it is not slow
         elif gradient.seconds and gradient.about.batch_size > 0 and self.last and part is not None and not part.size:
             num_batches = max(self.last.sum.weight / gradient.about.batch_size, 1.0)  # of a step, each with one sample
             self._speeds.add(slot, num_batches, gradient.seconds)
@@ -563,32 +582,23 @@ class Lead:
         if not present:
             return None
         speeds = self._speeds.of(present)
-        leaving = self._leaving or self._choose_resting(speeds, now)
-        leaving = tuple(slot for slot in leaving if slot in self.machines and speeds.keys() - leaving)
-        # Their parts of the batches that loaders have fetched in advance would be lost.
-        has_parts = any(
-            gradients[slot].samples and gradients[slot].about.is_ahead for slot in gradients.keys() & leaving
-        )
-        self._leaving, resting = (leaving, ()) if has_parts or self._pending else ((), leaving)
-        speeds = {slot: speed for slot, speed in speeds.items() if slot not in leaving}
+        resting = self._choose_resting(speeds, now)
+        resting = tuple(slot for slot in resting if slot in self.machines and speeds.keys() - resting)
+        speeds = {slot: speed for slot, speed in speeds.items() if slot not in resting}
         too_far = dict(self.resting.too_far)
         batch_size = max(0, *(gradient.about.batch_size for gradient in gradients.values()))
-        working = {slot: speed for slot, speed in speeds.items() if not self.machines[slot].stands_aside} or speeds
-        best = dict.fromkeys(speeds, EMPTY) | divide(
-            working, batch_size, self.min_samples, self._speeds.to_measure(working)
-        )
+        best = divide(speeds, batch_size, self.min_samples, self._speeds.to_measure(speeds))
         if not resting and self.plan is not None and self.plan.too_far == too_far and is_balanced(parts, best, speeds):
             return None
-        first, fastest = max(gradient.num_fetched for gradient in gradients.values()), max(speeds.values())
+        delay, fastest = max(gradient.num_ahead for gradient in gradients.values()), max(speeds.values())
         before = {} if self.plan is None else self.plan.speeds
         relative = {slot: speed for slot, speed in before.items() if slot in self.machines or slot in self.resting}
         relative |= {slot: speed / fastest for slot, speed in speeds.items()}
-        self.plan = Plan(best, first, resting, too_far, relative)
+        self.plan = Plan(best, delay, resting, too_far, relative)
         return self.plan
 
     def _choose_resting(self, speeds: Mapping[int, float], now: float) -> tuple[int, ...]:
         """Return the machines that rest after this step."""
         exchanging, self._exchanging, count = self._exchanging, 0.0, 1 + self._num_unseen
         step = EndedStep(self._num_steps, self._gradients, speeds, (now - self._opened_at) / count, count, exchanging)
-        is_aside = any(machine.stands_aside for machine in self.machines.values())
-        return self.resting.after_step(step, now, may_change=not (self._is_in_step or self._pending or is_aside))
+        return self.resting.after_step(step, now, may_change=not (self._is_in_step or self._pending))

@@ -46,14 +46,15 @@ def lead_id(slot: int, now: float) -> int:
 class Plan(NamedTuple):
     """Which part of each batch every machine computes.
 
-    parts: the part of each machine, by its number. first: the number of the first batch that is divided in this way.
+    parts: the part of each machine, by its number. delay: so many more batches keep the old parts, because loaders have
+    requested them already.
     resting: the machines that do not take part, because the steps would take longer with them.
     too_far: those that were refused when they joined, each with the seconds that its link needs for a gradient. The number is 0 if the link
     is fast: then the steps are too short for the machine.
     speeds: as in `Share`. Those that rest keep their last one. Before they are measured, all machines count as equally fast."""
 
     parts: Annotated[dict[int, Part], _parts]
-    first: Number
+    delay: Number
     resting: tuple[Number, ...] = ()
     too_far: dict[Number, Amount] = {}  # noqa: RUF012
     speeds: dict[Number, Amount] = {}  # noqa: RUF012
@@ -63,7 +64,7 @@ class Plan(NamedTuple):
         speed = self.speeds.get(machine, 1.0) if machine in self.parts else 0.0
         lacking = sum(1 - other for other in self.speeds.values())
         return Share(
-            self.parts.get(machine, EMPTY), self.first, speed, len(self.parts), (*self.too_far.values(),), lacking
+            self.parts.get(machine, EMPTY), self.delay, speed, len(self.parts), (*self.too_far.values(),), lacking
         )
 
 
@@ -118,13 +119,13 @@ class Gradient(NamedTuple):
 
     step: the number of the step. seconds: how long the machine has computed. samples: how many samples it has computed. If it has
     none, a script computes one that does not count, and a task takes 0 seconds.
-    num_fetched: the number of the next batch that its data loader will fetch. num_elements: the size of the vector."""
+    num_ahead: how many batches its data loader has requested in advance. num_elements: the size of the vector."""
 
     step: Number
     about: Contribution
     seconds: Amount
     samples: Amount
-    num_fetched: Number
+    num_ahead: Number
     num_elements: Number
     vector: Vector
 
@@ -201,7 +202,7 @@ class Refused(NamedTuple):
 
 
 class Beat(NamedTuple):
-    """A sign of life of the lead, while a step takes long."""
+    """A heartbeat: of the leader while a step takes long, or of a script's machine to the leader."""
 
 
 class Dropped(NamedTuple):
@@ -216,14 +217,21 @@ class Lost(NamedTuple):
 
 
 class End(NamedTuple):
-    """The training is complete. From a machine to its lead, or from the lead to all. donor: a machine that has the final model.
+    """From a machine to the leader: its loop has ended. From the leader to all: the training is complete.
 
+    donor: a machine that has the final model.
     lead: the lead of this machine. Those with another one have trained apart from it, and have another model. step: the
     number of its steps. A machine that has missed some and counts its own may have made more."""
 
     donor: Number
     lead: Number | None
     step: Number
+
+
+class Gone(NamedTuple):
+    """The reply of the leader to `End`, to all machines, if other scripts still train: this machine only leaves."""
+
+    machine: Number
 
 
 class NeedModel(NamedTuple):
@@ -253,6 +261,7 @@ Message: TypeAlias = (
     | End
     | Complete
     | NeedModel
+    | Gone
 )
 _HEADERS: Final = Encoding[Message](Message)
 

@@ -37,13 +37,13 @@ EMPTY = Part(0.0, 0.0)
 
 
 class Share(NamedTuple):
-    """What one machine must know of a `Plan`. It computes this part of each batch, beginning with the batch number `first`.
+    """What one machine must know of a `Plan`. It computes this part of each batch, after `delay` more batches.
 
     speed: as a fraction of that of the fastest machine; 0: the plan has no part for it. num_machines: how many machines make the steps.
     link_seconds: the values of `Plan.too_far`. lacking: the sum of 1 - speed over all measured machines; 0 if they are equally fast."""
 
     part: Part = WHOLE
-    first: int = 0
+    delay: int = 0
     speed: float = 1.0
     num_machines: int = 1
     link_seconds: tuple[float, ...] = ()
@@ -104,10 +104,6 @@ class PartSchedule:
         self.num_late = 0
         self._is_left_out = False  # in the present step
         self._next: deque[tuple[int, Part]] = deque()
-
-    @property
-    def stays_whole(self) -> bool:
-        return self.part == WHOLE and not self._next and not (self.num_late or self._is_left_out)
 
     def add(self, part: Part, first: int) -> None:
         """Use this part from the training batch number `first` on, instead of the parts that were planned for these batches."""

@@ -3,9 +3,8 @@
 **Parts** follow the speeds, so that all machines finish at the same time. The speed of a machine is the median of its last steps, so a
 single slow step does not count.
 
-**Number of machines.** To add up gradients takes time. If the steps are short, fewer machines can be faster, or one alone. This can't be
-calculated reliably, because each step also has a fixed cost, and processes on one computer disturb each other. So `Team` measures it: if
-much of a step is not computation, half of the machines work alone for a while. Then the faster team stays.
+**Number of machines.** An all-reduce takes time, so with short steps one machine alone can be faster. `Team` compares the measured duration
+of the common steps with the time that the fastest machine needs for a whole batch.
 
 **Slow links.** With a large model, a single exchange can cost more than all machines gain. So `Links` measures the link of a machine with a
 few bytes before this machine takes part.
@@ -17,7 +16,7 @@ import math
 from collections import Counter, deque
 from collections.abc import Collection, Iterable, Mapping
 from itertools import pairwise
-from statistics import median
+from statistics import median, median_low
 from typing import Final
 
 from grapevine.sharing.messages import WireName
@@ -47,21 +46,19 @@ TEAM_WARM_UP: Final = 3
 #: One machine continues alone if a single exchange takes so many times as long as its whole step alone, and so many seconds at least.
 HOPELESS: Final = 2.0
 HOPELESS_SECONDS: Final = 2.0
-#: Fewer machines are tried if a step takes more than this fraction of the time that one machine needs alone. The fraction is greater if the
-#: others are slower together than this one. If that time is unknown, they are tried if more than a fraction of a step is not computation.
+#: A machine behind a slow link is useful if its step alone takes at most this fraction of a step of the others.
 USEFUL: Final = 0.7
-OVERHEAD: Final = 0.25
-#: A smaller team stays if a step takes at most this fraction of the time before. One machine alone may even take a little longer,
-#: because the measurements are short, and a team that only seems faster would stay for ever.
-GAIN: Final = 0.95
-GAIN_ALONE: Final = 1.1
+#: The machines continue together if they are so many times as fast as the fastest one alone.
+GAIN: Final = 1.1
+#: The resting machines return if a step alone takes so many times as long as their common steps did.
+RETURN_GAIN: Final = 1.25
 #: After so many seconds, all machines take part again, because the conditions may have changed. The pause doubles each time, up to the
 #: limit. The others also get the present state then, unless their links are too slow. The pause is at least so many times as long as
 #: the last attempt has cost.
 RETRY_SECONDS: Final = 15.0
 MAX_RETRY_SECONDS: Final = 60.0
 RETRY_COST: Final = 50.0
-#: They also take part again if the steps have become so many times as long.
+#: If the steps were never measured with them, they return when a step has become so many times as long.
 LONGER: Final = 3.0
 #: A machine alone reports many steps at once. At most so many of them count.
 MAX_COUNT: Final = 1000
@@ -188,126 +185,91 @@ def is_balanced(parts: Mapping[int, Part], best: Mapping[int, Part], speeds: Map
 
 
 class Team:
-    """Finds out how many machines make steps fastest.
+    """Decides whether all machines make the steps, or the fastest one alone.
 
-    seconds: the median duration of a step, by the number of machines. alone_seconds: how long machines have needed for a step alone.
-    at_most: an upper limit of this time, from the speed of the fastest machine. at_best: the fraction of this time that the present team
-    needs according to the speeds of its machines. can_shrink: whether a smaller team may be tried."""
+    alone_seconds: how long machines have needed for a step alone. at_most: an upper limit of this time, from the speed with which the
+    fastest machine computes its shards. can_shrink: whether one machine may continue alone."""
 
     def __init__(self) -> None:
         self.alone_seconds: dict[int, float] = {}
-        self.seconds: dict[int, float] = {}
         self.at_most = math.inf
-        self.at_best = 0.0
         self.can_shrink = True
-        self._steps: list[tuple[float, float]] = []
-        self._before: int | None = None  # the size of the larger team that is compared with the present one
+        self._steps: list[tuple[float, float]] = []  # the duration of each, and `at_most`
         self._pause = RETRY_SECONDS
-        self._retry_at: float | None = None
-        self._tried: Counter[int] = Counter()  # the steps of each team in the present comparison
-        self._exchanging = 0.0  # how long the last exchange of a large vector has taken
+        self._retry_at: float | None = None  # None: no machine is known to rest
+        self._too_long = math.inf  # with such steps, the resting machines return at once
 
     def is_hopeless(self, exchanging: float) -> bool:
-        """Return whether exchanges that take so many seconds can't make the steps shorter, no matter how many machines take part."""
+        """Return whether an all-reduce of so many seconds can't make the steps shorter, no matter how many machines take part."""
         return exchanging > max(HOPELESS_SECONDS, HOPELESS * min([self.at_most, *self.alone_seconds.values()]))
 
     def add(
-        self,
-        size: int,
-        num_all: int,
-        seconds: float,
-        computing: float,
-        now: float,
-        exchanging: float = 0.0,
-        count: int = 1,
+        self, size: int, num_all: int, seconds: float, now: float, exchanging: float = 0.0, count: int = 1
     ) -> int | None:
-        """Record a step of a team. Return the size of the next team if it changes now, otherwise None. If it is greater than the present
-        one, all machines must take part again.
+        """Record a step of `size` machines. Return 1 or `num_all` if so many machines make the next steps, or None if nothing changes.
 
-        num_all: the number of machines, including those that rest. seconds: the duration of the step. computing: how long the slowest
-        machine has computed. exchanging: how long an exchange of a large vector takes. count: for how many such steps this one stands."""
+        num_all: the number of machines, including those that rest. seconds: the duration of the step. exchanging: how long the all-reduce
+        of a large vector takes. count: for how many such steps this one stands."""
         if self._retry_at is not None:
-            return self._rest(size, num_all, seconds, now)
-        self._tried[size] += count
-        self._exchanging = exchanging if size > 1 else self._exchanging
-        self._steps += [(seconds, computing)] * min(count, MAX_COUNT)
-        if size > 1 and self.can_shrink and self.is_hopeless(exchanging):
-            self.seconds[size], self._before = seconds, size
-            self._steps.clear()
-            return 1
-        counted = self._steps[TEAM_WARM_UP:]
-        measured = sum(each for each, _ in counted)
-        num_enough, enough = (FEW_STEPS, FEW_SECONDS) if len(counted) < TEAM_STEPS else (TEAM_STEPS, TEAM_SECONDS)
-        alone = min(self.alone_seconds.values(), default=math.inf)
-        is_clear = size > 1 and len(counted) >= CLEAR_STEPS and min(counted)[0] > alone
-        if not is_clear and (len(counted) < num_enough or measured < enough):
+            self._steps.append((seconds, self.at_most))
+            return num_all if self._must_return(size, now >= self._retry_at) else None
+        self._steps += [(seconds, self.at_most)] * min(count, MAX_COUNT)
+        may_shrink = size > 1 and self.can_shrink
+        is_hopeless = may_shrink and self.is_hopeless(exchanging)
+        counted = self._steps[-1:] if is_hopeless else self._steps[TEAM_WARM_UP:]
+        if not counted:
             return None
-        duration = self.seconds[size] = median(each for each, _ in counted)
+        durations, limits = zip(*counted, strict=True)
+        duration, alone = median_low(durations), min([median(limits), *self.alone_seconds.values()])
+        num_enough, enough = (FEW_STEPS, FEW_SECONDS) if len(counted) < TEAM_STEPS else (TEAM_STEPS, TEAM_SECONDS)
+        is_clear = is_hopeless or (may_shrink and len(counted) >= CLEAR_STEPS and min(durations) > alone)
+        if not is_clear and (len(counted) < num_enough or sum(durations) < enough):
+            return None
+        num_steps, self._steps = len(self._steps), []
+        if may_shrink and GAIN * duration > alone:
+            # Only usual steps count, and not an evaluation or a fault during the measurement.
+            cost = num_steps * (duration - alone) + COPY_COST * (num_all - 1) * exchanging
+            self._retry_at, self._too_long = now + max(self._pause, RETRY_COST * cost), RETURN_GAIN * duration
+            return 1
         if size == 1:
             self._set_alone(duration)
-        overhead = 1 - median(each for _, each in counted) / duration
-        # a part of a batch can take almost as long as a whole one
-        useful = min(max(2 * USEFUL * self.at_best, USEFUL), GAIN)
-        is_slow = duration > useful * alone if self.alone_seconds else overhead > OVERHEAD
-        self._steps.clear()
-        before, self._before = self._before, None
-        gain = GAIN if size > 1 else GAIN_ALONE
-        if before is not None and duration > gain * self.seconds[before] and (size == 1 or duration <= alone):
-            return self._return_to(before)
-        # If a smaller team was faster, an even smaller one may be, for instance if all processes share a few cores.
-        if size > 1 and self.can_shrink and (is_slow or before is not None) and size // 2 not in self.seconds:
-            self._before = size
-            return size // 2
         if size < num_all:
-            # Only usual steps count, and not an evaluation or a fault during the comparison.
-            cost = sum(count * (self.seconds.get(team, duration) - duration) for team, count in self._tried.items())
-            cost += COPY_COST * (num_all - size) * self._exchanging
-            self._retry_at = now + max(self._pause, RETRY_COST * cost)
-        self._tried.clear()
+            cost = COPY_COST * (num_all - size) * exchanging
+            self._retry_at, self._too_long = now + max(self._pause, RETRY_COST * cost), LONGER * duration
         return None
 
-    def _rest(self, size: int, num_all: int, seconds: float, now: float) -> int | None:
-        """Record a step while some machines rest. Return the number of all machines if they must try it together again."""
-        assert self._retry_at is not None
-        self._steps = [*self._steps[1 - STEPS_OF_SPEED :], (seconds, 0.0)]
-        before, duration = self.seconds.get(size, math.inf), min(self._steps)[0]
-        has_changed = len(self._steps) == STEPS_OF_SPEED and duration > LONGER * before
-        if has_changed and size == 1:
-            self._set_alone(duration)
-        if now < self._retry_at and not has_changed:
-            return None
+    def _must_return(self, size: int, is_due: bool) -> bool:
+        """Return whether the resting machines must take part again. is_due: whether their pause is over."""
+        del self._steps[:-STEPS_OF_SPEED]
+        durations = [seconds for seconds, _ in self._steps]
+        is_measured = len(durations) == STEPS_OF_SPEED
+        if not (is_due or (is_measured and min(durations) > self._too_long)):
+            return False
+        if size == 1 and is_measured:
+            self._set_alone(median(durations))
         self._pause = min(2 * self._pause, MAX_RETRY_SECONDS)
-        return self._return_to(num_all)
+        self.reset()
+        return True
 
     def _set_alone(self, seconds: float) -> None:
         """Correct `alone_seconds`, because the fastest machine needs so long now."""
         fastest = min(self.alone_seconds.values(), default=0.0)
-        self.alone_seconds = {machine: old * seconds / fastest for machine, old in self.alone_seconds.items()}
-
-    def _return_to(self, size: int) -> int:
-        """Let more machines take part again. A team that was slower is not tried again before the next retry."""
-        if self._retry_at is not None:
-            self.seconds.clear()
-            self._tried.clear()
-        self._steps.clear()
-        self._retry_at = self._before = None
-        return size
+        self.alone_seconds = {
+            machine: old * max(seconds, 1e-9) / fastest for machine, old in self.alone_seconds.items()
+        }
 
     def reset(self) -> None:
-        """Begin anew. Call this when a machine has joined or left."""
-        self.seconds.clear()
+        """Measure anew. Call this when a machine has joined or left."""
         self._steps.clear()
-        self._before = self._retry_at = None
-        self._tried.clear()
+        self._retry_at = None
 
 
-def choose(size: int, speeds: Mapping[int, float], copies: Collection[int] = ()) -> list[int]:
-    """Return the fastest machines, in ascending order. Of machines with similar speeds, those with the lowest numbers are chosen.
+def fastest_of(speeds: Mapping[int, float], copies: Collection[int] = ()) -> int:
+    """Return the fastest machine. If several have similar speeds, return the one with the lowest number.
 
     copies: further processes of a machine, whose output nobody sees. They rest first."""
     fastest = max(speeds.values())
-    level = {machine: round(8 * speed / fastest) for machine, speed in speeds.items()}
-    return sorted(sorted(speeds, key=lambda machine: (machine in copies, -level[machine], machine))[:size])
+    return min(speeds, key=lambda machine: (machine in copies, -round(8 * speeds[machine] / fastest), machine))
 
 
 class Wire:

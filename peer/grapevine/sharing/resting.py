@@ -1,7 +1,7 @@
-"""Decides for the lead (lead.py) which machines rest, because the steps are faster without them.
+"""Decides for the leader (lead.py) which machines rest, because the steps are faster without them.
 
-A machine is sent away when it joins, if its link is too slow or the steps are too short. It rests later if it is always late, or if a
-smaller team turns out to be faster (`Team` in planning.py). From time to time, all machines are woken to try it again.
+A machine is sent away when it joins, if its link is too slow or the steps are too short. It rests later if it is always a straggler, or if
+the measured times show that one machine alone is faster (`Team` in planning.py). From time to time, all machines are measured again.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from grapevine.sharing.messages import Gradient, Join, Message, Plan, Rest, Wake
 from grapevine.sharing.parts import WHOLE
-from grapevine.sharing.planning import USEFUL, Links, Team, choose
+from grapevine.sharing.planning import USEFUL, Links, Team, fastest_of
 
 #: The first steps can take much longer than later ones. So many of them say little about the machines.
 FIRST_STEPS: Final = 5
@@ -97,7 +97,7 @@ class RestingMachines:
         return has_rested
 
     def measure_anew(self) -> None:
-        """Forget how fast the teams were, because a machine takes part no longer, although it does not rest."""
+        """Forget how fast the team was, because a machine takes part no longer, although it does not rest."""
         self._team.reset()
 
     def forget(self, slot: int) -> None:
@@ -201,16 +201,14 @@ class RestingMachines:
         if not all(slot in gradients for slot in self._working):
             return ()  # this step says nothing about the team
         self._team.can_shrink = not self._depends_on_copies(speeds)
-        self._team.at_best = max(speeds.values()) / sum(speeds.values())
-        computing = max(gradient.seconds for gradient in gradients.values())
-        size = self._team.add(len(speeds), num_all, step.seconds, computing, now, step.exchanging, step.repeats)
+        size = self._team.add(len(speeds), num_all, step.seconds, now, step.exchanging, step.repeats)
         if size is None:
             return ()
         if size > len(speeds):
             self._wake()
             return ()
-        team = choose(size, speeds, self.copies)
-        return tuple(slot for slot in self._working if slot not in team)
+        fastest = fastest_of(speeds, self.copies)
+        return tuple(slot for slot in self._working if slot != fastest)
 
     def _depends_on_copies(self, speeds: Mapping[int, float]) -> bool:
         """Return whether a further process is much faster than all others, also with whole batches. It would have to rest first."""

@@ -1,14 +1,16 @@
-"""The steps of one machine of a cluster, in which it adds up its gradients with the other machines.
+"""One machine's side of the protocol.
 
-`Steps` gets the gradients of the machine's training loop, and the messages of other machines. It sends gradients to the lead (lead.py), and
-passes the results on to the loop. It also finds the lead: the first machine that begins to train, or the next one if the lead is lost.
+`Steps` gets the gradients of the machine's training loop, and the messages of other machines. It sends gradients to the leader (lead.py),
+and passes the results on to the loop. The leader is the first machine that begins to train, or the winner of an election.
 
 **Late loops.** If a step ended without the gradient of this machine, `Steps` keeps its result until the loop asks for it. So the loop makes
 the same steps as all others, only later. If it is too late, or if the machine was disconnected, it copies the state of another one.
-It also does so if it has skipped steps, and then gets to other batches than the others.
 
 **Several leads.** After an interruption, two groups of machines can have a lead each. When the leads are connected again, the group that
 has made fewer steps joins the other one.
+
+**The end.** A task that reaches its limit ends the training of all machines. A script that ends only leaves, unless it is the last one
+that makes steps. Then the resting machines copy its model.
 """
 
 from __future__ import annotations
@@ -20,16 +22,18 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from grapevine.sharing.contribution import Contribution, Sum
+from grapevine.sharing.contribution import Contribution
 from grapevine.sharing.election import Election
 from grapevine.sharing.events import Begin, Copy, Donate, Ended, Failed, Load, Rested, Result, StepEvent, Transfer
-from grapevine.sharing.lead import MAX_MISSED, Lead
+from grapevine.sharing.lead import MAX_MISSED, Lead, Stragglers
 from grapevine.sharing.messages import (
+    Beat,
     Close,
     Complete,
     Done,
     Dropped,
     End,
+    Gone,
     Gradient,
     Have,
     Hello,
@@ -56,8 +60,8 @@ MAX_SILENT_SECONDS: Final = 4.8
 SILENT_DECAY: Final = 0.999
 #: How long a machine that begins to train waits for a lead with a lower number.
 FIRST_LEAD_SECONDS: Final = 10.0
-#: A loop that has skipped steps copies the state after so many steps in a row with other batches.
-COPY_AFTER: Final = frozenset(4**power for power in range(12))
+#: The machine of a script sends a heartbeat to the leader after so many seconds without a gradient.
+HEARTBEAT_SECONDS: Final = 0.2
 NO_FINAL_MODEL: Final = "the other machines have ended the training, and this one could not copy the model"
 #: Results that the loop has not asked for yet take at most so many bytes.
 MAX_KEPT_BYTES: Final = 1 << 29
@@ -72,13 +76,14 @@ class Steps:
     origin: the state of the model after the last result that this machine has received. None before the start.
     is_member: whether this machine gets the results of the steps.
     min_machines: how many machines must have joined before the first step. can_rest, short_seconds: as in `RestingMachines`.
-    is_copy: as in `Join`. has_slow_links: as in `Wire`. min_samples: as in `divide`."""
+    is_copy: as in `Join`. has_slow_links: as in `Wire`. min_samples: as in `divide`. stragglers: as in `Lead`."""
 
     def __init__(
         self,
         slot: int,
         min_machines: int = 1,
         *,
+        stragglers: Stragglers = "drop",
         can_rest: bool = True,
         is_copy: bool = False,
         has_slow_links: bool = False,
@@ -97,10 +102,11 @@ class Steps:
         self._end: End | None = None
         self._donor: int | None = None  # after the end: a machine with the final model
         self._has_tried = False  # to copy the final model
-        self._complete: set[int] = set()  # machines that need this one no more
+        self._complete: set[int] = set()  # machines that need this one no more, or that leave
         self._served: set[int] = set()  # machines that have asked for the final model over their present link
         self.min_machines = min_machines
         self.min_samples = 1
+        self._stragglers = stragglers
         self._can_rest = can_rest
         self._is_copy = is_copy
         self._has_slow_links = has_slow_links
@@ -120,7 +126,7 @@ class Steps:
         self._has_to_probe = True  # once for each lead, and after each rest
         self._waits = False  # the last copy took too long, or the loop could not catch up after it
         self._is_catching_up = False  # the loop has sent no gradient since the last copy
-        self._num_other = 0  # how many steps of the loop in a row had other batches than those of the others
+        self._beat_at = 0.0
         self._mine: Gradient | None = None  # the gradient for whose step the loop waits
         self._kept: deque[Done] = deque()
         self._transfers: set[tuple[int, int]] = set()  # step and attempt of the present ones
@@ -158,16 +164,6 @@ class Steps:
         return len(self._kept)
 
     @property
-    def next_result(self) -> Done | None:
-        """The result for the next gradient of the loop, if this step has ended already."""
-        return self._kept[0] if self._kept else None
-
-    @property
-    def is_passed_by(self) -> bool:
-        """Whether the others compute the next step without this machine, and then send it the result."""
-        return self.is_member and not self.share.part.size and (not self.has_ended or bool(self._early))
-
-    @property
     def share(self) -> Share:
         return Share() if self.plan is None else self.plan.share_of(self.slot)
 
@@ -182,7 +178,7 @@ class Steps:
         """Return the next gradient of a task, without its vector. Each machine sets its own bit of `present`, for `has_used`."""
         seconds = seconds if samples else 0.0
         about = Contribution("task", weight, 1 << self.slot, True, "", num_exact, batch_size=self._batch_size)
-        return Gradient(self.next_step, about, seconds, samples, self.next_step + 1, size, None)
+        return Gradient(self.next_step, about, seconds, samples, 0, size, None)
 
     def has_used(self, done: Done) -> bool:
         """Return whether a step of a task contains the gradient of this machine."""
@@ -285,7 +281,7 @@ class Steps:
             self.events.append(Load(self._has_tried))
 
     def end(self, now: float) -> None:
-        """Handle the normal end of the loop. The training is complete for all machines."""
+        """Handle the normal end of the loop. The leader decides whether the training is complete."""
         if self.has_ended:
             self._need_no_more()
         elif self._has_begun:  # otherwise the program has not trained
@@ -306,6 +302,8 @@ class Steps:
 
     def link_up(self, peer: int, now: float) -> None:
         self.links.add(peer)
+        if not self.has_ended:
+            self._complete.discard(peer)  # a new process has its number
         if self.leading is not None:
             self.leading.resting.add({peer})  # it may rest since the time of another lead
         lead = -1 if self.lead is None else self.lead
@@ -331,6 +329,8 @@ class Steps:
         """Handle a message of another machine, or of the lead on this machine."""
         if peer == self.lead:
             self._heard_at = now
+        elif self.leading is not None:
+            self.leading.heard(peer, now)
         if peer == self._silent:
             self._silent, self._silent_seconds = None, min(2 * self._silent_seconds, MAX_SILENT_SECONDS)
             if self.lead is None:
@@ -352,7 +352,7 @@ class Steps:
                 self._receive_end(peer, message, now)
             case Complete():
                 self._complete.add(peer)
-            case Welcome() | Close() | Done() | Dropped() | Rest() | Wake() | Refused() if peer == self.lead:
+            case Welcome() | Close() | Done() | Dropped() | Rest() | Wake() | Refused() | Gone() if peer == self.lead:
                 self._follow_lead(message, now)
             case _:
                 pass  # a sign of life, or a message of an earlier lead
@@ -360,6 +360,9 @@ class Steps:
 
     def tick(self, now: float) -> None:
         """Do what is due at this time."""
+        if self._sends_heartbeats and now >= self._beat_at:
+            self._beat_at = now + HEARTBEAT_SECONDS
+            self._to_lead(Beat(), now)
         if self.leading is not None:
             self.leading.tick(now)
         elif self._election.next_at is not None and now >= self._election.next_at:
@@ -378,7 +381,13 @@ class Steps:
             return self.leading.next_at()
         if self._election.next_at is not None:
             return self._election.next_at
-        return self._heard_at + self._silent_seconds if self._waits_for_lead() else None
+        times = [self._heard_at + self._silent_seconds] if self._waits_for_lead() else []
+        return min([*times, self._beat_at] if self._sends_heartbeats else times, default=None)
+
+    @property
+    def _sends_heartbeats(self) -> bool:
+        is_follower = self.is_member and self.lead not in (None, self.slot)
+        return self._stragglers == "wait" and is_follower and not self.has_ended
 
     def _waits_for_lead(self) -> bool:
         """Return whether this machine expects signs of life. On a slow link, they wait for seconds behind the bytes of a large vector. So
@@ -443,7 +452,7 @@ class Steps:
             self._join(now)
 
     def _join(self, now: float) -> None:
-        if self._is_copying or self._is_resting or self.has_ended:
+        if self._is_copying or self._is_resting or self.has_ended or self.slot in self._complete:
             return
         if self._donor == self.slot:  # the loop has ended, and the last lead was lost before it had announced that
             self._to_lead(End(self.slot, self.lead, self.next_step), now)
@@ -497,6 +506,7 @@ class Steps:
             self.origin,
             now,
             min_machines,
+            stragglers=self._stragglers,
             can_rest=self._can_rest,
             short_seconds=self._short_seconds,
         )
@@ -507,6 +517,7 @@ class Steps:
             resting = self.leading.resting
             resting.too_far = {far: seconds for far, seconds in self.plan.too_far.items() if far in self.links}
             resting.add(self.links - self.plan.parts.keys())
+            self.leading.expected = self._members() - self._complete - {self._silent}
         self._announce_lead()
         self._join(now)
 
@@ -573,6 +584,9 @@ class Steps:
                 self._is_resting, self._has_to_probe = False, True
                 if self._has_begun:
                     self._join(now)
+            case Gone(machine):
+                self._complete.add(machine)
+                self._donor = None if machine == self.slot else self._donor
             case Refused(sentence):
                 self.events.append(Failed(sentence))
 
@@ -620,8 +634,7 @@ class Steps:
             return
         self._kept.append(done)
         num_bytes = 0 if done.vector is None else done.vector.nbytes
-        max_missed = MAX_MISSED if self.leading is None else self.leading.max_missed(self.slot)
-        if len(self._kept) > max_missed or len(self._kept) * num_bytes > MAX_KEPT_BYTES:
+        if len(self._kept) > MAX_MISSED or len(self._kept) * num_bytes > MAX_KEPT_BYTES:
             self._waits |= self._is_copying or self._is_catching_up
             self._lag_behind()
 
@@ -657,12 +670,8 @@ class Steps:
             self._join(now)
 
     def _deliver(self, done: Done, now: float) -> None:
-        is_other_kind = self._mine is not None and done.kind not in ("", self._mine.about.kind)
-        if is_other_kind or self._has_drifted(done.sum):
-            if is_other_kind:
-                self._waits = True  # the other loops train other parameters, so this one needs their state
-            else:
-                self._loop_origin = Origin(self.next_step, -1)  # no machine has this state, so the lead sends a copy
+        if self._mine is not None and done.kind not in ("", self._mine.about.kind):
+            self._waits = True  # the other loops train other parameters, so this one needs their state
             self._lag_behind()
             self._join(now)
             self._finish_if_due()
@@ -670,23 +679,15 @@ class Steps:
         self._mine, self._is_waiting, self._loop_origin = None, False, done.after
         self.events.append(Result(done))
 
-    def _has_drifted(self, total: Sum) -> bool:
-        """Return whether the loop has skipped steps, and now reads other batches than the others. A copy of their state usually mends this.
-        The machine may also have other data, so further copies get ever rarer."""
-        if self._mine is None or not (self._mine.about.digest and total.digest):
-            return False
-        self._num_other = 0 if self._mine.about.digest == total.digest else self._num_other + 1
-        return self._num_other in COPY_AFTER and self._mine.about.num_made < total.num_made
-
     def _send_gradient(self, now: float) -> None:
         assert self._mine is not None
-        self._heard_at, self._is_catching_up = now, False
+        self._heard_at, self._beat_at, self._is_catching_up = now, now + HEARTBEAT_SECONDS, False
         self._to_lead(self._mine, now)
 
     # the end
 
     def _receive_end(self, peer: int, end: End, now: float) -> None:
-        if self.has_ended:
+        if self.has_ended or (self._stragglers == "wait" and self._goes_on(peer, end, now)):
             return
         is_complete, self._end, self._donor = self._donor == self.slot, end, end.donor
         if end.lead != self.lead or self._step > end.step:
@@ -696,6 +697,20 @@ class Steps:
         if is_complete or (self.is_member and not self._is_behind):
             self._need_no_more()  # a machine that has not begun yet may still need the model
         self._finish_if_due()
+
+    def _goes_on(self, peer: int, end: End, now: float) -> bool:
+        """Return whether the training continues although a script has ended. If so, the leader lets this script leave.
+
+        The further processes of a machine neither end the training nor keep it running, because nobody sees their results."""
+        if self.leading is None:
+            return self.is_member and peer != self.lead
+        copies = self.leading.resting.copies
+        working = self.leading.machines.keys() | self.leading.expected
+        if end.donor not in copies and not working - copies - {end.donor}:
+            return False
+        self.leading.outbox += [(slot, Gone(end.donor)) for slot in (*self.links, self.slot)]
+        self.leading.leave(end.donor, now)
+        return True
 
     @property
     def _is_behind(self) -> bool:

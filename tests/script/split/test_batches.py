@@ -4,18 +4,14 @@ The machines run one after the other in this process. Between two batches, each 
 
 from __future__ import annotations
 
-import itertools
-import json
-import os
 import random
 import threading
 import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from dataclasses import dataclass, field
-from glob import glob
 from itertools import chain, count, islice
-from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
@@ -48,40 +44,27 @@ PARTS = (Part(0.0, 0.37), Part(0.37, 0.4), Part(0.4, 1.0))
 
 @dataclass
 class Step:
-    """A step of a machine. state: the position of the next step. num_fetched: the next batch that has not been requested yet."""
+    """A step of a machine. num_used: how many batches of the epoch the steps have used."""
 
     epoch: int
     weight: float
     samples: list[int]
     digest: int
-    state: str
-    num_fetched: int
+    num_used: int
 
 
 @dataclass
 class Machine:
     """Trains with the batches of a loader, in the way of a plain PyTorch script.
 
-    part: the machine's part of each batch. join: the step of the other machines after which this one joins. changes: the parts after
-    certain steps. pauses: after certain steps, the machine continues after this step of the others. batches_per_step: how many batches are
-    accumulated."""
+    part: the machine's part of each batch. batches_per_step: how many batches are accumulated."""
 
     part: Part = WHOLE
-    join: Step | None = None
-    changes: dict[int, Part] = field(default_factory=dict)
-    pauses: dict[int, Step] = field(default_factory=dict)
     batches_per_step: int = 1
     steps: list[Step] = field(default_factory=list)
 
     def begin(self) -> None:
-        if self.join is None:
-            self.batches.use_part(self.part, 0)
-        else:
-            self.continue_after(self.join)
-
-    def continue_after(self, step: Step) -> None:
-        self.batches.restore(json.loads(step.state))
-        self.batches.use_part(self.part, step.num_fetched)
+        self.batches.use_part(self.part, 0)
 
     def train(self, make: Loaders, num_epochs: int = 3) -> list[Step]:
         self.batches = Batches(7, self.begin)
@@ -102,12 +85,8 @@ class Machine:
 
     def step(self, epoch: int, samples: list[int]) -> None:
         weight, digest = self.batches.samples_of_step(), self.batches.digest
-        if (part := self.changes.get(len(self.steps))) is not None:
-            self.batches.use_part(part, self.batches.num_fetched)
-        if (other := self.pauses.get(len(self.steps))) is not None:
-            self.continue_after(other)
-        samples, state = samples if weight else [], json.dumps(self.batches.state())
-        self.steps.append(Step(epoch, weight, samples, digest, state, self.batches.num_fetched))
+        num_used = self.batches._steps.latest[0].num_used
+        self.steps.append(Step(epoch, weight, samples if weight else [], digest, num_used))
 
 
 def numbers(batch: Any) -> list[int]:
@@ -261,7 +240,7 @@ def accelerated(**options: Any) -> Loaders:
 @pytest.mark.parametrize("use_seedable_sampler", [False, True])
 def test_a_loader_of_accelerate_receives_batches_in_advance(use_seedable_sampler: bool) -> None:
     steps = check_shared(accelerated(use_seedable_sampler=use_seedable_sampler), num_whole=3)
-    batches = [json.loads(step.state)["passes"][0]["batch"] for step in steps]
+    batches = [step.num_used for step in steps]
     assert batches[1:] == [2, 3, 4, 5, 6, 7, *range(1, 8), *range(1, 8)]
 
 
@@ -286,7 +265,7 @@ def test_the_batches_of_a_stream_can_be_pinned() -> None:
         def pin_memory(self) -> str:
             return "pinned"
 
-    answer = StreamBatch(Data(), 3, 1, 8, True, False)
+    answer = StreamBatch(Data(), 3, 1, 8, True)
     assert pin_memory(answer) == answer._replace(data="pinned")  # type: ignore[no-untyped-call]
 
 
@@ -344,29 +323,6 @@ def test_generators_without_a_seed_are_the_same_on_all_machines() -> None:
     assert first[1] == np.random.default_rng(3).random()
 
 
-def test_the_files_of_a_folder_have_the_same_order_on_all_machines(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Each file system has an order of its own."""
-    scandir, listdir = os.scandir, os.listdir
-
-    class Entries(list[Any]):
-        __enter__, __exit__ = list.__iter__, lambda *_: None
-
-    for name in "abcdef":
-        (tmp_path / name).touch()
-    monkeypatch.setattr(os, "scandir", lambda path: Entries(sorted(scandir(path), key=lambda e: e.name)[::-1]))
-    monkeypatch.setattr(os, "listdir", lambda path: sorted(listdir(path))[::-1])
-    lists: list[Callable[[], Any]] = [
-        lambda: os.listdir(tmp_path),
-        lambda: glob("*", root_dir=tmp_path),
-        lambda: [path.name for path in tmp_path.iterdir()],
-        lambda: next(os.walk(tmp_path))[2],
-    ]
-    with Batches(7, lambda: None).active():
-        assert [names() for names in lists] == [[*"abcdef"]] * 4
-
-
 def test_machines_with_other_training_samples_have_other_digests() -> None:
     """The script has divided the data into training and test samples before, and each machine in another way."""
 
@@ -375,20 +331,6 @@ def test_machines_with_other_training_samples_have_other_digests() -> None:
         return Machine().train(lambda: DataLoader(train, 10))[0].digest
 
     assert digest(1) == digest(1) != digest(2)
-
-
-def test_a_machine_whose_script_has_another_seed_continues_with_the_order_of_the_others() -> None:
-    def make(seed: int) -> Loaders:
-        def new() -> DataLoader[Any]:
-            torch.manual_seed(seed)
-            return DataLoader(SAMPLES, 8, shuffle=True)
-
-        return new
-
-    first = Machine(PARTS[0]).train(make(1))
-    second = Machine(PARTS[1], join=first[1]).train(make(2))
-    later = zip(first[2:], second[2:], strict=True)
-    assert all(not set(one.samples) & set(other.samples) for one, other in later)
 
 
 def test_the_state_of_random_is_not_saved_for_each_batch(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -438,77 +380,11 @@ def test_machines_augment_their_samples_differently() -> None:
     assert first == alone != second
 
 
-def check_join(make: Loaders, after: int, **options: Any) -> None:
-    """Check that a machine which joins after this step of the others continues with their next batch, and ends its epochs with them."""
-    first, second = Part(0.0, 0.4), Part(0.4, 1.0)
-    alone = Machine(**options).train(make)
-    old = Machine(changes={after: first}, **options).train(make)
-    new = Machine(second, join=old[after], **options).train(make)[2:]
-    num_left = len(alone) - after - 1
-    assert len(new) >= num_left
-    epochs = [step.epoch - alone[after + 1].epoch for step in alone[after + 1 :]]
-    assert [step.epoch - new[0].epoch for step in new[:num_left]] == epochs
-    for whole, one, other in zip(alone[after + 1 :], old[after + 1 :], new, strict=False):
-        assert whole.digest == one.digest == (other.digest or whole.digest)
-        assert sorted(one.samples + other.samples) == sorted(whole.samples)
-    assert all(
-        step.digest and step.samples for step in new[3:num_left]
-    )  # worker processes had requested some batches already
-
-
-@pytest.mark.parametrize("after", [3, 15], ids=["same epoch", "third epoch"])
-@pytest.mark.parametrize("name", SAMPLERS)
-def test_a_machine_that_joins_late_continues_with_the_others(name: str, after: int) -> None:
-    check_join(SAMPLERS[name], after)
-
-
-@pytest.mark.parametrize("after", [3, 15])
-@pytest.mark.parametrize("use_seedable_sampler", [False, True])
-def test_a_loader_of_accelerate_joins_late(use_seedable_sampler: bool, after: int) -> None:
-    check_join(accelerated(use_seedable_sampler=use_seedable_sampler), after)
-
-
-@pytest.mark.parametrize("options", [{}, {"persistent_workers": True}], ids=str)
-@pytest.mark.parametrize("samples", [SAMPLES, Stream()], ids=["samples", "stream"])
-@pytest.mark.parametrize("after", [4, 15])
-def test_a_loader_with_workers_joins_late(options: dict[str, Any], samples: Dataset[Any], after: int) -> None:
-    check_join(lambda: DataLoader(samples, 8, num_workers=1, **options), after)
-
-
-@pytest.mark.parametrize("after", [3, 15])
-def test_a_stream_joins_late(after: int) -> None:
-    check_join(lambda: DataLoader(Stream(), 8), after)
-
-
-LOADERS_WITH_PAUSES: dict[str, Loaders] = {
-    "shuffle": SAMPLERS["shuffle"],
-    "own numpy generator": SAMPLERS["own numpy generator"],
-    "own generator, worker": lambda: DataLoader(SAMPLES, 8, sampler=Shuffled(random.shuffle), num_workers=1),
-    "stream": lambda: DataLoader(Stream(), 8),
-    "stream, workers": lambda: DataLoader(Stream(), 8, num_workers=2, persistent_workers=True),
-    "accelerate": lambda: accelerated(use_seedable_sampler=True)(),
-}
-
-
-@pytest.mark.parametrize("until", [9, 12, 16])
-@pytest.mark.parametrize("name", LOADERS_WITH_PAUSES)
-def test_a_machine_that_was_paused_continues_with_the_others(name: str, until: int) -> None:
-    make = LOADERS_WITH_PAUSES[name]
-    alone = Machine().train(make)
-    paused = Machine(Part(0.3, 1.0), pauses={8: alone[until]}).train(make)
-    for whole, step in zip(alone[:9], paused, strict=False):
-        assert step.digest == whole.digest
-    for whole, step in zip(alone[until + 1 :], paused[9:], strict=False):
-        assert step.digest in (0, whole.digest)
-        assert {*step.samples} <= {*whole.samples}
-    assert paused[9 + len(alone[until + 1 :]) - 1].samples
-
-
 def test_accumulated_batches_can_be_received_in_advance() -> None:
     """As in the Trainer of Hugging Face with gradient_accumulation_steps."""
     make = accelerated(use_seedable_sampler=True)
     steps = [step for step in Machine(PARTS[0], batches_per_step=2).train(make, 4) if step.epoch == 3]
-    assert [json.loads(step.state)["passes"][0]["batch"] for step in steps] == [2, 4, 6]
+    assert [step.num_used for step in steps] == [2, 4, 6]
     assert [step.weight for step in steps[1:]] == [len(step.samples) for step in steps[1:]] == [6, 6]
 
 
@@ -632,7 +508,7 @@ def test_another_thread_can_evaluate_the_training_data_during_a_step() -> None:
                     thread.join()
                 assert loop.batches.samples_of_step() == (4 if epoch or number > 1 else 10)
     assert found == [10] * 10
-    assert loop.batches.state()["num_passes"] == 2
+    assert loop.batches._num_passes == 2
 
 
 def test_a_script_can_train_in_a_thread() -> None:
@@ -674,17 +550,6 @@ def test_a_loop_can_end_an_epoch_early() -> None:
             weights = loop.train(loader, 2)
     assert weights == [4, 4]
     assert loop.batches.num_samples == 2 * 10 + 4 * 4
-
-
-def test_a_cycle_has_new_parts_in_each_epoch() -> None:
-    loop = Loop()
-    found = []
-    with loop.batches.active():
-        for batch in islice(itertools.cycle(DataLoader(SAMPLES, 10)), 15):
-            found.append(len(numbers(batch)))
-            loop.batches.samples_of_step()
-        assert list(islice(itertools.cycle([1, 2]), 3)) == [1, 2, 1]
-    assert found == [10] * 2 + [4] * 13
 
 
 def test_a_loop_can_read_two_loaders() -> None:
@@ -778,7 +643,7 @@ def weights_of_three_batches(after: int, change: Callable[[Batches], object]) ->
 
 
 def test_parts_change_between_two_steps() -> None:
-    weights = weights_of_three_batches(9, lambda batches: batches.use_part(Part(0.0, 0.7), batches.num_fetched + 1))
+    weights = weights_of_three_batches(9, lambda batches: batches.use_part(Part(0.0, 0.7), 1))
     assert weights == [30, 30, 12, 12, 21, 21]
 
 
@@ -788,7 +653,7 @@ def test_the_last_step_of_an_epoch_can_have_fewer_batches() -> None:
     with loop.batches.active():
         for _ in range(4):
             weights = [loop.batches.samples_of_step() for number, _ in enumerate(loader, 1) if number in (4, 6)]
-            assert loop.batches.state()["passes"][0]["batch"] == 6
+            assert loop.batches._steps.latest[0].num_used == 6
     assert weights == [16, 8]
 
 
@@ -798,7 +663,7 @@ def test_a_part_can_begin_later() -> None:
         loader = DataLoader(TensorDataset(torch.arange(120)), 10)
         iterator = iter(loader)
         loop.train(iterator, 4)
-        loop.batches.use_part(Part(0.0, 0.7), loop.batches.num_fetched + 2)
+        loop.batches.use_part(Part(0.0, 0.7), 2)
         assert loop.train(iterator, 4) == [4, 4, 7, 7]
         loop.batches.use_part(Part(0.0, 0.2), 0)
         assert loop.train(iterator) == [2] * 4
@@ -948,3 +813,29 @@ def test_an_epoch_without_data_explains_no_error_of_a_file() -> None:
     batches.num_empty_passes = 1
     assert batches.explains(RuntimeError("stack expects a non-empty TensorList"))
     assert not batches.explains(OSError("Directory not empty"))
+
+
+def test_a_loop_can_divide_the_batches_of_an_epoch_that_began_before_the_hooks() -> None:
+    loop, loader = Loop(), DataLoader(TensorDataset(torch.arange(50), torch.arange(50)), 10)
+    found = []
+    with ExitStack() as hooks:
+        for epoch in range(2):
+            for number, batch in enumerate(loader):
+                if not epoch + number:
+                    hooks.enter_context(loop.batches.active())
+                x, y = take_part(batch)
+                found.append((len(x), len(y), loop.batches.samples_of_step()))
+    assert found[2:] == [(4, 4, 4)] * 8
+
+
+def test_machines_that_count_other_batches_change_their_parts_at_the_same_step() -> None:
+    def train(num_before: int) -> list[float]:
+        loop = Loop()
+        with loop.batches.active():
+            iterator = iter(DataLoader(TensorDataset(torch.arange(200)), 10, num_workers=1))
+            loop.train(iterator, num_before)
+            assert loop.batches.num_ahead == 2
+            loop.batches.use_part(Part(0.0, 0.7), 3)
+            return loop.train(iterator, 5)
+
+    assert train(5) == train(11) == [4, 4, 4, 7, 7]

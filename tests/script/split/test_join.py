@@ -19,6 +19,7 @@ from grapevine.security.keyring import new_keyring
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.wire.gossip_pb2 import Invitation, StatusReply
 from tests.ports import free_address
+from tests.script.split.commands import JOIN
 
 #: A training loop without a DataLoader. The data of each machine determine only one of two weights, so the machines must train together.
 LOOP = """
@@ -27,15 +28,13 @@ import time
 
 import torch
 
-import grapevine
-
 address, number, steps, width = sys.argv[1], *map(int, sys.argv[2:])
 torch.manual_seed(number)
 model = torch.nn.Linear(width, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 x = torch.zeros(4096, width)
 x[:, number] = torch.randn(4096)
-with grapevine.join(model, optimizer, address.split(","), min_peers=2 - number // 2, metrics_port=-1) as cluster:
+with join(model, optimizer, address.split(","), min_peers=2 - number // 2, metrics_port=-1) as cluster:
     for step in range(steps):
         rows = torch.randint(len(x), (32,))
         optimizer.zero_grad()
@@ -55,7 +54,7 @@ Start = Callable[..., subprocess.Popen[str]]
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[Start]:
     """Return a function that starts the loop as a process."""
-    (tmp_path / "loop.py").write_text(LOOP)
+    (tmp_path / "loop.py").write_text(JOIN + LOOP)
     environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[3]), "OMP_NUM_THREADS": "1"}
     with ExitStack() as running:
 
@@ -97,7 +96,7 @@ def wait_for(loop: subprocess.Popen[str], words: str, *, is_output: bool = False
 @pytest.mark.processes
 @pytest.mark.timeout(200)
 def test_the_first_machine_is_killed_and_finds_the_cluster_again(start: Start) -> None:
-    """The other machine goes on meanwhile, and both end with the same model. Each has the data for one of its weights.
+    """The other machine goes on meanwhile, and also after the end of the first one. Each has the data for one of its weights.
 
     All machines listen on the same port. So the first machine can find the others if it knows only their hosts."""
     port = free_address().rpartition(":")[2]
@@ -109,7 +108,10 @@ def test_the_first_machine_is_killed_and_finds_the_cluster_again(start: Start) -
     first.kill()
     found = weights(start(addresses, 0, 120))
     assert found[:2] == pytest.approx([2, -3], abs=0.1)
-    assert weights(second) == found
+    for _ in range(2):  # after the kill, and after the end
+        wait_for(second, "connected to no other peer now")
+    with pytest.raises(subprocess.TimeoutExpired):
+        second.wait(1.0)
 
 
 @pytest.mark.scripts
@@ -154,11 +156,9 @@ import time
 import torch
 from torch.utils.data import DataLoader
 
-import grapevine
-
 model = torch.nn.Linear(1, 1, bias=False)
 optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
-with grapevine.join(model, optimizer, sys.argv[1], min_peers=2, metrics_port=-1, whole_batches=True, local_steps=3):
+with join(model, optimizer, sys.argv[1], min_peers=2, metrics_port=-1, whole_batches=True, local_steps=3):
     for batch in DataLoader(torch.full((64, 1), 1.0 + 2 * int(sys.argv[2])), batch_size=8):
         time.sleep(0.05)
         optimizer.zero_grad()
@@ -171,7 +171,7 @@ with grapevine.join(model, optimizer, sys.argv[1], min_peers=2, metrics_port=-1,
 @pytest.mark.scripts
 @pytest.mark.processes
 def test_a_loop_can_make_local_steps_with_whole_batches(start: Start, tmp_path: Path) -> None:
-    (tmp_path / "loop.py").write_text(OPTIONS)
+    (tmp_path / "loop.py").write_text(JOIN + OPTIONS)
     address = free_address()
     outputs = [loop.communicate(timeout=150)[0].splitlines() for loop in [start(address, i, 0) for i in (0, 1)]]
     assert [line.split()[1] for lines in outputs for line in lines] == ["8"] * 16

@@ -1,4 +1,4 @@
-"""Tests `grapevine run --join` with a machine that starts late."""
+"""Tests `grapevine run --join` with a machine that starts late or ends early."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ import pytest
 import torch
 
 from tests.ports import free_address
+from tests.script.split.commands import RUN
 
 #: Stops early, and keeps the best model. Each evaluation takes a second.
 SCRIPT = """
@@ -65,7 +66,7 @@ def start(tmp_path: Path) -> Iterator[Start]:
     with ExitStack() as running:
 
         def begin(*words: str, argument: str = "0.5") -> subprocess.Popen[str]:
-            command = [sys.executable, "-m", "grapevine", "run", "--metrics-port", "-1", *words, "train.py", argument]
+            command = [sys.executable, "-m", "grapevine", *RUN, "--metrics-port", "-1", *words, "train.py", argument]
             process = running.enter_context(
                 subprocess.Popen(
                     command, cwd=tmp_path, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
@@ -141,14 +142,13 @@ torch.save(model.state_dict(), "model.pt")
 
 @pytest.mark.scripts
 @pytest.mark.processes
-def test_the_model_is_saved_if_the_only_process_that_writes_has_missed_steps(tmp_path: Path) -> None:
+def test_the_only_process_that_writes_reaches_its_last_line_although_it_has_missed_steps(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(COUNTING)
-    (tmp_path / "grapevine-model.pt").write_text("of an earlier run")
     words = ["--local", "2", "--min-peers", "1", "--metrics-port", "-1", "--log-dir", "logs", "train.py", "{peer}"]
-    subprocess.run([sys.executable, "-m", "grapevine", "run", *words], cwd=tmp_path, check=True, timeout=150)
-    first, second = ((tmp_path / "logs" / f"peer-{number}.log").read_text() for number in (0, 1))
-    assert "the model is in grapevine-model-1.pt" in first
-    assert f"bias {torch.load(tmp_path / 'grapevine-model-1.pt')['bias'].item()}\n" in second
+    subprocess.run([sys.executable, "-m", "grapevine", *RUN, *words], cwd=tmp_path, check=True, timeout=150)
+    first = (tmp_path / "logs" / "peer-0.log").read_text()
+    assert "counts too few epochs" in first
+    assert f"bias {torch.load(tmp_path / 'model.pt')['bias'].item()}\n" in first
 
 
 #: Accumulates two batches, and makes a further step for the last one. Process 1 begins late.
@@ -190,23 +190,11 @@ print("bias", model.bias.item())
 @pytest.mark.slow
 @pytest.mark.processes
 def test_a_script_that_counts_too_few_batches_does_not_end_the_training_too_early(tmp_path: Path) -> None:
-    """With whole batches, the script gets no spare batches, so it misses the last step."""
     (tmp_path / "train.py").write_text(ACCUMULATING)
     words = ["--local", "2", "--min-peers", "1", "--whole-batches", "--metrics-port", "-1", "train.py", "{peer}"]
-    command = [sys.executable, "-m", "grapevine", "run", *words]
+    command = [sys.executable, "-m", "grapevine", *RUN, *words]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True, timeout=150)
     assert "has made the last step: True" in done.stdout, done.stderr
-
-
-@pytest.mark.slow
-@pytest.mark.processes
-def test_a_script_that_counts_too_few_batches_makes_the_last_step_of_the_epoch(start: Start, tmp_path: Path) -> None:
-    (tmp_path / "train.py").write_text(ACCUMULATING.replace("time.sleep(1)", "pass"))
-    words = ["--join", free_address()]
-    first, second = (each.communicate(timeout=150)[0] for each in [start(*words, argument=number) for number in "01"])
-    assert "counts too few epochs" in second
-    assert "has made the last step: True" in first
-    assert re.findall("bias .*", first) == re.findall("bias .*", second) != [], first + second
 
 
 #: Two optimizers with one clipping, and a layer that is frozen at first. Process 1 begins late.
@@ -237,8 +225,7 @@ for epoch in range(8):
         torch.nn.utils.clip_grad_norm_(model.parameters(), 0.5)
         for optimizer in optimizers:
             optimizer.step()
-time.sleep(1.0 - int(sys.argv[1]))  # a final evaluation, during which the late process must make no steps that count
-print("weights", torch.nn.utils.parameters_to_vector(model.parameters()).tolist())
+        print("weights", torch.nn.utils.parameters_to_vector(model.parameters()).tolist())
 """
 
 
@@ -251,72 +238,63 @@ def test_a_late_machine_with_two_optimizers_takes_part(local_steps: str, start: 
     first, second = (each.communicate(timeout=150)[0] for each in [start(*words, argument=number) for number in "01"])
     assert re.search(r"this one computed [5-9]\d% of the samples", first), first + second
     assert "counts too few epochs" in second
-    assert re.findall("weights .*", first) == re.findall("weights .*", second) != []
+    assert "different orders" not in first + second
+    assert re.findall("weights .*", first)[-1] in re.findall("weights .*", second)
 
 
-#: Fails if a validation is missing. Process 1 begins late.
-LIGHTNING = """
-import os
+#: Ends with exit code 0 when it is preempted, as Lightning does. Machine `sys.argv[1]` ends by itself instead, or has one costly part.
+PREEMPTED = """
+import signal
 import sys
 import time
 
-import lightning
 import torch
 from torch.utils.data import DataLoader
 
-num_batches = BATCHES
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
 torch.manual_seed(0)
-data = torch.randn(8 * num_batches, 5)
-
-
-class Model(lightning.LightningModule):
-    def __init__(self):
-        super().__init__()
-        self.linear = torch.nn.Linear(5, 1)
-
-    def training_step(self, batch, _):
-        os.makedirs(f"ready-{sys.argv[1]}", exist_ok=True)
-        while self.global_step == 8 and not os.path.exists("ready-1"):
-            time.sleep(0.05)
-        if self.global_step == 8:
-            os.makedirs("far", exist_ok=True)
-        while sys.argv[1] == "1" and not os.path.exists("far"):
-            time.sleep(0.05)
-        time.sleep(0.01 * len(batch))
-        return (self.linear(batch) - 1).square().mean()
-
-    def validation_step(self, batch, _):
-        self.log("loss", loss := (self.linear(batch) - 1).square().mean())
-        print("validation", loss.item())
-
-    def configure_optimizers(self):
-        return torch.optim.SGD(self.parameters(), lr=0.01)
-
-
-lightning.Trainer(
-    max_epochs=150 // num_batches,
-    accumulate_grad_batches=3,
-    callbacks=[lightning.pytorch.callbacks.EarlyStopping("loss")],
-    num_sanity_val_steps=0,
-    enable_checkpointing=False,
-    enable_progress_bar=False,
-    logger=False,
-).fit(Model(), DataLoader(data, 8, shuffle=True), DataLoader(data, len(data)))
+model = torch.nn.Linear(5, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+for step, batch in enumerate(DataLoader(torch.randn(60 * 8, 5), batch_size=8)):
+    if step == 20 and sys.argv[1] == "exit":
+        sys.exit(0)
+    time.sleep(0.015 * len(batch) + 2.5 * (step == 20 and sys.argv[1] == "costly"))
+    optimizer.zero_grad()
+    (model(batch) - 1).square().mean().backward()
+    optimizer.step()
+    print("step", step, flush=True)
+print("bias", model.bias.item())
 """
 
 
-@pytest.mark.scripts
+def start_two(start: Start, folder: Path, *arguments: str) -> list[subprocess.Popen[str]]:
+    """Start the script PREEMPTED on two machines. The first one is the leader."""
+    (folder / "train.py").write_text(PREEMPTED)
+    words = ["--join", free_address(), "--min-peers", "2"]
+    first = start(*words, argument=arguments[0])
+    wait_for(first, "started a cluster")
+    return [first, start(*words, argument=arguments[1])]
+
+
+@pytest.mark.slow
 @pytest.mark.processes
-@pytest.mark.parametrize("num_batches", [50, 5])
-def test_a_late_machine_with_lightning_validates_the_same_models(
-    num_batches: int, start: Start, tmp_path: Path
+@pytest.mark.parametrize(("gone", "how"), [(0, "exit"), (1, "signal")])
+def test_a_script_that_exits_does_not_end_the_training_of_the_other(
+    gone: int, how: str, start: Start, tmp_path: Path
 ) -> None:
-    pytest.importorskip("lightning")
-    (tmp_path / "train.py").write_text(LIGHTNING.replace("BATCHES", str(num_batches)))
-    words = ["--join", free_address()]
-    outputs = [each.communicate(timeout=150)[0] for each in [start(*words, argument=number) for number in "01"]]
-    first, second = (re.findall("^validation .*", output, re.MULTILINE) for output in outputs)
-    assert "counts too few epochs" in outputs[1]
-    assert "different orders" not in "".join(outputs)
-    assert first[-2:] == second[: second.index(first[-1]) + 1][-2:]
-    assert second[0] in first
+    machines = start_two(start, tmp_path, *(how if number == gone else "" for number in (0, 1)))
+    if how == "signal":
+        wait_for(machines[gone], "^step 20")
+        machines[gone].terminate()
+    outputs = [machine.communicate(timeout=100)[0] for machine in machines]
+    assert [machine.returncode for machine in machines] == [0, 0], outputs
+    assert re.findall(r"^step (\d+)", outputs[1 - gone], re.MULTILINE) == [*map(str, range(60))], outputs
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_a_step_waits_for_a_costly_part(start: Start, tmp_path: Path) -> None:
+    outputs = [machine.communicate(timeout=100)[0] for machine in start_two(start, tmp_path, "", "costly")]
+    first, second = (re.findall("bias .*", output) for output in outputs)
+    assert first == second != [], outputs
+    assert "left out" not in "".join(outputs)

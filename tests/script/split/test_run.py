@@ -20,6 +20,7 @@ from grapevine.launch.copies import LEAVE_SECONDS
 from grapevine.launch.door import ClusterRequest
 from tests.launch.test_finding import find
 from tests.ports import free_address
+from tests.script.split.commands import RUN
 from tests.transport.proxy import Proxy
 
 HOME = Path(__file__).parents[3]
@@ -105,15 +106,18 @@ while True:
     time.sleep(0.02)
 """
 
-#: The command `grapevine`, whose lead leaves no copy out on a busy computer.
-PATIENT = "import runpy, grapevine.sharing.lead as lead; lead.MIN_GRACE_SECONDS = 30.0; runpy.run_module('grapevine', run_name='__main__')"
+#: The command `grapevine`, whose leader leaves no copy out on a busy computer.
+PATIENT = (
+    "import runpy, grapevine.sharing.lead as lead; lead.NO_HEARTBEAT_SECONDS = 30.0; "
+    "runpy.run_module('grapevine', run_name='__main__')"
+)
 
 
 @contextmanager
 def started(folder: Path, script: str, *words: str) -> Iterator[subprocess.Popen[str]]:
     """Run two copies of a script inside a `with` block."""
     (folder / "train.py").write_text(script)
-    command = [sys.executable, "-m", "grapevine", "run", "--local", "2", "--metrics-port", "-1", *words, "train.py"]
+    command = [sys.executable, "-m", "grapevine", *RUN, "--local", "2", "--metrics-port", "-1", *words, "train.py"]
     environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[3])}
     process = subprocess.Popen(
         command,
@@ -136,7 +140,7 @@ def run(folder: Path, *words: str, copies: int = 1, **variables: str) -> tuple[s
     """Run the script, and return what it has printed, and the lines of Grapevine."""
     (folder / "train.py").write_text(SCRIPT)
     script = ["train.py", "model.pt", "0.004" if copies > 1 else "0"]
-    command = [sys.executable, "-c", PATIENT, "run", "--local", str(copies), *words, *script]
+    command = [sys.executable, "-c", PATIENT, *RUN, "--local", str(copies), *words, *script]
     environment = {**os.environ, "PYTHONPATH": str(HOME), **variables}
     done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=150)
     assert done.returncode == 0, done.stderr
@@ -163,7 +167,7 @@ def test_two_copies_share_the_batches_and_reach_the_same_loss(tmp_path: Path) ->
 def test_a_script_with_an_optimizer_that_is_refused_continues_alone(tmp_path: Path) -> None:
     script = "import torch; torch.optim.LBFGS(torch.nn.Linear(2, 1).double().parameters()); print('last line')"
     (tmp_path / "train.py").write_text(script)
-    command = [sys.executable, "-m", "grapevine", "run", "--metrics-port", "-1", "train.py"]
+    command = [sys.executable, "-m", "grapevine", *RUN, "--metrics-port", "-1", "train.py"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=150)
     assert (done.returncode, done.stdout) == (0, "last line\n"), done.stderr
     assert "the loop continues without the cluster" in done.stderr
@@ -196,7 +200,7 @@ def test_ctrl_c_reaches_each_copy_once(is_terminal: bool, tmp_path: Path) -> Non
 def test_ctrl_c_ends_all_copies_if_the_shell_has_ignored_it(tmp_path: Path) -> None:
     """Development environments, containers and `kill -INT` send the signal to one process. Shells ignore it for commands with `&`."""
     (tmp_path / "train.py").write_text(ENDLESS)
-    command = ["sh", "-c", "trap '' INT; exec \"$@\"", "sh", sys.executable, "-m", "grapevine", "run", "--local", "2"]
+    command = ["sh", "-c", "trap '' INT; exec \"$@\"", "sh", sys.executable, "-m", "grapevine", *RUN, "--local", "2"]
     environment = {**os.environ, "PYTHONPATH": str(HOME)}
     with subprocess.Popen(
         [*command, "train.py"], cwd=tmp_path, env=environment, stderr=subprocess.PIPE, text=True, start_new_session=True
@@ -223,7 +227,7 @@ def test_a_machine_that_waits_for_the_first_one_ends_at_once(tmp_path: Path) -> 
             sys.executable,
             "-m",
             "grapevine",
-            "run",
+            *RUN,
             "--join",
             f"127.0.0.1:{other.getsockname()[1]}",
             "train.py",
@@ -244,7 +248,7 @@ async def test_machines_meet_at_the_address_of_a_router(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(ENDLESS)
     here = free_address()
     router = Proxy(here)
-    command = [sys.executable, "-m", "grapevine", "run", "--metrics-port", "-1", "--join", await router.start()]
+    command = [sys.executable, "-m", "grapevine", *RUN, "--metrics-port", "-1", "--join", await router.start()]
     environment = {**os.environ, "PYTHONPATH": str(HOME), "OMP_NUM_THREADS": "1"}
     running = []
     try:

@@ -21,8 +21,7 @@ MAX_DIFFERENT: Final = 5
 #: What to print for each of the numbers.
 WARNINGS: Final = (
     "the machines read their data in different orders, so they use some samples twice and others never; run the same script with the same "
-    "data everywhere, give its random generators a seed, and skip no step because of the loss of a part; after a rest or a late "
-    "start, `enumerate` counts other batches, so no `break` may depend on its number",
+    "data everywhere, give its random generators a seed, and skip no step because of the loss of a part",
     "the machines train different weights, so the result gets worse; change or load weights at the same step on all machines",
 )
 
@@ -30,7 +29,8 @@ WARNINGS: Final = (
 class Agreement:
     """Compares the batches and weights of this machine with the mean of all machines.
 
-    batch: returns a number from 0 to 1 that identifies the last batch; 0: unknown. warn: gets each warning, at most once."""
+    batch: returns a number from 0 to 1 that identifies the last batch; 0: unknown; NaN: no machine may compare its batch.
+    warn: gets each warning, at most once."""
 
     def __init__(self, batch: Callable[[], float], warn: Callable[[str], object]) -> None:
         self._batch = batch

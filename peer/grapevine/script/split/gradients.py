@@ -31,7 +31,6 @@ from grapevine.script.split.agreement import Agreement
 from grapevine.script.split.gradient_vector import GradientVector, one_thread
 from grapevine.script.split.losses import Losses
 from grapevine.script.split.model_buffers import ModelBuffers
-from grapevine.script.split.quick_steps import QuickSteps
 from grapevine.script.split.step_settings import StepSettings
 from grapevine.script.split.training_state import TrainingState, read_state, restore_state
 from grapevine.sharing.contribution import Adder, Contribution
@@ -96,7 +95,7 @@ class Gradients:
     """Replaces the gradients of a script by the mean over all machines.
 
     adder: the connection to the other machines. weight: returns the number of samples in the gradient; called once for each sum.
-    warn: as in `Losses`. quick: the steps that are only counted, between `suspend` and `resume`.
+    warn: as in `Losses`.
 
     Attributes that the owner can set:
     on_step: called with the optimizer after each step. Steps that GradScaler skips do not count, nor does a step inside another one.
@@ -115,7 +114,6 @@ class Gradients:
         adder: Adder,
         weight: Callable[[], float],
         warn: Callable[[str], object] = lambda _: None,
-        quick: QuickSteps | None = None,
     ) -> None:
         self.on_step: Callable[[Optimizer], object] = lambda _: None
         self.is_whole_process = False
@@ -126,7 +124,6 @@ class Gradients:
         self.loss: float | None = None
         self.whole_loss: Sequence[float | Tensor] = ()
         self.refusal: str | None = None
-        self.quick = quick or QuickSteps()
         self._adder = adder
         self._weight = weight
         self._trained: WeakKeyDictionary[Optimizer, _Trained] = WeakKeyDictionary()
@@ -176,24 +173,8 @@ class Gradients:
             yield
 
     def register(self, optimizer: Optimizer) -> None:
-        """Add an optimizer to the list. This is necessary only for those that were created before `active`."""
+        """Add an optimizer to the list. One that was created before `active` is otherwise added at its first step."""
         self._find(optimizer)
-
-    def may_suspend(self, optimizer: Optimizer) -> bool:
-        """Return whether `resume` would find out again when the gradients of this optimizer are new."""
-        return len(self.optimizers) == 1 and not self._trained[optimizer].is_by_hand
-
-    def suspend(self, optimizer: Optimizer) -> None:
-        """Stop watching the gradients of this optimizer, because quick steps have begun."""
-        self._watch(self._trained[optimizer], [])
-        self.losses.keeps_only_last = True
-
-    def resume(self, optimizer: Optimizer) -> None:
-        """Watch the gradients again, after quick steps. The script may be in the middle of a step."""
-        self._watch(self._trained[optimizer], _trainable(optimizer))
-        self._changes.num += 1
-        self.losses.keeps_only_last = False
-        self.whole_loss = self.losses.take(0.0, 0.0)[0] or self.whole_loss
 
     def state(self) -> TrainingState:
         """Return everything that a machine needs to continue the training: parameters, buffers, the state and settings of all optimizers,
@@ -255,18 +236,14 @@ class Gradients:
 
         @wraps(method)
         def new(scaler: GradScaler, optimizer: Optimizer, *args: Any, **options: Any) -> Any:
-            if self.quick.source is None and scaler.is_enabled():
+            if scaler.is_enabled():
                 self._scalers.setdefault(scaler)
                 self._add_up_if_new(optimizer, self._find(optimizer), scaler.get_scale)
-            elif method.__name__ == "step":
-                self.quick.may_skip_step()
             return method(scaler, optimizer, *args, **options)
 
         return new
 
     def _before_clipping(self, tensors: Sequence[Tensor]) -> None:
-        if self.quick.source is not None:
-            return
         used = {id(tensor) for tensor in tensors}
         for optimizer in self.optimizers:
             if any(id(p) in used or id(p.grad) in used for group in optimizer.param_groups for p in group["params"]):
@@ -274,8 +251,6 @@ class Gradients:
 
     def _before_step(self, optimizer: Optimizer, args: Any, options: Any) -> Any:
         """Add up the gradients before a step. If the step calls a closure, which runs the backward pass, do so after each call."""
-        if self.quick.count_step(optimizer):
-            return None
         trained = self._find(optimizer)
         if self._outermost is None:
             self._outermost = id(optimizer)
@@ -299,8 +274,6 @@ class Gradients:
         return new
 
     def _after_step(self, optimizer: Optimizer, _args: Any, _options: Any) -> None:
-        if self.quick.source is not None:
-            return
         trained = self._trained[optimizer]
         self._recent.append((optimizer, trained.modules))
         trained.settings.restore()
@@ -328,7 +301,6 @@ class Gradients:
         """Return what is stored for an optimizer. Add it to the list if it is new."""
         trained = self._trained.get(optimizer)
         if trained is None:
-            self.quick.end()
             trained = self._trained[optimizer] = _Trained(self._num_optimizers, self._changes.num)
             self._num_optimizers += 1
             self._has_new = True

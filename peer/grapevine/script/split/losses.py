@@ -87,11 +87,10 @@ class _Sum:
 class Losses:
     """The losses of the script in this process. warn: gets a sentence if parts of a batch can't give the result of a whole one, once.
 
-    is_idle: this machine makes the next step alone, so the kind of a loss does not matter. keeps_only_last: nobody calls `take` after
-    a step."""
+    is_idle: this machine makes the next step alone, so the kind of a loss does not matter."""
 
     def __init__(self, warn: Callable[[str], object]) -> None:
-        self.is_idle = self.keeps_only_last = False
+        self.is_idle = False
         self._warn = warn
         self._warnings: set[str] = set()
         self._values: list[Tensor | None] = []  # of the backward passes since the last call of `take`
@@ -182,8 +181,8 @@ class Losses:
         return new
 
     def _observe(self, loss: Any) -> None:
-        num_kept = 0 if self.keeps_only_last else MAX_OPERATIONS  # a script can compute gradients without steps
-        del self._values[num_kept:], self._terms[num_kept:]
+        # A script can compute gradients without steps.
+        del self._values[MAX_OPERATIONS:], self._terms[MAX_OPERATIONS:]
         # A view can be a part of the model.
         if not isinstance(loss, Tensor) or loss.numel() != 1 or loss.is_leaf or loss._is_view():
             self._values.append(None)

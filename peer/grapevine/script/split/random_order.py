@@ -6,10 +6,8 @@ numbers of its own. They replace those of the script only while a sampler or a s
 
 from __future__ import annotations
 
-import os
 import random
 from collections.abc import Iterator
-from contextlib import contextmanager
 from inspect import getgeneratorlocals
 from itertools import chain, islice
 from types import GeneratorType
@@ -21,8 +19,6 @@ import torch
 from numpy.random.mtrand import get_bit_generator, set_bit_generator
 from torch import Tensor
 from torch.utils.data import BatchSampler, DataLoader
-
-from grapevine.script.patching import patched
 
 #: `rotate` changes the order of at most so many batches.
 MAX_ROTATED: Final = 100_000
@@ -49,14 +45,6 @@ class OrderState:
     def separate(self) -> None:
         """Use a copy from now on."""
         self._state = torch.default_generator.get_state()
-
-    def read(self) -> str:
-        """Return the present state as text."""
-        state = torch.default_generator.get_state() if self._state is None else self._state
-        return bytes(state.numpy()).hex()
-
-    def write(self, text: str) -> None:
-        self._state = torch.frombuffer(bytearray.fromhex(text), dtype=torch.uint8)
 
     def enter(self) -> None:
         assert self._state is not None
@@ -197,54 +185,6 @@ def rotate(iterator: Any, start: float) -> None:
     found = list(islice(batches, MAX_ROTATED))
     first = round(start * len(found))
     iterator._sampler_iter = chain(found[first:], found[:first], batches)
-
-
-def has_epochs(owner: Any) -> bool:
-    """Return whether a sampler or a data set gets its random order from the number of the epoch."""
-    return hasattr(owner, "set_epoch") and isinstance(getattr(owner, "epoch", None), int)
-
-
-def remembers(loader: DataLoader[Any]) -> bool:
-    """Return whether the order of an epoch depends on earlier epochs, because a sampler has a random generator of its own."""
-    found = list(samplers(loader))
-    if any(has_epochs(sampler) for sampler in found):
-        return False
-    generators = [loader.generator, *(getattr(sampler, "generator", None) for sampler in found)]
-    return not draws_at_start(loader) or any(generator is not None for generator in generators)
-
-
-class _SortedEntries:
-    """The entries of a folder in the order of their names. Works like the result of `os.scandir`."""
-
-    def __init__(self, entries: Any) -> None:
-        with entries:
-            self._entries = iter(sorted(entries, key=lambda entry: entry.name))
-
-    def __iter__(self) -> Iterator[Any]:
-        return self._entries
-
-    def __next__(self) -> Any:
-        return next(self._entries)
-
-    def __enter__(self) -> _SortedEntries:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-    def close(self) -> None:
-        self._entries = iter(())
-
-
-@contextmanager
-def sorted_folders() -> Iterator[None]:
-    """Inside a `with` block, list the files of each folder in the order of their names. Otherwise, each machine has its own order, and
-    scripts number their samples in this order."""
-    with (
-        patched(os, "listdir", lambda old: lambda path=".": sorted(old(path))),
-        patched(os, "scandir", lambda old: lambda path=".": _SortedEntries(old(path))),
-    ):
-        yield
 
 
 def advance_generators(seed: int, makes_own_batches: bool) -> None:

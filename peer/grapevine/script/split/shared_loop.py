@@ -1,14 +1,15 @@
-"""A training loop as a part of a cluster.
+"""A training loop as a rank of synchronous data parallelism.
 
-All machines run the same loop. Each one computes a part of every batch (batches.py). Before a gradient is used for the first time, it is
-replaced by that of the whole batch (gradients.py). So all machines make the same steps as one machine alone, only sooner.
+All machines run the same loop. Each one computes a shard of every batch (batches.py). The gradients are all-reduced before their first use
+(gradients.py), so all machines make the same optimizer steps. A machine that joins late copies the model and the optimizer, but neither the
+variables of the script nor the position in the data.
 
 The daemon is another process (loop_daemon.py), so the process of the loop imports no network library.
 """
 
 from __future__ import annotations
 
-import json
+import gc
 import math
 import os
 import time
@@ -22,6 +23,7 @@ from typing import Final, TypeAlias
 
 import torch
 from torch import Tensor
+from torch.nn.modules.batchnorm import _NormBase
 
 from grapevine.script.daemon_connection import ClusterError, DaemonConnection
 from grapevine.script.split.agreement import Agreement
@@ -50,23 +52,15 @@ PATIENT_SECONDS: Final = 1.0
 #: After the end of the training, frameworks still use the batches that they have received in advance. A loop that makes more steps than
 #: this does not end with its data.
 MAX_LATE: Final = 5
-#: If this machine trains alone, it makes steps without its daemon for so many times as long as it has waited for the last answer, at most
-#: for so many seconds. Machines that join wait for the end of this time.
-ALONE_FACTOR: Final = 100.0
-MAX_ALONE_SECONDS: Final = 5.0
-#: The hooks only count these steps (quick_steps.py) if so many of them fit into this time.
-MIN_QUICK_STEPS: Final = 8
 #: The result of a step that this loop must not make.
 SKIPPED: Final = Sum(0.0, 0, True, "")
 #: A loop that does not use a DataLoader joins at this step of an optimizer, or after so many steps of different ones. One with
 #: a DataLoader does so a step later, if the loader has not joined before.
 JOINS_AT_STEP: Final = 3
 MAX_FIRST_SUMS: Final = 100
-#: A loop that has skipped batches waits for the last step of the epoch: twice as long as it needs for a step alone, and so many seconds.
-LAST_STEP_SECONDS: Final = 3.0
 SKIPPING: Final = (
-    "this machine skips the steps that the others have made without it, so the script counts too few epochs and batches; if its loss or "
-    "its steps depend on these numbers, the result differs from that of one machine"
+    "this machine skips the steps that the others have made without it, so the script counts too few epochs and batches, reads other "
+    "batches than the others, and trains on after their end"
 )
 
 
@@ -103,10 +97,9 @@ class Cluster:
         self._is_stale = False  # whether the gradients of this step belong to the model before a copy
         self._num_threads = torch.get_num_threads()
         self._whole_seconds = 0.0  # the duration of the last step that this machine has made before it joined
-        self._last_sum_at, self._position = 0.0, ""
+        self._last_sum_at = 0.0
         self._alone_until = 0.0  # the loop makes steps without the daemon until this time
         self._alone = Alone()
-        self._counts_fewer = False  # whether the script of another machine in the last step has skipped fewer steps
         self._skips = False  # whether a copied state contains the step of the next sum
         self._num_late = self._num_skipped = 0
         self._is_silent = whole_batches  # or if it has printed why batches can't be shared
@@ -115,21 +108,19 @@ class Cluster:
         self._computes_since = time.monotonic()
         self._daemon = DaemonConnection(connection, self._continue_alone)
         self.batches = Batches(self._daemon.join().seed if seed is None else seed, self._begin, are_whole=whole_batches)
-        self.gradients = Gradients(self, self._weight, print_notice, self.batches.quick)
+        self.gradients = Gradients(self, self._weight, print_notice)
         self.gradients.on_step = self._after_step
-        self.gradients.agreement = Agreement(
-            lambda: 0.0 if whole_batches else self.batches.digest / 2**32, print_notice
-        )
+        self.gradients.agreement = Agreement(self._batch_mark, print_notice)
         self._local_steps = local_steps
         self._local = Averaging(local_steps, self.gradients, self.allocate, self._average) if local_steps > 1 else None
         self.gradients.is_alone = self._add_alone
         self.gradients.num_whole = lambda: self.batches.num_whole
         self.gradients.on_refusal = self._refuse
-        if not whole_batches and self._local is None:
-            self.batches.miscount.next_ends_epoch = self._next_ends_epoch
 
     def activate(self) -> None:
-        """Share the batches and the gradients of this process from now on."""
+        """Share the batches and the gradients of this process from now on. Models, optimizers and loaders may exist already."""
+        if any(issubclass(type(each), _NormBase) for each in gc.get_objects()):
+            self.batches.min_samples = 2
         has_seed = torch.initial_seed() < 2**32  # torch's own first seed has 64 random bits
         self._patches.enter_context(self.batches.active(has_seed=has_seed))
         self._patches.enter_context(self.gradients.active())
@@ -146,7 +137,7 @@ class Cluster:
     @property
     def steps(self) -> int:
         """How many steps the loop has made with the cluster."""
-        return self._num_steps + self.batches.quick.num_steps
+        return self._num_steps
 
     @property
     def peer(self) -> int:
@@ -176,11 +167,10 @@ class Cluster:
         """Do nothing, because the model of the loop always is that of the cluster. Programs for earlier versions call this method."""
 
     def close(self, *, is_complete: bool = True) -> None:
-        """Leave the cluster. Further calls have no effect. is_complete: whether the loop has ended normally. Then the training is complete
-        for all machines, unless this loop has skipped steps and may miss the last one."""
+        """Leave the cluster. Further calls have no effect. is_complete: whether the loop has ended normally. Machines that still make
+        steps continue. If there are none, the resting machines get the final model."""
         if os.getpid() != self._pid:
             return
-        self.batches.quick.end()
         self._patches.close()
         if not self.is_connected:
             return
@@ -189,11 +179,7 @@ class Cluster:
                 f"the last {self._local.count} steps came after the last exchange, so each machine has a slightly different model"
             )
         if is_complete and not self._has_ended:
-            # A script that has skipped steps counts too few batches. So it can miss the last step, which the others still make.
-            if self._counts_fewer and self.batches.has_unused:
-                self._daemon.send(channel.Interrupt())
-            else:
-                self._daemon.finish(self._save)
+            self._daemon.finish(self._save)
         self._daemon.close()
 
     def has_run_out(self, error: BaseException | None) -> bool:
@@ -274,8 +260,6 @@ class Cluster:
             return SKIPPED
         if not self._has_begun or not self.is_connected or self._local is not None:
             return own
-        if self.batches.miscount.is_extra_step:
-            return SKIPPED
         total = self._exchange(vector, contribution, computed) or own
         self._skips = total is SKIPPED and bool(contribution.last_kind)
         return total
@@ -303,21 +287,14 @@ class Cluster:
         contribution = contribution._replace(
             has_own_batch=self.batches.problem is not None,
             num_made=self._num_sums,
-            is_ahead=self.batches.is_ahead,
             batch_size=self.batches.batch_size,
-            stands_aside=self.batches.miscount.stands_aside,
-            ends_epoch=self.batches.ends_epoch,
-            digest=self.batches.digest if self.batches.batch_size and self._local is None else 0,
         )
         memory, samples = self._daemon.number_of(vector), contribution.weight
-        num_fetched, alone, self._alone, self._alone_until = self.batches.num_fetched, self._alone, Alone(), 0.0
+        alone, self._alone, self._alone_until = self._alone, Alone(), 0.0
         loss = self.gradients.loss if self._loss is None else self._loss
-        asked_at = time.monotonic()
-        self._daemon.send(channel.Step(memory, contribution, computed, samples, num_fetched, alone, loss))
+        self._daemon.send(channel.Step(memory, contribution, computed, samples, self.batches.num_ahead, alone, loss))
         total = self._wait_for_sum()
-        now = self._computes_since = time.monotonic()
-        if self._alone_until:  # so that the daemon takes only a small part of the time
-            self._alone_until = max(self._alone_until, now + min(ALONE_FACTOR * (now - asked_at), MAX_ALONE_SECONDS))
+        self._computes_since = time.monotonic()
         self.gradients.losses.is_idle = self._alone_until > 0 and self._local is None
         return total
 
@@ -359,28 +336,17 @@ class Cluster:
         """The vector of a step without a gradient."""
         return self.allocate(1)
 
-    def _count_alone(self, samples: float, now: float, count: int = 1) -> None:
+    def _count_alone(self, samples: float, now: float) -> None:
         num_steps, before, seconds = self._alone
-        self._alone = Alone(num_steps + count, before + count * samples, seconds + now - self._computes_since)
-        self._num_steps += count
+        self._alone = Alone(num_steps + 1, before + samples, seconds + now - self._computes_since)
+        self._num_steps += 1
         self._computes_since = now
 
-    def _begin_quick(self, optimizer: Optimizer) -> None:
-        """Only count the next steps alone, if they are short."""
-        (num_steps, _, seconds), left = self._alone, self._alone_until - time.monotonic()
-        if not num_steps or MIN_QUICK_STEPS * seconds > num_steps * left or not self.gradients.may_suspend(optimizer):
-            return
-
-        def record(_: int, count: int) -> None:
-            now, samples = time.monotonic(), self.batches.num_whole
-            self.gradients.resume(optimizer)
-            for _ in range(count):
-                self.pace.add(0.0, samples, samples, computing=(now - self._computes_since) / count)
-            self._count_alone(samples, now, count)
-            self._num_sums += count
-
-        if self.batches.begin_quick(optimizer, self._alone_until, record):
-            self.gradients.suspend(optimizer)
+    def _batch_mark(self) -> float:
+        """Return the number for `Agreement`. A loop that has skipped steps reads other batches, and has printed that already."""
+        if self._num_skipped:
+            return math.nan
+        return 0.0 if self.pace.is_whole else self.batches.digest / 2**32
 
     def _weight(self) -> float:
         samples = self.batches.samples_of_step()
@@ -400,14 +366,6 @@ class Cluster:
                     self._end(has_model)
                     return SKIPPED
         return None
-
-    def _next_ends_epoch(self) -> bool:
-        """Wait for the next step of the other machines, as `Miscount` needs it."""
-        began = time.monotonic()
-        self._daemon.send(channel.AskNext(2 * self._whole_seconds + LAST_STEP_SECONDS))
-        answer = self._daemon.receive()
-        self._computes_since += time.monotonic() - began
-        return isinstance(answer, channel.NextStep) and answer.ends_epoch
 
     def _end(self, has_model: bool) -> None:
         """Handle that the training is complete for all machines."""
@@ -429,13 +387,12 @@ class Cluster:
         self._must_save = result.saves
         self._alone_until = time.monotonic() + result.alone_seconds if result.alone_seconds else 0.0
         total = result.sum
-        self._counts_fewer = self._num_skipped > 0 and total.num_made > self._num_sums
         return total if total.weight else total._replace(present=0)
 
     def _use(self, share: Share | None) -> None:
         if share is not None:
             self.pace.use(share)
-            self.batches.use_part(share.part, share.first, self.peer if share.part.start else 0)
+            self.batches.use_part(share.part, share.delay, self.peer if share.part.start else 0)
             if self.num_cores:
                 before, after = self._num_threads, self.num_cores
                 if share.num_machines > 1:
@@ -460,19 +417,13 @@ class Cluster:
     def _after_step(self, optimizer: Optimizer) -> None:
         if self._local is not None and self._has_begun:
             self._local.step(optimizer, is_alone=self.pace.num_making_steps == 1)
-        if self._must_save:
-            # If another optimizer makes no step, the state is saved only after the next batch.
-            self._position = json.dumps(self.batches.state())
-            if self.gradients.is_between_steps:
-                self._save()
-        elif self._alone_until and self._local is None:
-            self._begin_quick(optimizer)
+        if self._must_save and self.gradients.is_between_steps:
+            self._save()
 
     def _state(self) -> dict[str, object]:
         """Return what another machine needs to continue the training. Raises StateError."""
         return {
             "training": self.gradients.state(),
-            "batches": self._position or json.dumps(self.batches.state()),
             "counts": [self._num_sums + self._num_skipped, self.pace.num_missing],
         }
 
@@ -492,7 +443,6 @@ class Cluster:
             sentence = str(error) if isinstance(error, StateError) else f"the state of this training {error}"
             print_notice(f"another machine can't join: {sentence}")
             packed = pack_tree({"refusal": sentence})
-        self._position = ""
         self._daemon.send_state(packed)
 
     def _load(self, path: Path, share: Share, is_final: bool) -> None:
@@ -505,8 +455,7 @@ class Cluster:
             self.gradients.restore(state["training"])
         except StateError as error:
             raise ClusterError(str(error)) from None
-        self.batches.restore(json.loads(state["batches"]))
-        self._use(share)
+        self._use(share._replace(delay=0))
         num_sums, num_missing = state["counts"]
         # The final state replaces the steps that this loop has made after the end.
         self.pace.num_missing = num_missing if is_final else max(self.pace.num_missing, num_missing)

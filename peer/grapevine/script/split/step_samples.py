@@ -17,20 +17,16 @@ class StepSamples:
     latest: the passes whose batches the last step has used. next_number: the number of the next training batch that the loop receives.
     batches_per_step: None until the script has made two steps. num_samples: how many samples this machine has computed.
     num_whole: how many samples the last step should have on all machines together; 0: unknown. digest: identifies the samples of the last
-    batch. num_repeated: how many steps in a row have used the same whole batches again. is_regular: whether the last step has used just
-    the next batch of the same pass. num_batches: how many the last step has used.
-    carries_over: whether the loop has begun an epoch with unused batches of the last one. counts_on: whether its count of accumulated
+    batch. num_repeated: how many steps in a row have used the same whole batches again. counts_on: whether the loop's count of accumulated
     batches continues in the next epoch."""
 
     def __init__(self, modes: Modes) -> None:
         self._modes = modes
         self._received: deque[LoaderBatch] = deque(maxlen=MAX_RECEIVED)
         self._weight = 1.0
-        self.carries_over = self.counts_on = False
-        self._has_used_part = self.is_regular = False
+        self.counts_on = self._has_used_part = False
         self.latest: list[Progress] = []
         self.batches_per_step: int | None = None
-        self.num_batches = 1
         self.count = self.next_number = self.num_samples = self.num_whole = self.digest = self.num_repeated = 0
 
     @property
@@ -42,12 +38,7 @@ class StepSamples:
         return not self._has_used_part and any(batch.num_own < batch.num_samples for batch in self._received)
 
     @property
-    def has_unused(self) -> bool:
-        """Whether the loop has received a training batch after its last step."""
-        return any(batch.is_divided and batch.origin.source.is_training for batch in self._received)
-
-    @property
-    def ends_epoch(self) -> bool:
+    def _ends_epoch(self) -> bool:
         """Whether the last step has ended with the last batch of a pass."""
         return any(progress.num_used == progress.length for progress in self.latest)
 
@@ -61,7 +52,7 @@ class StepSamples:
         count = self.batches_per_step or 1
         num_unused = sum(bool(batch.digest) and batch.origin.is_training for batch in self._received)
         if count > 1 and num_unused and progress.is_training:
-            self.carries_over, progress.step_at = True, -num_unused % count if self.counts_on else count
+            progress.step_at = -num_unused % count if self.counts_on else count
 
     def receive(self, batch: LoaderBatch) -> None:
         """Add a batch that the loop has received."""
@@ -72,30 +63,9 @@ class StepSamples:
         if progress.source.is_training:
             self.next_number = progress.first + progress.num_received
 
-    def ignore_received(self) -> None:
-        """Don't count the received batches, because the other machines have computed them."""
-        self.digest = 0
-        for batch in self._received:
-            batch.num_own, batch.is_divided, batch.digest = 0, True, 0
-
-    def replace(self, old: Progress, new: Progress) -> None:
-        """Handle that a running loop continues with another pass. The batches that it has received in advance count for this one."""
-        self.latest = [new if progress is old else progress for progress in self.latest]
-        for batch in self._received:
-            batch.origin = new if batch.origin is old else batch.origin
-
     def finish(self) -> float:
         """Return how much the gradient of this step counts (`Batches.samples_of_step`)."""
         self.count += 1
-        self.is_regular = self._is_as_before()
-        if self.is_regular:
-            batch = self._received.pop()
-            batch.origin.num_new = 0
-            self._weight, self.num_whole, self.digest = float(batch.num_own), batch.num_samples, batch.digest
-            self.num_samples += batch.num_own
-            self._has_used_part |= batch.num_own < batch.num_samples
-            self.num_repeated, self.num_batches = 0, 1
-            return self._weight
         self._forget_evaluations()
         if self._received:
             self.latest = self._learn_passes()
@@ -104,28 +74,12 @@ class StepSamples:
             self._weight = float(sum(batch.num_own for batch in divided or used))
             self.num_samples += sum(batch.num_own for batch in used)
             self.num_whole = sum(batch.num_samples for batch in divided)
-            self.digest, self.num_batches = used[-1].digest, len(used)
+            self.digest = used[-1].digest
             self._has_used_part |= any(batch.num_own < batch.num_samples for batch in used)
         self._learn_steps(len(used))
         self.num_repeated = 0 if used or self.num_whole else self.num_repeated + 1
         self._modes.on_step()
         return self._weight
-
-    def add_quick(self, num_batches: int, num_steps: int) -> None:
-        """Record further regular steps with whole batches."""
-        self.count += num_steps
-        self.next_number += num_batches
-        self.num_samples += num_batches * self.num_whole
-        self.digest = 0
-
-    def _is_as_before(self) -> bool:
-        """Return whether this step has one more batch of the same pass, so that there is nothing to learn. This saves time."""
-        if len(self._received) != 1 or self._modes.is_evaluation:
-            return False
-        batch = self._received[0]
-        progress = batch.origin
-        is_known = len(progress.steps) >= 2 and not progress.num_ahead and batch.num_samples <= progress.source.longest
-        return is_known and batch.is_divided and not batch.is_evaluation and self.latest == [progress]
 
     def _forget_evaluations(self) -> None:
         """Remove the batches of evaluations that ended before the last batch came."""
@@ -166,7 +120,7 @@ class StepSamples:
 
     def _learn_steps(self, num_used: int) -> None:
         """Record at which batches the steps of the passes begin. A step with fewer batches is ignored, except the first one of a pass."""
-        if self.batches_per_step and not self.ends_epoch:
+        if self.batches_per_step and not self._ends_epoch:
             for progress in self.latest:
                 if num_used >= self.batches_per_step or len(progress.steps) == 1:
                     progress.step_at = progress.num_used

@@ -25,7 +25,7 @@ class StreamRequest(list[None]):
     """A request for the next batch of a stream: a list with one None for each sample, as torch expects it.
 
     batch: the number of the batch within its pass. part: which samples to return; None: all. order: the seeds of the stream's random
-    numbers. min_samples: how many samples to return at least; 0: read the samples, but return none."""
+    numbers. min_samples: how many samples to return at least."""
 
     def __init__(self, length: int, batch: int, part: Part | None, order: tuple[int, ...], min_samples: int) -> None:
         super().__init__([None] * length)
@@ -44,7 +44,6 @@ class StreamBatch(NamedTuple):
     num_own: int
     num_samples: int
     is_divided: bool
-    is_skipped: bool
 
 
 class _Later:
@@ -104,18 +103,12 @@ def filled(own: Any, samples: Any, min_samples: int) -> Any:
 
 def _answer(request: StreamRequest, samples: Any, collate: Callable[[Any], Any], is_batch: bool) -> StreamBatch:
     """Return this machine's part of the samples. If it is empty, a sample takes its place, because a batch can't be empty."""
-    if not request.min_samples:
-        return StreamBatch(None, request.batch, 0, 0, False, True)
     if not is_batch:
-        return StreamBatch(
-            collate(samples), request.batch, int(request.part is None), 0, request.part is not None, False
-        )
+        return StreamBatch(collate(samples), request.batch, int(request.part is None), 0, request.part is not None)
     if request.part is None:
-        return StreamBatch(collate(samples), request.batch, len(samples), len(samples), False, False)
+        return StreamBatch(collate(samples), request.batch, len(samples), len(samples), False)
     own = samples[request.part.of(len(samples))]
-    return StreamBatch(
-        collate(filled(own, samples, request.min_samples)), request.batch, len(own), len(samples), True, False
-    )
+    return StreamBatch(collate(filled(own, samples, request.min_samples)), request.batch, len(own), len(samples), True)
 
 
 class _PreparedWorker:
