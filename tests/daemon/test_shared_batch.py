@@ -8,14 +8,11 @@ import pytest
 import torch
 from torch import Tensor
 
-from grapevine.assembly.parts import make_model, make_optimizer
 from grapevine.options.config import Config
-from grapevine.training.chunk import LocalGradientWorker
-from grapevine.training.data import SampleStream, partition_dataset
-from grapevine.training.task import load_task
 from tests.daemon.rig import Rig, config
 from tests.daemon.test_joining import Machines, run_in_virtual_time
 from tests.virtual.loop import VirtualLoop
+from tests.virtual.one_machine import train_alone
 from tests.virtual.trainer import run_peers
 
 #: How long a batch takes on one machine, in virtual seconds.
@@ -41,21 +38,6 @@ def run(settings: Config) -> Rig:
 
 def models(rig: Rig) -> list[Tensor]:
     return [peer.final_model()[0] for peer in rig.peers]
-
-
-def train_alone(settings: Config, num_steps: int) -> Tensor:
-    """Return the model [d] after so many steps of one machine with the same batches."""
-    task = load_task(settings.task)
-    data = task.train_data()
-    model = make_model(settings, task)
-    worker = LocalGradientWorker(task, make_model(settings, task), data)
-    optimizer = make_optimizer(settings, task, model, model.vector)
-    size = settings.step_samples
-    order = SampleStream(partition_dataset(task, data, 1)[0], settings.seed, 0, size)
-    for step in range(num_steps):
-        worker.load(model.vector)
-        optimizer.step(worker.compute(order.next(), order.seed).gradient, step * size, 1 / size)
-    return model.vector
 
 
 @pytest.mark.parametrize("optimizer", ["sgd", "momentum", "adamw"])
@@ -84,6 +66,29 @@ def test_a_slow_peer_computes_a_smaller_part() -> None:
     assert sum(samples) > 0.97 * 100 * 64
     assert 0.03 < samples[0] / sum(samples) < 0.12
     assert torch.equal(*models(rig)[:2])
+
+
+@pytest.mark.parametrize("is_large", [False, True])
+@pytest.mark.parametrize("straggler", ["0=pause:5s@1s", "2=pause:5s@1s", "all=chunk-exp:1"])
+def test_the_other_peers_compute_the_rows_of_a_straggler(
+    straggler: str, is_large: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if is_large:
+        monkeypatch.setattr("grapevine.daemon.stepping.SMALL_BYTES", 0)
+        monkeypatch.setattr("grapevine.daemon.task_steps.LOCAL_BYTES", 0)
+    settings = shared(peers=3, batch_size=24, max_rounds=60, straggler=(straggler,))
+    rig = run(settings)
+    alone = train_alone(settings, 60)
+    for model in models(rig):
+        torch.testing.assert_close(model, alone, rtol=1e-4, atol=1e-5)
+    assert sum(peer.runner.totals.samples for peer in rig.peers) == 60 * 24
+    if "pause" in straggler:
+        assert rig.peers[1].seconds() < 60 * BATCH_SECONDS / 3 + 5 / 3 + 1
+
+
+def test_with_their_own_data_the_peers_leave_a_straggler_out() -> None:
+    rig = run(shared(peers=3, batch_size=24, max_rounds=60, partition="own", straggler=("2=pause:5s@1s",)))
+    assert sum(peer.runner.totals.samples for peer in rig.peers) < 60 * 24
 
 
 def test_a_peer_joins_late_and_continues_after_the_first_peer_has_left() -> None:

@@ -10,19 +10,24 @@ import itertools
 import math
 import random
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import torch
 from torch import Tensor
 
 from grapevine.sharing.contribution import Contribution
-from grapevine.sharing.events import Begin, Copy, Donate, Ended, Failed, Load, Result, Transfer
+from grapevine.sharing.events import Begin, Copy, Donate, Ended, Failed, Load, More, Result, Transfer
 from grapevine.sharing.lead import Stragglers, weighted_mean
 from grapevine.sharing.messages import Close, Done, Gradient, Message, Origin, decode, encode
 from grapevine.sharing.steps import Steps
 
 #: The size of the whole batch, in samples.
 BATCH = 64
+
+
+def gradient_of_rows(x: Tensor, step: int, rows: Sequence[int]) -> Tensor:
+    """Return the mean gradient of some rows of a task. Each row has another one."""
+    return x * 0.1 + sum(math.sin(7.0 * row + step) for row in rows) / max(len(rows), 1)
 
 
 class Machine:
@@ -33,13 +38,14 @@ class Machine:
         self.slot = slot
         self.seconds = seconds
         self.steps = Steps(slot, min_machines, stragglers=cluster.stragglers)
-        self.x = torch.full((3,), float(slot))
+        self.x = torch.full((3,), 0.0 if cluster.stragglers == "redo" else float(slot))
         self.step = 0
         self.vector = self.x  # its last gradient
         self.models: dict[Origin, Tensor] = {}
         self.has_begun = self.has_ended = self.has_failed = self.is_dead = False
         self.paused_until = 0.0
         self.samples = 0
+        self._rows: list[int] = []  # in its last gradient
         self._saving = 0.0  # seconds by which the next gradient is late
         self._cluster = cluster
         self.num_steps = num_steps
@@ -80,6 +86,8 @@ class Machine:
                     self._make_step(done)
                     self._donate(done.donates_to)
                     self._compute()
+                case More(keeps):
+                    self._compute(self._rows if keeps else [])
                 case Copy(donor, origin):
                     self._cluster.wait_for_state(self, donor, origin)
                 case Load():
@@ -103,16 +111,21 @@ class Machine:
     def _tick(self) -> None:
         self.call(self.steps.tick)
 
-    def _compute(self) -> None:
+    def _compute(self, before: Sequence[int] = ()) -> None:
+        """Compute the next rows. before: those of this step that stay in the gradient."""
         if self.has_ended:
             return
         if self.step >= self.num_steps:
             self.has_ended = True
             self._cluster.at(self._cluster.now, lambda: self.call(self.steps.end))
             return
-        samples = len(range(BATCH)[self.steps.part(BATCH)])
+        rows = range(BATCH)[self.steps.part(BATCH)]
+        samples, self._rows = len(rows), [*before, *rows]
         seconds = max(samples, self._cluster.min_samples) * self.seconds
         step, gradient = self.step, (self.x * 0.1 + self.slot + self.step * 0.01) * (samples > 0)
+        is_task = self._cluster.stragglers == "redo"
+        if is_task:
+            gradient = gradient_of_rows(self.x, step, self._rows)
         about = Contribution("model", float(samples), 1, True, "{}", batch_size=BATCH)
 
         def finish(now: float) -> None:
@@ -120,7 +133,10 @@ class Machine:
                 self.samples += samples
                 self.vector = gradient
                 sent = None if self._cluster.exchange_seconds else gradient
-                self.steps.add(Gradient(step, about, seconds, float(samples), 0, 3, sent), now)
+                own = Gradient(step, about, seconds, float(samples), 0, 3, None)
+                if is_task:
+                    own = self.steps.task_gradient(len(self._rows), samples, seconds, 3)
+                self.steps.add(own._replace(vector=sent), now)
 
         self._cluster.at(self._cluster.now + self._saving + seconds, lambda: self.call(finish))
         self._saving = 0.0

@@ -11,7 +11,8 @@ import torch
 from grapevine.options.config import Config, validated
 from grapevine.sim.simulate import simulate
 from grapevine.sim.simulator import Simulation
-from tests.daemon.test_shared_batch import shared, train_alone
+from tests.daemon.test_shared_batch import shared
+from tests.virtual.one_machine import train_alone
 
 #: A part of 32 samples takes this time on the fastest machine.
 PART_SECONDS = 0.1
@@ -67,6 +68,29 @@ def test_the_others_continue_without_a_peer(tmp_path: Path, event: str) -> None:
     assert run.event_queue.now < 100 * 0.4 / 3 + 3.5
     others = run._params[1:]
     assert all(torch.equal(params, others[0]) for params in others)
+    torch.testing.assert_close(others[0], train_alone(shared(peers=4), 100), rtol=1e-4, atol=1e-5)
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_stragglers_and_faults_do_not_change_the_model(
+    seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    draw, file = random.Random(seed), tmp_path / "scenario.toml"
+    if seed % 2:
+        monkeypatch.setattr("grapevine.sim.shared_steps.SMALL_BYTES", 0)
+    crashed, apart, paused = draw.sample(range(5), 3)
+    at = draw.uniform(0.1, 2)
+    file.write_text(
+        f"straggler = ['all=chunk-exp:1', '{paused}=pause:2s@{draw.uniform(0.1, 3):.2f}s']\n"
+        f"[[crash]]\npeer = {crashed}\nat = {draw.uniform(0.1, 3)}\n"
+        f"[[partition]]\npeers = [{apart}]\nat = {at}\nuntil = {at + 2}\n"
+    )
+    settings = shared(peers=5, batch_size=32, max_rounds=60, seed=seed, scenario=str(file))
+    run = Simulation(settings)
+    run.run()
+    alone = train_alone(settings, 60)
+    for peer in set(range(5)) - {crashed}:
+        torch.testing.assert_close(run._params[peer], alone, rtol=1e-4, atol=1e-5)
 
 
 def test_on_slow_links_simulated_peers_send_8_bits(tmp_path: Path) -> None:

@@ -14,6 +14,7 @@ Then the faults end, and the test checks the following:
 - Each peer finishes more rounds, and no round ends by its time-out.
 - Each peer has the right state of all others, and drops no exchange with a running one.
 - When training is switched off, the models converge and their mean does not change.
+- With shared batches, each peer has the model of one machine after each step, up to rounding.
 - With ring all-reduce, all models are equal after each round, and no contribution counts twice.
 - Each exchange has counted at both ends or at none. Exceptions are exchanges at the time of a fault that affected one of the two peers or
   their connection.

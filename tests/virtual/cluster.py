@@ -24,6 +24,7 @@ from grapevine.transport.message_stream import MessageStream, SlowNetwork, SlowS
 from tests.transport.faulty import FaultyStream, FaultyWiring
 from tests.transport.memory import MemoryNetwork, MemoryStream, MemoryTransport
 from tests.virtual.loop import Process, VirtualLoop
+from tests.virtual.one_machine import models_alone
 from tests.virtual.schedule import FAULT_SECONDS, Fault, Schedule
 from tests.virtual.trainer import SwitchableTask, run_peers
 
@@ -238,6 +239,7 @@ class VirtualCluster:
         first_without_training = None
         if algorithm.shares_batches:
             await self._check_steps_are_equal()
+            self._check_steps_of_one_machine()
         elif issubclass(algorithm, RingAlgorithm):
             await self._check_models_are_equal()
             self._check_shares()
@@ -271,7 +273,7 @@ class VirtualCluster:
         if ALGORITHMS[self.schedule.config.algorithm].shares_batches:
             seconds += (
                 RETRY_COST * FAULT_SECONDS
-            )  # a peer rests so many times as long as it took to find the fastest team
+            )  # a peer rests so many times as long as the slower steps with it have cost
         until = self.loop.time() + seconds
         while behind := [i for i, goal in goals.items() if self.current[i].peer.runner.totals.round < goal]:
             for i, daemon in self.current.items():
@@ -357,6 +359,16 @@ class VirtualCluster:
                 other, its_model = models.setdefault(k, (i, model))
                 if k > first and not torch.equal(model, its_model):
                     raise InvariantViolated(f"peers {other} and {i} have different models after step {k}")
+
+    def _check_steps_of_one_machine(self) -> None:
+        """Check that each process had the model of one machine after each of its steps, also during the faults."""
+        num_steps = 1 + max(k for daemon in self.daemons for k in daemon.models)
+        for k, alone in enumerate(itertools.islice(models_alone(self.schedule.config), num_steps)):
+            for daemon in self.daemons:
+                if k in daemon.models and not torch.allclose(daemon.models[k], alone, rtol=1e-4, atol=1e-5):
+                    raise InvariantViolated(
+                        f"after step {k}, peer {daemon.process.name} has another model than one machine"
+                    )
 
     def _check_shares(self) -> None:
         """Check that no contribution counts twice. Each peer reports its share in the sum of a round, and the shares must add up to 1.

@@ -22,3 +22,12 @@ def test_a_seed_gives_the_same_run_twice() -> None:
 
 def test_a_ring_recovers_from_faults() -> None:
     simulate(draw(1000, "ring-all-reduce"))
+
+
+@pytest.mark.parametrize("seed", [2001, 2002])
+def test_peers_that_all_reduce_large_gradients_keep_the_model_of_one_machine(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("grapevine.daemon.stepping.SMALL_BYTES", 0)
+    monkeypatch.setattr("grapevine.daemon.task_steps.LOCAL_BYTES", 0)
+    simulate(draw(seed, "shared-batch"))

@@ -163,7 +163,7 @@ class Peer:
                 self.runner,
                 self.snapshots,
                 self.transport,
-                can_rest=not parts.algorithm.state.different_data,  # steps would lose the data of resting peers
+                has_common_data=not parts.algorithm.state.different_data,
                 min_samples=parts.min_samples,
                 is_local=is_local(config.listen) and parts.scenario.network is None,
             )

@@ -21,7 +21,17 @@ from grapevine.daemon.exchanging import LinkCarrier, LinkExchange
 from grapevine.daemon.peer_parts import Parts
 from grapevine.gossip.algorithm import RoundBroken, Update, zeros
 from grapevine.gossip.closing import CloseReason
-from grapevine.gossip.effects import Accumulated, AddUp, BatchGradient, ComputePart, Effect, Inbox, MakeSteps, Publish
+from grapevine.gossip.effects import (
+    Accumulated,
+    AddUp,
+    BatchGradient,
+    ComputePart,
+    Effect,
+    Inbox,
+    MakeSteps,
+    MoreRows,
+    Publish,
+)
 from grapevine.gossip.host import (
     Action,
     Advance,
@@ -71,7 +81,7 @@ class BatchSharing(Protocol):
 
     def part(self, num_samples: int) -> slice: ...
 
-    async def add_up(self, effect: AddUp, part: Accumulated, seconds: float) -> BatchGradient: ...
+    async def add_up(self, effect: AddUp, part: Accumulated, seconds: float) -> BatchGradient | MoreRows: ...
 
 
 class RoundRunner:

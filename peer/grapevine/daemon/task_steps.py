@@ -17,9 +17,9 @@ from grapevine.daemon.control_links import ControlLinks
 from grapevine.daemon.round_runner import RoundRunner
 from grapevine.daemon.snapshots import Snapshots
 from grapevine.daemon.stepping import Stepping
-from grapevine.gossip.effects import Accumulated, AddUp, BatchGradient
+from grapevine.gossip.effects import Accumulated, AddUp, BatchGradient, MoreRows
 from grapevine.gossip.host import Stopped, Superseded
-from grapevine.sharing.events import Begin, Donate, Ended, Failed, Load, Result, StepEvent
+from grapevine.sharing.events import Begin, Donate, Ended, Failed, Load, More, Result, StepEvent
 from grapevine.sharing.lead import LOCAL_BYTES
 from grapevine.sharing.messages import Done, Origin
 from grapevine.sharing.steps import Steps
@@ -34,7 +34,8 @@ START: Final = Origin()
 class TaskSteps:
     """The training loop of a task, from the view of `Stepping`. All methods run on the event loop.
 
-    can_rest: whether peers rest if the steps are faster without them. min_samples: as in `Parts`.
+    has_common_data: whether all peers have the same data. Only then can a peer rest, or compute the rows of a straggler.
+    min_samples: as in `Parts`.
     is_local: whether all peers are processes of this computer, without an emulated network.
     has_ended: whether the training is complete, because another peer has reached its limit."""
 
@@ -45,7 +46,7 @@ class TaskSteps:
         snapshots: Snapshots,
         transport: Transport,
         *,
-        can_rest: bool,
+        has_common_data: bool,
         min_samples: int = 1,
         is_local: bool = False,
     ) -> None:
@@ -53,12 +54,12 @@ class TaskSteps:
         self._control = control
         self._runner = runner
         self._snapshots = snapshots
-        self._steps = Steps(control.peer, can_rest=can_rest)
+        self._steps = Steps(control.peer, stragglers="redo" if has_common_data else "drop", can_rest=has_common_data)
         self._stepping = control.stepping = Stepping(self._steps, transport, self, {}, control.state_changed.set)
         if is_local:
             self._stepping.small_bytes = LOCAL_BYTES
         self._steps.min_samples = min_samples
-        self._done: Done | None = None  # the result of the step for which the round waits
+        self._done: Done | More | None = None  # the answer for which the round waits
         self._memory: Tensor | None = None  # for the state of another peer
         self._state: Tensor | None = None  # this state, if this peer must continue with it
         self._has_begun = False
@@ -84,7 +85,7 @@ class TaskSteps:
         """Return which samples of the next batch this peer computes."""
         return self._steps.part(num_samples)
 
-    async def add_up(self, effect: AddUp, part: Accumulated, seconds: float) -> BatchGradient:
+    async def add_up(self, effect: AddUp, part: Accumulated, seconds: float) -> BatchGradient | MoreRows:
         """Add up the gradients of all peers for this step. part, seconds: what this peer has computed, and how long that took.
 
         Raises Superseded if this peer has copied the state of another one instead, and Stopped at the end of the training."""
@@ -98,7 +99,9 @@ class TaskSteps:
             if self._state is not None:
                 await self._load_state()
                 raise Superseded
-        done: Done = self._done
+        done: Done | More = self._done
+        if isinstance(done, More):
+            return MoreRows(done.keeps)
         if done.vector is not None:  # other peers may still receive this vector, and the optimizer may change it
             await self._runner.off_loop(partial(vector.copy_, done.vector))
         return BatchGradient(vector, done.sum.weight, self._steps.has_used(done))
@@ -172,6 +175,8 @@ class TaskSteps:
                 self._has_begun, self._must_save = True, bool(donates_to)
             case Result(done):
                 self._done, self._must_save = done, bool(done.donates_to)
+            case More():
+                self._done = event
             case Load():
                 self._has_begun, self._state, self._memory = True, self._memory, None
             case Donate():

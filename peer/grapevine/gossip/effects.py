@@ -6,7 +6,7 @@ generator. So an algorithm needs no clock, socket or thread.
     effect                    answer
     Accumulate, MakeSteps     Accumulated
     ComputePart               Accumulated
-    AddUp                     BatchGradient
+    AddUp                     BatchGradient, or MoreRows
     Exchange, Gather, Reply   Inbox
     Publish                   Inbox, empty
     Both                      (Accumulated, Inbox)
@@ -72,6 +72,15 @@ class BatchGradient:
     gradient: Tensor
     weight: float
     has_own: bool
+
+
+@dataclass(frozen=True, slots=True)
+class MoreRows:
+    """The other answer to `AddUp`: this peer must compute rows of a straggler with another `ComputePart`, and then repeat `AddUp`.
+
+    keeps: whether the rows that it has computed so far stay in its gradient. If not, other peers have them."""
+
+    keeps: bool
 
 
 class Exchange(NamedTuple):
@@ -214,7 +223,7 @@ class Inbox(NamedTuple):
     lost: Mapping[int, str] = MappingProxyType({})
 
 
-Answer: TypeAlias = Accumulated | BatchGradient | Inbox | tuple[Accumulated, Inbox] | EitherAnswer | View
+Answer: TypeAlias = Accumulated | BatchGradient | MoreRows | Inbox | tuple[Accumulated, Inbox] | EitherAnswer | View
 
 T = TypeVar("T")
 #: A part of a round: it yields effects, gets their answers, and returns a T.

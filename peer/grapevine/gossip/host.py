@@ -315,7 +315,9 @@ class Host:
         elif isinstance(effect, ComputePart):
             self.computing += seconds
             self.accumulating += seconds
-            self.gradients = result = result or (yield from self._accumulate(Accumulate()))
+            num_before = 0 if self.gradients is None else self.gradients.num_samples  # before `MoreRows`
+            result = result or (yield from self._accumulate(Accumulate()))
+            self.gradients = result._replace(num_samples=num_before + result.num_samples)
         answer: Answer = result
         return answer
 

@@ -19,6 +19,12 @@ class Result(NamedTuple):
     done: Done
 
 
+class More(NamedTuple):
+    """The loop of a task must compute further rows of its batch (`Steps.part`), and then add its gradient again. keeps: as in `Redo`."""
+
+    keeps: bool
+
+
 class Transfer(NamedTuple):
     """The gradient of this machine must be exchanged with other machines. The host then calls `Steps.transferred`."""
 
@@ -68,4 +74,4 @@ class Failed(NamedTuple):
     is_refusal: bool = True
 
 
-StepEvent: TypeAlias = Begin | Result | Transfer | Copy | Load | Rested | Donate | Ended | Failed
+StepEvent: TypeAlias = Begin | Result | More | Transfer | Copy | Load | Rested | Donate | Ended | Failed

@@ -16,6 +16,7 @@ from typing import Final, Literal, TypeAlias
 import torch
 from torch import Tensor
 
+from grapevine.sharing.backups import Backups, backup_seconds
 from grapevine.sharing.contribution import Sum, optimizer_of
 from grapevine.sharing.messages import (
     Beat,
@@ -37,9 +38,9 @@ from grapevine.sharing.parts import divide
 from grapevine.sharing.planning import RETRY_COST, Speeds, Wire, is_balanced
 from grapevine.sharing.resting import FIRST_STEPS, EndedStep, RestingMachines
 
-#: What a step does about a straggler. `wait`: wait as long as its machine sends heartbeats; for scripts. `drop`: end without its rows after
-#: a deadline; for tasks whose peers have different data.
-Stragglers: TypeAlias = Literal["wait", "drop"]
+#: What a step does about a straggler. `wait`: wait as long as its machine sends heartbeats; for scripts. `redo`: after a deadline, the
+#: others compute its rows; for tasks with common data. `drop`: after a deadline, end without its rows; for peers with their own data.
+Stragglers: TypeAlias = Literal["wait", "redo", "drop"]
 
 #: With `wait`, a machine is left out if it has sent nothing for so many seconds.
 NO_HEARTBEAT_SECONDS: Final = 1.0
@@ -152,7 +153,9 @@ class Lead:
         self._gradients: dict[int, Gradient] = {}
         self._first_at = now  # when the first gradient of the step arrived
         self._half_at: float | None = None  # when half of the awaited gradients had arrived
+        self._backups = Backups()
         self._closing: Close | None = None
+        self._attempt: int | None = None  # of the last all-reduce of this step
         self._have: set[int] = set()
         self._have_until = 0.0  # how long the step waits until all machines have the sum
         self._durations: deque[float] = deque(maxlen=STEPS_OF_DURATION)
@@ -218,6 +221,9 @@ class Lead:
         self.resting.join(slot, join)
         if self._closing is not None and slot in self._closing.weights.keys() - self._have:
             self._repeat(slot, now)  # it has left the cluster for a moment, and will not report its sum
+        if self._stragglers == "redo" and self._closing is None:
+            self._gradients.pop(slot, None)  # it sends this gradient again, and must not change it meanwhile
+        self._backups.forget(slot)
         last = self.last
         cannot_follow = join.waits and now < self._next_hold.get(slot, now) and self.resting.is_allowed({slot})
         if cannot_follow or (
@@ -256,6 +262,7 @@ class Lead:
             self._repeat(slot, now)
         elif self._closing is None:
             self._gradients.pop(slot, None)
+        self._backups.forget(slot)
         self._proceed(now)
 
     def add(self, slot: int, gradient: Gradient, now: float) -> None:
@@ -264,12 +271,13 @@ class Lead:
         if machine is None:
             return
         is_late = gradient.step != self.origin.step or self._closing is not None
-        if not machine.is_in_step:
-            self._measure(slot, gradient, is_late=is_late)
-        machine.is_in_step = bool(gradient.about.last_kind)
-        opened_at = {self.origin.step: self._opened_at, self.origin.step - 1: self._before_at}.get(gradient.step)
-        if opened_at is not None:
-            self._speeds.add_delay(slot, now - opened_at - gradient.seconds)
+        is_again, own = slot in self._backups.claims, gradient
+        if self._stragglers == "redo" and not is_late:
+            gradient = self._backups.admit(slot, own, self._gradients)
+        elif self._stragglers == "redo" and gradient.step == self.origin.step and slot not in self._gradients:
+            self._backups.unused[slot] = gradient
+        if not is_again:
+            self._measure(slot, own, now, is_late=is_late or gradient is not own)
         if is_late:
             machine.missed = min(machine.missed, self.origin.step - gradient.step)
             self.resting.count_late(slot)
@@ -298,6 +306,7 @@ class Lead:
             return
         if have.lost is not None:
             self._repeat(have.lost, now)
+            self._proceed(now)
             return
         if not self._have:
             self._have_until = now + max(now - self._closed_at, self._grace(), HAVE_SECONDS)
@@ -370,6 +379,9 @@ class Lead:
         closing = self._closing
         if self._stopped_until is not None:
             return
+        if closing is None and not (self._gradients or self._backups.claims):
+            for slot, gradient in list(self._backups.unused.items()):
+                self._gradients[slot] = self._backups.admit(slot, gradient, self._gradients)
         if not self._has_started:
             self._start(now)
         elif self._pending and self.machines.keys() <= self._pending.keys():
@@ -411,15 +423,21 @@ class Lead:
             return self._silent_at(missing, saving)
         if self._held:
             return max(self._held.values())
-        if self._num_steps < FIRST_STEPS:
+        if self._backups.claims:
+            return self._backups.until + self._grace() + max(map(self._speeds.delay, self._backups.claims))
+        if (self.origin.step if self._stragglers == "redo" else self._num_steps) < FIRST_STEPS:
             return (self._first_at if self._half_at is None else self._half_at) + FIRST_SECONDS
+        # The straggler's own gradient no longer counts once the others begin with its rows. So they first wait as long as they would need.
+        backup = 0.0
+        if self._stragglers == "redo":
+            backup = backup_seconds(self._gradients, self._speeds.of(self.machines), self.min_samples)
         if self._half_at is None:  # the machines with the largest parts may be lost
-            return self._first_at + IDLE_SECONDS + saving
+            return self._first_at + max(IDLE_SECONDS, backup) + saving
         # A machine that needs as long as planned is not late, even if others have become faster.
         speeds = self._speeds.of(missing)
         planned = max((self._samples_of(slot) / speeds[slot] for slot in missing), default=0.0)
-        due_at = max(self._half_at, self._opened_at + min(planned, median(self._durations)))
-        return due_at + self._grace() + max(map(self._speeds.delay, missing), default=0.0) + saving
+        due_at = max(self._half_at, self._opened_at + min(planned, median(self._durations or [0.0])))
+        return due_at + max(self._grace(), backup) + max(map(self._speeds.delay, missing), default=0.0) + saving
 
     def _silent_at(self, missing: list[int], saving: float) -> float | None:
         """Return when all missing machines count as silent, unless further heartbeats arrive. None: never."""
@@ -436,7 +454,9 @@ class Lead:
         return max(GRACE * median(self._durations or [0.0]), MIN_GRACE_SECONDS)
 
     def _close(self, now: float) -> None:
-        """End the step with the gradients that have arrived."""
+        """End the step with the gradients that have arrived, unless other machines must compute missing rows first."""
+        if self._stragglers == "redo" and self._request_missing_rows(now):
+            return
         if not self._is_in_step:
             self.resting.count_delays(self._gradients)
         for slot, machine in list(self.machines.items()):
@@ -459,10 +479,24 @@ class Lead:
             weighted_mean(vectors, weights, mean)
             self._finish(mean, now)
         else:
-            # Another lead may have begun the same step, so each has its own numbers.
-            self._send_close(ATTEMPTS_OF_LEAD * (8 * self.term + self.slot % 8), now)
+            self._send_close(now)
 
-    def _send_close(self, attempt: int, now: float) -> None:
+    def _request_missing_rows(self, now: float) -> bool:
+        """Ask the machines whose gradients have arrived for the rows that are missing. Return whether there are any."""
+        requests = self._backups.assign(self._gradients, self._speeds.of(self.machines), self.min_samples, now)
+        if not requests:
+            return False
+        for slot, machine in self.machines.items():
+            machine.is_awaited = slot in self._gradients
+        for slot, redo in requests.items():
+            del self._gradients[slot]
+            self._send(slot, redo)
+        return True
+
+    def _send_close(self, now: float) -> None:
+        # Another leader may have begun the same step, so each has its own numbers.
+        first_attempt = ATTEMPTS_OF_LEAD * (8 * self.term + self.slot % 8)
+        attempt = self._attempt = first_attempt if self._attempt is None else self._attempt + 1
         self._closed_at = now
         weights = {slot: self._gradients[slot].about.weight for slot in sorted(self._gradients)}
         receivers = tuple(slot for slot in self.machines if slot not in weights)
@@ -474,15 +508,17 @@ class Lead:
         self.outbox += [(slot, self._closing) for slot in (*weights, *receivers)]
 
     def _repeat(self, lost: int, now: float) -> None:
-        """Repeat the sum of a large model without a machine that was lost."""
-        assert self._closing is not None
-        self._gradients.pop(lost, None)
+        """Repeat the all-reduce of a large model without a machine that was lost."""
+        gradient, self._closing = self._gradients.pop(lost, None), None
         if lost in self.machines:
             self.machines[lost].is_awaited = False
-        attempt = self._closing.attempt + 1
-        self._closing = None
+        if self._stragglers == "redo":
+            if gradient is not None and lost in self.machines:
+                self._backups.unused[lost] = gradient
+            if self._gradients and self._request_missing_rows(now):
+                return
         if any(gradient.about.weight for gradient in self._gradients.values()):
-            self._send_close(attempt, now)
+            self._send_close(now)
         elif self._gradients:
             self._finish(None, now)
 
@@ -511,7 +547,8 @@ class Lead:
                 seconds = HOLD_SECONDS + HOLD_GRADIENTS * self.resting.link_seconds(slot, join)
                 self._held[slot] = now + min(seconds, MAX_HOLD_SECONDS)
                 self._was_held.add(slot)
-        self._gradients, self._closing, self._half_at = {}, None, None
+        self._gradients, self._backups = {}, Backups()
+        self._closing = self._half_at = self._attempt = None
         before_step = self._durations.pop() if self._is_in_step else 0.0
         self._durations.append(before_step + (now - self._opened_at) / (1 + self._num_unseen))
         self._is_in_step = any(gradient.about.last_kind for gradient in gradients.values())
@@ -556,9 +593,15 @@ class Lead:
         part = None if self.plan is None else self.plan.parts.get(slot)
         return 0.0 if part is None or self.last is None else part.size * self.last.sum.weight
 
-    def _measure(self, slot: int, gradient: Gradient, *, is_late: bool) -> None:
-        """Record the speed of a machine."""
+    def _measure(self, slot: int, gradient: Gradient, now: float, *, is_late: bool) -> None:
+        """Record the speed of a machine, and the delay of its messages."""
+        opened_at = {self.origin.step: self._opened_at, self.origin.step - 1: self._before_at}.get(gradient.step)
+        if opened_at is not None:
+            self._speeds.add_delay(slot, now - opened_at - gradient.seconds)
         machine, part = self.machines[slot], None if self.plan is None else self.plan.parts.get(slot)
+        is_in_step, machine.is_in_step = machine.is_in_step, bool(gradient.about.last_kind)
+        if is_in_step:
+            return
         if gradient.samples:
             if is_late and machine.was_late:  # one late part can be an accident
                 self._speeds.forget(slot)

@@ -23,6 +23,8 @@ def _parts(value: Any) -> dict[int, Part]:
 
 #: It travels after the JSON.
 Vector: TypeAlias = Annotated[Tensor | None, lambda _: None]
+#: Ranges of rows of a batch, each with its start and its stop.
+Rows: TypeAlias = tuple[tuple[Number, Number], ...]
 WireName: TypeAlias = Literal["fp32", "int8"]
 
 
@@ -119,7 +121,8 @@ class Gradient(NamedTuple):
 
     step: the number of the step. seconds: how long the machine has computed. samples: how many samples it has computed. If it has
     none, a script computes one that does not count, and a task takes 0 seconds.
-    num_ahead: how many batches its data loader has requested in advance. num_elements: the size of the vector."""
+    num_ahead: how many batches its data loader has requested in advance. num_elements: the size of the vector.
+    rows: those that the gradient of a task contains. After a `Redo`, `seconds` and `samples` still describe only the own shard."""
 
     step: Number
     about: Contribution
@@ -128,6 +131,16 @@ class Gradient(NamedTuple):
     num_ahead: Number
     num_elements: Number
     vector: Vector
+    rows: Rows = ()
+
+
+class Redo(NamedTuple):
+    """The request of the leader to compute these rows of a straggler too, and to send the gradient again. keeps: whether the rows of the
+    last gradient stay in it. If not, other machines have them."""
+
+    step: Number
+    rows: Rows
+    keeps: bool
 
 
 class Close(NamedTuple):
@@ -262,6 +275,7 @@ Message: TypeAlias = (
     | Complete
     | NeedModel
     | Gone
+    | Redo
 )
 _HEADERS: Final = Encoding[Message](Message)
 

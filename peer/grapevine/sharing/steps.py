@@ -24,7 +24,7 @@ from torch import Tensor
 
 from grapevine.sharing.contribution import Contribution
 from grapevine.sharing.election import Election
-from grapevine.sharing.events import Begin, Copy, Donate, Ended, Failed, Load, Rested, Result, StepEvent, Transfer
+from grapevine.sharing.events import Begin, Copy, Donate, Ended, Failed, Load, More, Rested, Result, StepEvent, Transfer
 from grapevine.sharing.lead import MAX_MISSED, Lead, Stragglers
 from grapevine.sharing.messages import (
     Beat,
@@ -44,8 +44,10 @@ from grapevine.sharing.messages import (
     Origin,
     Plan,
     Probe,
+    Redo,
     Refused,
     Rest,
+    Rows,
     Wake,
     Welcome,
     lead_id,
@@ -122,6 +124,9 @@ class Steps:
         self._whole_seconds = 0.0
         self._num_elements = 0
         self._batch_size = 0  # of a task
+        self._rows: Rows = ()  # those that the loop of a task has begun in this step
+        self._further: deque[tuple[int, int]] = deque()  # the rows of stragglers that it has to compute next
+        self._shard: tuple[int, float] | None = None  # the samples of its own shard, and their seconds
         self._probe_elements = PROBE_ELEMENTS
         self._has_to_probe = True  # once for each lead, and after each rest
         self._waits = False  # the last copy took too long, or the loop could not catch up after it
@@ -168,17 +173,21 @@ class Steps:
         return Share() if self.plan is None else self.plan.share_of(self.slot)
 
     def part(self, num_samples: int) -> slice:
-        """Begin the next batch of a task, and return which samples the loop computes. There are none if it is late, so that it catches
-        up."""
+        """Return which rows of its batch the loop of a task computes next: its shard, or further rows after `More`. There are none if the
+        loop is late, so that it catches up."""
         self._batch_size = num_samples
-        part = self.share.part.of(num_samples)
-        return slice(0, 0) if self._kept or self.has_ended or part.stop - part.start < self.min_samples else part
+        part = slice(*self._further.popleft()) if self._further else self.share.part.of(num_samples)
+        rows = range(num_samples)[part]
+        if self._kept or self.has_ended or len(rows) < self.min_samples:
+            return slice(0, 0)
+        self._rows += ((rows.start, rows.stop),)
+        return slice(rows.start, rows.stop)
 
     def task_gradient(self, weight: float, samples: int, seconds: float, size: int, num_exact: int = 0) -> Gradient:
         """Return the next gradient of a task, without its vector. Each machine sets its own bit of `present`, for `has_used`."""
-        seconds = seconds if samples else 0.0
+        samples, seconds = self._shard = self._shard or (samples, seconds if samples else 0.0)
         about = Contribution("task", weight, 1 << self.slot, True, "", num_exact, batch_size=self._batch_size)
-        return Gradient(self.next_step, about, seconds, samples, 0, size, None)
+        return Gradient(self.next_step, about, seconds, samples, 0, size, None, self._rows)
 
     def has_used(self, done: Done) -> bool:
         """Return whether a step of a task contains the gradient of this machine."""
@@ -211,6 +220,10 @@ class Steps:
 
     def add(self, gradient: Gradient, now: float) -> None:
         """Handle the gradient of the loop, which now waits for the result of its step."""
+        if self._further and self.is_member and not (self._is_behind or self.has_ended):
+            self.events.append(More(keeps=True))
+            return
+        self._further.clear()
         if self.leading is not None and self.leading.is_away:
             assert self._loop_origin is not None
             self.leading.come_back(gradient.step - self._loop_origin.step)
@@ -278,6 +291,7 @@ class Steps:
         if self._has_copy and self._is_waiting:
             self._has_copy = self._is_waiting = False
             self._mine, self._loop_origin, self._is_catching_up = None, self._copied, True
+            self._rows, self._shard = (), None
             self.events.append(Load(self._has_tried))
 
     def end(self, now: float) -> None:
@@ -352,7 +366,9 @@ class Steps:
                 self._receive_end(peer, message, now)
             case Complete():
                 self._complete.add(peer)
-            case Welcome() | Close() | Done() | Dropped() | Rest() | Wake() | Refused() | Gone() if peer == self.lead:
+            case Welcome() | Close() | Done() | Dropped() | Rest() | Wake() | Refused() | Gone() | Redo() if (
+                peer == self.lead
+            ):
                 self._follow_lead(message, now)
             case _:
                 pass  # a sign of life, or a message of an earlier lead
@@ -571,6 +587,8 @@ class Steps:
                 self.events.append(Transfer(message))
             case Done():
                 self._receive_done(message, now)
+            case Redo():
+                self._redo(message)
             case Dropped():
                 self._waits |= self._is_copying or self._is_catching_up
                 self._lag_behind()
@@ -589,6 +607,17 @@ class Steps:
                 self._donor = None if machine == self.slot else self._donor
             case Refused(sentence):
                 self.events.append(Failed(sentence))
+
+    def _redo(self, redo: Redo) -> None:
+        """Let the loop compute further rows. An all-reduce of this step has failed, if there was one."""
+        if self._stragglers != "redo" or not (self.is_member and redo.rows):
+            return
+        if self._mine is None or self._mine.step != redo.step:
+            return
+        self._transfers = {key for key in self._transfers if key[0] != redo.step}
+        self._mine, self._is_waiting = None, False
+        self._rows, self._further = self._rows if redo.keeps else (), deque(redo.rows)
+        self.events.append(More(redo.keeps))
 
     def _receive_welcome(self, welcome: Welcome, now: float) -> None:
         self.is_member, self._is_resting, self.plan = True, False, welcome.plan or self.plan
@@ -677,6 +706,7 @@ class Steps:
             self._finish_if_due()
             return
         self._mine, self._is_waiting, self._loop_origin = None, False, done.after
+        self._rows, self._shard = (), None
         self.events.append(Result(done))
 
     def _send_gradient(self, now: float) -> None:

@@ -15,8 +15,8 @@ from torch import Tensor
 
 from grapevine.gossip.algorithms.shared_batch import SharedBatch
 from grapevine.gossip.closing import CloseReason
-from grapevine.gossip.effects import Accumulated, AddUp, BatchGradient, ComputePart
-from grapevine.sharing.events import Begin, Copy, Donate, Ended, Load, Result, Transfer
+from grapevine.gossip.effects import Accumulated, AddUp, BatchGradient, ComputePart, MoreRows
+from grapevine.sharing.events import Begin, Copy, Donate, Ended, Load, More, Result, Transfer
 from grapevine.sharing.lead import SMALL_BYTES, weighted_mean
 from grapevine.sharing.messages import Close, Done, Message, Origin
 from grapevine.sharing.rounding import Rounded, num_bytes_of
@@ -88,8 +88,10 @@ class SharedSteps:
         sums: dict[tuple[int, int, int], PendingSum],
         chunk_samples: int,
     ) -> None:
-        can_rest = not host.algorithm.state.different_data
-        self.steps = Steps(host.peer, len(environment.peers), can_rest=can_rest)
+        is_common = not host.algorithm.state.different_data
+        self.steps = Steps(
+            host.peer, len(environment.peers), stragglers="redo" if is_common else "drop", can_rest=is_common
+        )
         self._host = host
         self._environment = environment
         self._events = environment.event_queue
@@ -232,6 +234,9 @@ class SharedSteps:
                 self._host.begin()
             case Result(done):
                 self._finish_step(done)
+            case More(keeps):
+                self._effect = None
+                self._host.resume_round(MoreRows(keeps))
             case Transfer(close):
                 self._exchange(close)
             case Copy(donor, origin):

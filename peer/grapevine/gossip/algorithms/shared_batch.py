@@ -1,7 +1,7 @@
 """Shared batches: each peer computes a part of every batch, in proportion to its speed. Then all make the same step with the gradient of
 the whole batch (He & Dube 2022, arXiv 2211.00889).
 
-The protocol is in grapevine/sharing. The result is that of one machine, only sooner.
+The protocol is in grapevine/sharing. With common data, the others compute the rows of a straggler, so the result is that of one machine.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from grapevine.gossip.algorithm import Algorithm, Delivery, PeerState, RoundGenerator, ScheduleOptions, Update
-from grapevine.gossip.effects import Accumulated, AddUp, BatchGradient, ComputePart, MakeSteps
+from grapevine.gossip.effects import Accumulated, AddUp, BatchGradient, ComputePart, MakeSteps, MoreRows
 from grapevine_topology import FixedSchedule, RoundPlan, Schedule, build
 
 
@@ -41,15 +41,26 @@ class SharedBatch(Algorithm):
     def round(self, plan: RoundPlan) -> RoundGenerator:
         state = self.state
         done: Accumulated = yield ComputePart(self.position, state.batch_size)
-        weight = self._weight(done.num_samples)
-        batch: BatchGradient = yield AddUp(self._mean_gradient(done), weight)
+        gradient, num_computed = self._mean_gradient(done), done.num_samples
+        batch: BatchGradient | MoreRows
+        while isinstance(batch := (yield AddUp(gradient, self._weight(done.num_samples))), MoreRows):
+            done = done if batch.keeps else done.without_samples()
+            total = gradient * done.num_samples  # in new memory, because the trainer reuses its own
+            more: Accumulated = yield ComputePart(self.position, state.batch_size)
+            if more.num_samples:
+                total.add_(more.grad_sum)
+                done = more._replace(
+                    num_samples=done.num_samples + more.num_samples, loss_sum=done.loss_sum + more.loss_sum
+                )
+            gradient, num_computed = total.div_(max(done.num_samples, 1)), num_computed + more.num_samples
         if batch.weight:
             state.optimizer.step(batch.gradient, state.samples_clock)
         state.samples_clock += round(batch.weight)
         self.position += state.batch_size
         if not batch.has_own:
-            return Update(done.without_samples(), dropped=done.num_samples)
-        return Update(done, num_received=len(plan.neighbors), divisor=self._divisor(done, weight, batch.weight))
+            return Update(done.without_samples(), dropped=num_computed)
+        divisor = self._divisor(done, self._weight(done.num_samples), batch.weight)
+        return Update(done, num_received=len(plan.neighbors), dropped=num_computed - done.num_samples, divisor=divisor)
 
     def _weight(self, num_samples: int) -> float:
         """Return how much a gradient of so many samples counts. If the peers have different data, the data of each peer count the same."""
