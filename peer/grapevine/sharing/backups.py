@@ -8,6 +8,7 @@ These machines add the rows to their gradients, and send them again. A gradient 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from itertools import chain, combinations, product
 from typing import Final
 
 from grapevine.sharing.messages import Gradient, Redo, Rows
@@ -35,11 +36,13 @@ class Backups:
         self.unused.pop(slot, None)
 
     def admit(self, slot: int, gradient: Gradient, arrived: Mapping[int, Gradient]) -> Gradient:
-        """Return a gradient as it counts in the step. It has no weight if other machines have some of its rows."""
+        """Return a gradient as it counts in the step. It has no weight if other machines have some of its rows, or if it has a row twice.
+        This happens if a request crosses a repeated gradient."""
         self.forget(slot)
         others = [*self.claims.values(), *(each.rows for other, each in arrived.items() if other != slot)]
         taken = [span for rows in others for span in rows]
-        if any(max(start, first) < min(stop, last) for start, stop in gradient.rows for first, last in taken):
+        pairs = chain(product(gradient.rows, taken), combinations(gradient.rows, 2))
+        if any(max(start, first) < min(stop, last) for (start, stop), (first, last) in pairs):
             return gradient._replace(rows=(), about=gradient.about._replace(weight=0.0, present=0))
         return gradient
 

@@ -320,10 +320,12 @@ class Steps:
             self._complete.discard(peer)  # a new process has its number
         if self.leading is not None:
             self.leading.resting.add({peer})  # it may rest since the time of another lead
-        lead = -1 if self.lead is None else self.lead
-        self.outbox.append((peer, Hello(self.term, lead, max(self._step, 0))))
+        self._greet(peer)
         if self._end is not None:
             self.outbox.append((peer, self._end))
+
+    def _greet(self, peer: int) -> None:
+        self.outbox.append((peer, Hello(self.term, -1 if self.lead is None else self.lead, self.num_steps)))
 
     def link_down(self, peer: int, now: float) -> None:
         self.links.discard(peer)
@@ -357,6 +359,8 @@ class Steps:
                 self.events.append(Donate(peer))
             case Join() if self.has_ended:
                 pass  # the sender gets `End`
+            case Join() if self.leading is None:  # the sender has missed that this machine has resigned
+                self._greet(peer)
             case Join() | Probe() | Gradient() | Have():
                 self._pass_to_lead(peer, message, now)
             case Lost(term, step) if term == self.term:
@@ -422,6 +426,8 @@ class Steps:
             # The lead itself reports to this machine, except if this machine must leave its own one for it.
             if peer == self.lead and hello.lead in self.links:
                 self._follow(hello.lead, hello.term, now)
+            elif peer == self.lead and hello.lead in (-1, self.slot):
+                self._lose_lead(now)
             return
         if self.leading is not None and self.leading.is_away:
             self._other_lead = peer, hello  # the number of the own steps is unknown until the next gradient
@@ -581,6 +587,8 @@ class Steps:
         match message:
             case Welcome():
                 self._receive_welcome(message, now)
+            case Close() if self._has_changed_gradient(message):
+                self._to_lead(Have(message.step, message.attempt, self.slot), now)
             case Close():
                 self._transfers = {key for key in self._transfers if key[0] != message.step}
                 self._transfers.add((message.step, message.attempt))
@@ -607,6 +615,12 @@ class Steps:
                 self._donor = None if machine == self.slot else self._donor
             case Refused(sentence):
                 self.events.append(Failed(sentence))
+
+    def _has_changed_gradient(self, close: Close) -> bool:
+        """Return whether an all-reduce needs a gradient of this machine to which it has added rows since."""
+        if self._stragglers != "redo" or self.slot not in close.owners:
+            return False
+        return self._mine is None or self._mine.about.weight != close.weights[self.slot]
 
     def _redo(self, redo: Redo) -> None:
         """Let the loop compute further rows. An all-reduce of this step has failed, if there was one."""

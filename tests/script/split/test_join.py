@@ -176,3 +176,57 @@ def test_a_loop_can_make_local_steps_with_whole_batches(start: Start, tmp_path: 
     outputs = [loop.communicate(timeout=150)[0].splitlines() for loop in [start(address, i, 0) for i in (0, 1)]]
     assert [line.split()[1] for lines in outputs for line in lines] == ["8"] * 16
     assert [step for step, (one, other) in enumerate(zip(*outputs, strict=True), 1) if one == other] == [5, 8]
+
+
+#: Starts the hooks in the middle of a step and of an epoch, and does not name its optimizer. It must reach the model of one machine.
+LATE_HOOKS = """
+import contextlib
+import copy
+import sys
+import time
+
+import torch
+from torch.utils.data import DataLoader, TensorDataset
+
+from grapevine.script.split.gradients import Gradients
+
+Gradients.register = lambda *_: None
+torch.manual_seed(0)
+x = torch.randn(80, 3)
+loader, first = DataLoader(TensorDataset(x, x.sum(1, keepdim=True)), batch_size=8), torch.nn.Linear(3, 1)
+unused = torch.nn.BatchNorm1d(3)
+
+
+def train(is_shared):
+    model, sizes = copy.deepcopy(first), []
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.05)
+    with contextlib.ExitStack() as joined:
+        for _ in range(2):
+            for batch in loader:
+                if is_shared and not sizes:
+                    cluster = joined.enter_context(join(model, optimizer, sys.argv[1], min_peers=2, metrics_port=-1))
+                    assert cluster.batches.min_samples == 2
+                inputs, targets = grapevine.part(batch)
+                sizes.append(len(inputs))
+                time.sleep(0.02 * len(inputs) * is_shared)
+                optimizer.zero_grad()
+                (model(inputs) - targets).square().mean().backward()
+                torch.nn.utils.clip_grad_norm_(model.parameters(), 0.5)
+                optimizer.step()
+    return model.weight, sizes
+
+
+(alone, _), (shared, sizes) = train(False), train(True)
+assert torch.allclose(alone, shared, atol=1e-5) and max(sizes[2:]) < 8, (alone, shared, sizes)
+print("weights", *shared[0].tolist())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_the_hooks_can_start_at_the_first_part_of_a_batch(start: Start, tmp_path: Path) -> None:
+    (tmp_path / "loop.py").write_text(JOIN + LATE_HOOKS)
+    address = free_address()
+    first = start(address, 0, 0)
+    wait_for(first, "can join at")
+    assert weights(start(address, 1, 0)) == weights(first)
