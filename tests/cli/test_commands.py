@@ -328,6 +328,7 @@ def test_the_command_line_can_turn_off_a_switch_of_the_config_file(
     assert [config.method.idle_peer for config in seen] == [None, 0]
 
 
+@pytest.mark.slow
 def test_training_with_plain_sgd_does_not_import_the_compiler_of_torch() -> None:
     """These imports would make each start slower: sympy and torch._dynamo take half a second each."""
     program = (
@@ -346,6 +347,7 @@ def test_commands_that_only_request_data_from_a_peer_do_not_import_torch() -> No
     assert done.stdout == "True\n", done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["grapevine", "peer"])
 def test_the_package_is_the_command_grapevine(name: str) -> None:
     done = subprocess.run(

@@ -121,6 +121,7 @@ def test_a_simulated_comparison_shows_the_speed_up_with_a_straggler(
     assert (barrier.idle_fraction or 0) > 0.5
 
 
+@pytest.mark.slow
 def test_html_in_names_is_escaped(tmp_path: Path) -> None:
     """Names of scenarios, algorithms and so on can contain HTML. The page must show it as text. Two of the scenarios have the same file
     name in different folders. Each of them must have its own plots."""

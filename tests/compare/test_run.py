@@ -345,6 +345,7 @@ def test_repeated_names_run_once_and_an_empty_list_is_an_error(grapevine: Grapev
     assert "--algorithms: name at least one" in done.err
 
 
+@pytest.mark.slow
 def test_a_failed_run_is_reported_in_the_terminal_and_on_the_page(grapevine: Grapevine, tmp_path: Path) -> None:
     file, out = tmp_path / "crash.toml", tmp_path / "out"
     file.write_text("[[crash]]\npeer = 0\nat = '300ms'\n")

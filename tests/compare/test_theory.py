@@ -43,6 +43,7 @@ def test_the_expected_speed_up_is_none_without_a_formula() -> None:
     assert expected_speed_up(parse(["0=2x"], 4), 8, "drain") is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scenario", ["none", "one-4x", "hetero-1-to-4"])
 def test_only_non_blocking_training_nearly_reaches_the_highest_throughput(scenario: str) -> None:
     shares = {}

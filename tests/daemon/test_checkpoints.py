@@ -61,6 +61,7 @@ def first_rounds(rig: Rig) -> list[int]:
     return [peer.runner.totals.first_round for peer in rig.peers]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "more"),
     [
@@ -115,6 +116,7 @@ def test_a_cluster_without_common_rounds_continues_with_its_newest_model(algorit
     assert first.peers[1].resumed == ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", WITHOUT_ROUNDS)
 def test_the_limit_of_rounds_counts_the_whole_run(algorithm: str, tmp_path: Path) -> None:
     values = settings(tmp_path, algorithm=algorithm, lr=0.01)

@@ -168,6 +168,7 @@ LOCAL = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("algorithm", "variant"), list(zip(LOCAL, itertools.cycle(VARIANTS), strict=False)))
 async def test_the_simulator_ends_with_the_same_bits(algorithm: str, variant: str) -> None:
     """Here, each peer makes three steps in each round. tests/sim/test_agreement.py tests every algorithm with every variant and one
@@ -208,6 +209,7 @@ def test_an_outer_step_with_learning_rate_one_and_no_momentum_is_local_sgd(algor
         torch.testing.assert_close(outer.models(), plain.models(), rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "policy"),
     list(zip(LOCAL, itertools.cycle([("first", "carry"), ("quorum", "redo"), ("deadline", "drain")]), strict=False)),

@@ -53,6 +53,7 @@ def test_no_name_is_declared_twice() -> None:
     assert len({metric.name for metric in METRICS}) == len(METRICS)
 
 
+@pytest.mark.slow
 def test_the_generated_pages_are_current() -> None:
     script = [sys.executable, "bench/metrics_page.py", "--check"]
     done = subprocess.run(script, cwd=ROOT, capture_output=True, text=True, timeout=30, check=False)

@@ -133,6 +133,7 @@ async def test_every_worker_of_async_sgd_reports_a_dead_parameter_server() -> No
         assert "async-sgd needs its parameter server" in fatal.sentence
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_ad_psgd_keeps_the_mean_and_does_not_wait_for_a_slow_peer() -> None:
     """The models differ at the start, and the learning rate is almost 0. So the peers only average their models, and the mean must not

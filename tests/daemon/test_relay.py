@@ -61,6 +61,7 @@ def test_slow_peer_does_not_delay_the_others() -> None:
     assert 8 <= slow.rounds <= 10
 
 
+@pytest.mark.slow
 def test_the_model_of_a_slow_peer_is_as_good_as_the_others() -> None:
     """Peer 0 is four times slower. During the training, its model must not differ more from the mean than the models of the others."""
 
@@ -80,6 +81,7 @@ def test_the_model_of_a_slow_peer_is_as_good_as_the_others() -> None:
     assert 0 < slow < 2 * max(others)
 
 
+@pytest.mark.slow
 def test_a_peer_that_sends_invalid_messages_loses_its_links_and_the_others_continue(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -97,6 +99,7 @@ def test_a_peer_that_sends_invalid_messages_loses_its_links_and_the_others_conti
         assert lost.count(f"peer 1 lost its link to peer 0: {reason}") == 1
 
 
+@pytest.mark.slow
 def test_a_peer_without_a_reachable_neighbor_logs_it_and_trains_alone(caplog: pytest.LogCaptureFixture) -> None:
     async def train(loop: VirtualLoop) -> None:
         rig = Rig(config(algorithm="relay", max_seconds=4.0, max_rounds=None, chunks=1, chunk_seconds=0.02)).build()
@@ -129,6 +132,7 @@ def test_peers_with_different_learning_rates_or_optimizers_are_rejected(
     )
 
 
+@pytest.mark.slow
 def test_the_survivors_of_a_divided_ring_connect_again() -> None:
     """Peers 0 and 3 of a ring of six stop. The others then form two parts without a connection, and must create a new one."""
 
@@ -168,6 +172,7 @@ def test_a_machine_that_accepts_no_connections_takes_part() -> None:
     run_in_virtual_time(scene())
 
 
+@pytest.mark.slow
 def test_memory_for_messages_is_bounded_during_a_long_batch() -> None:
     """Peer 0 makes a pause of ten seconds during a batch, while the others send 600 messages. It must not store them all separately. At the
     end, it must have applied all of them."""

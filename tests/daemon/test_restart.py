@@ -59,6 +59,7 @@ class Restarts:
         await asyncio.gather(self.running, *others)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "closing", "killed"),
     [

@@ -58,6 +58,7 @@ def train_alone(settings: Config, num_steps: int) -> Tensor:
     return model.vector
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("optimizer", ["sgd", "momentum", "adamw"])
 @pytest.mark.parametrize("num_peers", [2, 4, 8])
 def test_peers_reach_the_model_of_one_machine_in_a_fraction_of_the_time(num_peers: int, optimizer: str) -> None:

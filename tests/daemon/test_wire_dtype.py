@@ -73,6 +73,7 @@ def test_an_explicit_default_is_equal_to_an_option_that_is_left_out(
         assert refusal.sentence == f"peer 1 has {option} {OTHER[name]}, but this peer has {option} {value}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "wire", "ratio"),
     [

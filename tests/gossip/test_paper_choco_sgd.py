@@ -62,6 +62,7 @@ def stall(algorithm: type[Algorithm], wire: str, lr: float) -> float:
     return float((host.params - torch.tensor(OPTIMUM).float()).square().sum(1).mean().sqrt())
 
 
+@pytest.mark.slow
 def test_with_error_feedback_the_error_decreases_with_the_learning_rate() -> None:
     """With a smaller learning rate, the peers come nearer to the optimum. This must also be so with compression (theorem 4 of the
     paper)."""

@@ -55,6 +55,7 @@ def test_the_update_equals_that_of_the_paper() -> None:
         np.testing.assert_allclose(host.params.numpy(), x, rtol=1e-3, atol=1e-4)
 
 
+@pytest.mark.slow
 def test_with_a_constant_learning_rate_it_reaches_the_optimum_and_dpsgd_does_not() -> None:
     lr, rounds = 0.02, 200
     tracking, dpsgd = distances(GradientTracking, lr, rounds), distances(DPSGD, lr, rounds)
@@ -86,6 +87,7 @@ def test_an_exchange_that_counted_on_one_end_only_is_corrected_in_the_next_round
     assert not any(lost[7:])
 
 
+@pytest.mark.slow
 def test_after_a_death_the_other_peers_reach_their_own_optimum() -> None:
     alive = [i for i in range(N) if i != 3]
     host = make_host(lr=0.02, lost=lambda k, i, j: k >= 15 and 3 in (i, j))

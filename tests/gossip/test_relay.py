@@ -84,6 +84,7 @@ def test_a_single_process_trains_as_without_relay() -> None:
     assert torch.equal(cluster.models[0], 5 * ONES)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("speeds", "total"), [([1.0] * 2, 2.0), ([1.0] * 8, 8.0), ([2.0, 1.0, 1.0], 2.0), ([1.0, 0.1], 1.1)]
 )
@@ -108,6 +109,7 @@ def test_a_distant_process_does_not_reduce_the_steps_of_the_others() -> None:
     assert cluster.relays[0].weight == pytest.approx(1 / (1 + OVERLAP * 4), rel=0.02)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay", [0.0, 4.0])
 def test_late_changes_do_not_make_the_model_oscillate(delay: float) -> None:
     """Four processes minimise x^2 / 2 with a step size that is right for a single process."""
@@ -134,6 +136,7 @@ def test_processes_with_different_data_have_equal_influence() -> None:
     assert progress / progress.sum() == pytest.approx([1 / 4] * 4, rel=0.1)
 
 
+@pytest.mark.slow
 def test_the_change_of_a_very_slow_process_is_limited() -> None:
     cluster = Cluster([1.0] * 7 + [0.01], different_data=True)
     cluster.run(300)

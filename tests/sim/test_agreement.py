@@ -50,6 +50,7 @@ async def test_every_algorithm_ends_with_the_same_bits_as_the_daemon(algorithm: 
     await run_both(config(algorithm=algorithm, closing="barrier", **optimizer, **data, **slow, **small))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [
@@ -67,6 +68,7 @@ async def test_buffers_and_every_format_end_with_the_same_bits_as_the_daemon(opt
     assert all(not summary.edges_lost for summary in real)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [

@@ -219,6 +219,7 @@ def delayed(settings: dict[str, object], updates: int, delay: int, divisor: int 
     return x
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "extra",
     [{}, {"simulate_staleness": 3}, {"simulate_staleness": 3, "staleness_aware_lr": True, "optimizer": "momentum"}],

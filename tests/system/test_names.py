@@ -96,6 +96,7 @@ assert grapevine.exit_codes.__spec__.name == "grapevine.system.exit_codes" and b
         assert python(folder, "-m", "peer", "--version").startswith("grapevine ")
 
 
+@pytest.mark.slow
 def test_each_former_path_leads_to_the_present_module(tmp_path: Path) -> None:
     """This runs in another process, because the import of a former name changes `sys.meta_path` and adds attributes to packages."""
     program = """

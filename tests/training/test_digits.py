@@ -29,6 +29,7 @@ def test_the_data_set_has_1797_digits() -> None:
     assert 0 <= inputs.min() < inputs.max() <= 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["digits", "digits-cnn"])
 def test_plain_sgd_reaches_a_low_loss(name: str) -> None:
     task = load_task(name)

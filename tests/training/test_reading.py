@@ -210,6 +210,7 @@ def test_dataloader_workers_read_the_samples_of_the_peer() -> None:
             order.push_back(indices)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["Dicts", "Triples", "Streamed"])
 def test_a_cluster_trains_on_every_kind_of_sample(name: str) -> None:
     report = simulate(validated({"task": f"{__name__}:{name}", "peers": 3, "lr": 0.05, "max_samples": 3000}))

@@ -71,6 +71,7 @@ def test_another_protocol_version_is_refused() -> None:
 TEXT = st.text(max_size=100)
 
 
+@pytest.mark.slow
 @given(st.builds(Identity, TEXT, st.integers(0, 2**32 - 1), st.integers(0, 9), TEXT, st.dictionaries(TEXT, TEXT)))
 def test_the_error_for_any_hello_is_short_and_printable(remote: Identity) -> None:
     refusal = check_hello(LOCAL, remote)

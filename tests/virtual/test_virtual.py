@@ -11,6 +11,7 @@ from tests.virtual.schedule import draw
 SEEDS = (1, 5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_peers_recover_from_faults(seed: int) -> None:
     simulate(draw(seed))

@@ -351,6 +351,7 @@ def waiting_bytes(server: RunningServer) -> int:
     return sum(transport.get_write_buffer_size() for transport in transports if transport is not None)
 
 
+@pytest.mark.slow
 async def test_a_browser_that_reads_nothing_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
     """One browser opens the page, but then reads no data, for instance because its computer sleeps. The server must not collect more and
     more data for it, and must disconnect it after a while. Other browsers must receive all updates meanwhile. The state of 200 peers has
