@@ -83,6 +83,18 @@ def test_each_make_target_in_the_documentation_exists() -> None:
     assert named <= targets
 
 
+def has_fast_test(path: Path) -> bool:
+    """Return whether `make test-fast` runs a test of this file."""
+    omitted, body = re.compile(r"mark\.(slow|scripts)"), ast.parse(path.read_text()).body
+    if any(omitted.search(ast.unparse(node)) for node in body if isinstance(node, ast.Assign)):  # pytestmark
+        return False
+    functions = [node for node in body if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
+    return any(
+        node.name.startswith("test_") and not any(omitted.search(ast.unparse(mark)) for mark in node.decorator_list)
+        for node in functions
+    )
+
+
 def test_make_test_fast_omits_only_slow_tests_and_covers_every_folder() -> None:
     """`make test-fast` must run the same linters as `make test`, and all tests except slow ones. `make -n` prints the commands of a target
     without executing them."""
@@ -95,4 +107,4 @@ def test_make_test_fast_omits_only_slow_tests_and_covers_every_folder() -> None:
     assert lines["test"][:-1] == lines["test-fast"][:-1], "lint, types and contracts"
     assert lines["test-fast"][-1] == lines["test"][-1] + ' -m "not slow and not scripts"'
     for folder in {path.parent for path in (ROOT / "tests").rglob("test_*.py")}:
-        assert any("mark.slow" not in path.read_text() for path in folder.glob("test_*.py")), folder
+        assert any(map(has_fast_test, folder.glob("test_*.py"))), folder

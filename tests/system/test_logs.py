@@ -148,7 +148,9 @@ def test_an_uncaught_exception_in_a_thread_is_logged(
 def named_events(path: Path) -> Iterator[str]:
     """Yield the names of all log events in the source file at this path. They are arguments of `event(...)`, or of the methods with which a
     `Reporter` logs events."""
-    if not re.search(r"grapevine\.(logs|cluster\.console) import|^def event\(", path.read_text(), re.MULTILINE):
+    if not re.search(
+        r"grapevine\.(system\.logs|terminal\.console) import|^def event\(", path.read_text(), re.MULTILINE
+    ):
         return
     for node in ast.walk(ast.parse(path.read_text())):
         if isinstance(node, ast.Call):
