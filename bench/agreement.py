@@ -1,11 +1,11 @@
-"""Compare the simulator with real processes, for eight combinations of algorithm, closing policy and stragglers.
+"""Compare the simulator with real processes, for several combinations of algorithm, closing policy and stragglers.
 
-    python bench/agreement.py [--chunk-seconds 0.03] [--lr 0.3]
+    python bench/agreement.py [--chunk-seconds 0.03] [--lr 0.3] [--algorithm NAME]
 
 The table shows the seconds until training loss 0.1. `grapevine up` measures them on this machine, and `grapevine simulate` predicts them
 with the same options and seed.
 
-The simulator needs the latency of a message on this machine. It is calculated from a ninth configuration: ring all-reduce with a barrier
+The simulator needs the latency of a message on this machine. It is calculated from one more configuration: ring all-reduce with a barrier
 and without stragglers. There, a round consists of the computation and of messages that are sent one after the other: n / 2 control messages
 and 2 (n - 1) data messages. So the rest of the time, divided by the number of messages, is the latency.
 
@@ -25,6 +25,9 @@ from grapevine.options.config import validated
 from grapevine.sim.simulate import simulate
 
 CONFIGURATIONS: tuple[tuple[str, str, str], ...] = (
+    ("shared-batch", "none", "none"),
+    ("shared-batch", "none", "0=4x"),
+    ("shared-batch", "none", "0=10x"),
     ("dpsgd", "first", "0=4x"),
     ("dpsgd", "first", "0=10x"),
     ("dpsgd", "first", "all=exp:1.0"),
@@ -59,6 +62,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--chunk-seconds", type=float, default=0.03)
     parser.add_argument("--lr", type=float, default=0.3)
+    parser.add_argument("--algorithm", choices=sorted({name for name, *_ in CONFIGURATIONS}), help="only this one")
     a = parser.parse_args()
     common: dict[str, Any] = {"peers": 8, "chunk_seconds": a.chunk_seconds, "lr": a.lr, "target_loss": 0.1}
 
@@ -72,7 +76,7 @@ def main() -> None:
     with tempfile.NamedTemporaryFile("w", suffix=".toml") as scenario:
         scenario.write(f"straggler = ['all=jitter:0.01']\n[network]\nlatency = {latency}\n")
         scenario.flush()
-        for configuration in CONFIGURATIONS:
+        for configuration in (each for each in CONFIGURATIONS if a.algorithm in (None, each[0])):
             real = measured(*configuration)["seconds_to_target"]
             options = {**options_of(common, *configuration), "scenario": scenario.name}
             virtual = simulate(validated(options))["seconds_to_target"]

@@ -1,6 +1,6 @@
 """Measure the first example of the README: `grapevine run --local 2` against plain `python` with one and with two threads.
 
-    python bench/first_example.py [--repeats 3]
+    python bench/first_example.py [--repeats 3] [--insert]
 
 Nothing is emulated. A time is that of the whole command, with the start of Python, torch and the daemon.
 The machine should do nothing else.
@@ -15,6 +15,8 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+
+from results_page import insert
 
 SCRIPT = str(Path(__file__).parents[1] / "examples" / "forecast.py")
 #: For each row of the table: the threads of a process, and the arguments of Python.
@@ -36,12 +38,18 @@ def measure(threads: int, arguments: list[str]) -> tuple[float, float]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--repeats", type=int, default=3)
-    repeats = [{name: measure(*way) for name, way in WAYS.items()} for _ in range(parser.parse_args().repeats)]
-    print("| examples/forecast.py | whole command | from, to | validation loss |\n|---|--:|--:|--:|")
+    parser.add_argument("--insert", action="store_true", help="also write the table into the docs")
+    given = parser.parse_args()
+    repeats = [{name: measure(*way) for name, way in WAYS.items()} for _ in range(given.repeats)]
+    title = f"medians of {given.repeats} runs, {time.strftime('%Y-%m-%d')}"
+    lines = [f"| {title} | whole command | from, to | validation loss |", "|---|--:|--:|--:|"]
     for name in WAYS:
         seconds, losses = zip(*(repeat[name] for repeat in repeats), strict=True)
         spread = f"{min(seconds):.0f}, {max(seconds):.0f}"
-        print(f"| {name} | {statistics.median(seconds):.0f} s | {spread} | {statistics.median(losses):.4f} |")
+        lines.append(f"| {name} | {statistics.median(seconds):.0f} s | {spread} | {statistics.median(losses):.4f} |")
+    print(table := "\n".join(lines))
+    if given.insert:
+        insert("first example", table)
 
 
 if __name__ == "__main__":
