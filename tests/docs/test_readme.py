@@ -16,9 +16,11 @@ from tests.ports import free_address
 
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text()
+TASK_GUIDE = (ROOT / "docs/guides/own-task.md").read_text()
+MACHINES_GUIDE = (ROOT / "docs/guides/several-machines.md").read_text()
 COMMANDS = [
     line.split("#")[0].split()
-    for page in ("getting-started.md", "guides/comparing.md")
+    for page in ("../README.md", "getting-started.md", "guides/comparing.md")
     for line in re.findall(r"^grapevine (.+)$", (ROOT / "docs" / page).read_text(), re.MULTILINE)
 ]
 #: All options on these pages must be options of `grapevine` or of a benchmark. Other pages also mention options of other programs.
@@ -31,18 +33,19 @@ MOST_WORDS = 900
 MAX_SECONDS = 150.0
 
 
-def block(language: str, containing: str) -> str:
-    """Return the code block of the README that is in this language and contains this text. There must be exactly one."""
-    blocks: list[str] = re.findall(rf"```{language}\n(.+?)```", README, re.DOTALL)
+def block(page: str, language: str, containing: str) -> str:
+    """Return the code block of a page that is in this language and contains this text. There must be exactly one."""
+    blocks: list[str] = re.findall(rf"```{language}\n(.+?)```", page, re.DOTALL)
     (found,) = [text for text in blocks if containing in text]
     return found
 
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    """Return a folder in which the commands of the README work. It contains the file circle.py of the README, and a virtual environment as
+    """Return a folder in which the commands of the pages work. It contains the files circle.py and examples/, and a virtual environment as
     `make` creates it."""
-    (tmp_path / "circle.py").write_text(block("python", "class Circle"))
+    (tmp_path / "circle.py").write_text(block(TASK_GUIDE, "python", "class Circle"))
+    (tmp_path / "examples").symlink_to(ROOT / "examples")
     (tmp_path / ".venv").symlink_to(sys.prefix)
     return tmp_path
 
@@ -67,25 +70,25 @@ def test_the_page_of_the_package_needs_no_other_file() -> None:
 
 
 def test_the_example_of_an_own_model_has_at_most_15_lines() -> None:
-    assert len([line for line in block("python", "class Circle").splitlines() if line]) <= 15
+    assert len([line for line in block(TASK_GUIDE, "python", "class Circle").splitlines() if line]) <= 15
 
 
 @pytest.mark.processes
 def test_the_example_of_an_own_model_trains(folder: Path) -> None:
-    done = start(block("sh", "--task circle:Circle"), folder)
+    done = start(block(TASK_GUIDE, "sh", "--task circle:Circle"), folder)
     output, _ = done.communicate(timeout=MAX_SECONDS)
     assert done.returncode == 0, output
     assert "target loss 0.1 reached" in output
 
 
 @pytest.mark.processes
-def test_the_two_machines_of_the_readme_train_together(folder: Path) -> None:
-    """Both peers run on this machine. The commands and the config file are those of the README, except for the addresses."""
-    config = block("toml", "addresses")
+def test_the_two_machines_of_the_guide_train_together(folder: Path) -> None:
+    """Both peers run on this machine. The commands and the config file are those of the guide, except for addresses and duration."""
+    config = block(MACHINES_GUIDE, "toml", "addresses").replace("max_seconds = 60", "max_seconds = 2")
     for old, new in zip(re.findall(r"10\.0\.0\.\d:\d+", config), (free_address(), free_address()), strict=True):
         config = config.replace(old, new)
     (folder / "cluster.toml").write_text(config)
-    create, *commands = [line for line in block("sh", "grapevine peer").splitlines() if line]
+    create, *commands = [line for line in block(MACHINES_GUIDE, "sh", "grapevine peer").splitlines() if line]
     assert len(commands) == 2
     start(f". .venv/bin/activate\n{create}", folder).communicate(timeout=MAX_SECONDS)
     peers = [start(f". .venv/bin/activate\n{command}", folder) for command in commands]
@@ -93,6 +96,18 @@ def test_the_two_machines_of_the_readme_train_together(folder: Path) -> None:
         output, _ = peer.communicate(timeout=MAX_SECONDS)
         assert peer.returncode == 0, output
         assert "all 2 peers are ready" in output
+
+
+@pytest.mark.processes
+def test_the_standalone_peers_of_the_readme_train_together(folder: Path) -> None:
+    """The commands are those of the README, except for ports and duration."""
+    script = block(README, "sh", "grapevine peer").replace("--max-seconds 20", "--max-seconds 2")
+    addresses = {old: free_address() for old in ("127.0.0.1:7000", "127.0.0.1:7001")}
+    script = re.sub("|".join(addresses), lambda old: addresses[old[0]], script)
+    done = start(f". .venv/bin/activate\n{script}wait $!", folder)
+    output, _ = done.communicate(timeout=MAX_SECONDS)
+    assert done.returncode == 0, output
+    assert output.count("all 2 peers are ready") == 2
 
 
 def test_every_option_in_the_documentation_exists() -> None:

@@ -72,6 +72,17 @@ def test_fashion_has_the_same_loss_in_a_cluster() -> None:
     assert [loss(running) for running in both] == pytest.approx([alone, alone], rel=0.12)
 
 
+@pytest.mark.slow
+@pytest.mark.processes
+def test_the_first_example_of_the_readme_learns_in_a_cluster() -> None:
+    """On a busy computer, a late shard is left out of its step. So the losses can differ a little. Before the training, the loss is 1.5."""
+    words = ["examples/forecast.py", "--epochs", "1"]
+    alone = loss(start(*words))
+    assert alone < 1.0
+    together = loss(start("-m", "grapevine", "run", "--local", "2", "--metrics-port", "-1", *words))
+    assert together == pytest.approx(alone, rel=0.02)
+
+
 def test_the_two_fashion_scripts_differ_only_in_the_lines_for_grapevine() -> None:
     """The documentation says that a training loop needs only two changed lines: `with grapevine.join(...)` and `cluster.step(...)`. The
     other two lines are the import and an option."""
