@@ -105,6 +105,7 @@ def test_a_resumed_run_with_smaller_batches_continues_from_its_own_last_round(tm
     assert first_rounds(third) == [ROUNDS + 4] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["ad-psgd", "async-sgd"])
 def test_a_cluster_without_common_rounds_continues_with_its_newest_model(algorithm: str, tmp_path: Path) -> None:
     values = settings(tmp_path, algorithm=algorithm, optimizer="momentum", lr=0.01)

@@ -79,6 +79,7 @@ async def test_the_page_of_every_peer_of_a_ring_shows_all_peers_and_the_straggle
         assert scrape(rig.peers[0].metrics)["grapevine_dropped_messages_total"]["member",] == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "waits"),
     [

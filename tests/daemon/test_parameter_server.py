@@ -165,6 +165,7 @@ async def test_ad_psgd_keeps_the_mean_and_does_not_wait_for_a_slow_peer() -> Non
         assert s.samples_started == s.samples + s.samples_abandoned
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_ad_psgd_continues_without_a_dead_peer() -> None:
     rig = Rig(

@@ -53,6 +53,7 @@ def test_all_peers_train_the_same_model() -> None:
     run_peers(train)
 
 
+@pytest.mark.slow
 def test_slow_peer_does_not_delay_the_others() -> None:
     """Peer 0 is ten times slower. The other peers must make as many steps as without it."""
     settings = config(algorithm="relay", max_seconds=2.0, max_rounds=None, chunk_seconds=0.005, straggler=["0=10x"])

@@ -98,6 +98,7 @@ async def test_ring_all_reduce_under_a_barrier_equals_sgd_with_a_large_batch(pee
     assert all(torch.equal(peer.runner.master.params, first) for peer in rig.peers), "bit-equal on all peers"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["ring-all-reduce", "dpsgd", "matcha", "noloco"])
 async def test_a_run_under_a_barrier_gives_the_same_model_over_memory_and_grpc(algorithm: str) -> None:
     models = []
@@ -126,6 +127,7 @@ RUNS: list[tuple[str, str, str, dict[str, object], set[str]]] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("algorithm", "closing", "in_flight", "more", "reasons"), RUNS)
 async def test_every_sample_is_accounted_for_under_stragglers(
     algorithm: str, closing: str, in_flight: str, more: dict[str, object], reasons: set[str]

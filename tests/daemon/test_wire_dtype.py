@@ -167,6 +167,7 @@ async def test_no_edge_is_lost_if_rounds_are_cut_short_and_vectors_compressed(al
         assert len(peer.runner.carrier.inboxes) <= 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("algorithm", "wire"), [("dpsgd", "fp16"), ("ring-all-reduce", "bf16")])
 async def test_a_large_encoded_vector_gives_the_same_bits_as_in_the_simulator(algorithm: str, wire: str) -> None:
     options = {"chunks": 1, "closing": "barrier", "peers": 2, "max_rounds": 2}

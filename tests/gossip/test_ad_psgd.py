@@ -181,6 +181,7 @@ def explore(partners: Partners, rounds: int, losses: int = 0) -> tuple[int, list
     return len(seen), stuck
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("partners", "rounds"),
     [

@@ -415,6 +415,7 @@ def test_a_broken_link_and_a_leaving_peer_divide_a_ring() -> None:
     assert cluster.closes_a_barrier(rest)
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=25)
 @given(st.integers(0, 10**6), st.sampled_from([(8, 2), (10, 3)]), st.integers(5, 1000))
 def test_a_barrier_never_stalls_while_the_graph_changes_and_a_peer_dies(

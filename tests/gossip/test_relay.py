@@ -126,6 +126,7 @@ def test_late_changes_do_not_make_the_model_oscillate(delay: float) -> None:
     assert np.mean(sizes[100:]) < 1.0
 
 
+@pytest.mark.slow
 def test_processes_with_different_data_have_equal_influence() -> None:
     """The fourth process is ten times slower."""
     cluster = Cluster([1.0, 1.0, 1.0, 0.1], different_data=True)

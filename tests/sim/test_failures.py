@@ -118,6 +118,7 @@ def ring_with_model(tmp_path: Path, scenario: str, **options: object) -> Simulat
     return run
 
 
+@pytest.mark.slow
 def test_the_remaining_peers_of_a_ring_use_each_gradient_once_whenever_a_peer_crashes(tmp_path: Path) -> None:
     """If no peer has finished the interrupted sum, all repeat it. Otherwise the others copy the state of a peer that has the result."""
     crashed_samples_in_last_sum = set()

@@ -56,6 +56,7 @@ class RecordingSimulation(Simulation):
         return super().round_ended(peer, report)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "local_steps"),
     [

@@ -17,6 +17,7 @@ from grapevine.training.task import build_model, load_task
 ROOT = Path(__file__).parents[2]
 
 
+@pytest.mark.slow
 def test_spirals_train(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(ROOT)
     task = load_task("examples.my_task:Spirals")

@@ -61,6 +61,7 @@ async def begin(config: Config, delays: list[float], rounds: int = 4) -> list[Pe
     return peers
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_all_members_begin_with_the_same_state(seed: int, checkpoints: Path, tmp_path: Path) -> None:
     rng = random.Random(seed)

@@ -17,6 +17,7 @@ def test_peers_recover_from_faults(seed: int) -> None:
     simulate(draw(seed))
 
 
+@pytest.mark.slow
 def test_a_seed_gives_the_same_run_twice() -> None:
     assert simulate(draw(2)) == simulate(draw(2))
 
