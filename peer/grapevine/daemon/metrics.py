@@ -441,7 +441,7 @@ SECTIONS["Neighbours and membership"] = [
     Metric(
         "grapevine_dropped_messages_total",
         "Dropped messages and refused clients, by reason",
-        {"reason": f"{', '.join(DROPS)}. The file grapevine/transport/README.md explains them"},
+        {"reason": f"{', '.join(DROPS)}. The file peer/grapevine/transport/README.md explains them"},
         first=DROPS,
     ),
     Metric(
