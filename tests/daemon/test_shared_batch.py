@@ -40,6 +40,7 @@ def models(rig: Rig) -> list[Tensor]:
     return [peer.final_model()[0] for peer in rig.peers]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("optimizer", ["sgd", "momentum", "adamw"])
 @pytest.mark.parametrize("num_peers", [2, 4, 8])
 def test_peers_reach_the_model_of_one_machine_in_a_fraction_of_the_time(num_peers: int, optimizer: str) -> None:
@@ -68,6 +69,7 @@ def test_a_slow_peer_computes_a_smaller_part() -> None:
     assert torch.equal(*models(rig)[:2])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_large", [False, True])
 @pytest.mark.parametrize("straggler", ["0=pause:5s@1s", "2=pause:5s@1s", "all=chunk-exp:1"])
 def test_the_other_peers_compute_the_rows_of_a_straggler(
