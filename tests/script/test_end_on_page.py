@@ -12,14 +12,15 @@ from urllib.request import urlopen
 import pytest
 
 from tests.ports import free_address
+from tests.script.split.commands import JOIN, RUN
 
 #: A loop that makes some steps, and then runs the statement in its standard input. With arguments, it joins the cluster itself.
 SCRIPT = """
-import contextlib, sys, torch, grapevine
+import contextlib, sys, torch
 
 model = torch.nn.Linear(2, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-joined = grapevine.join(model, optimizer, sys.argv[1], metrics_port=int(sys.argv[2])) if sys.argv[1:] else None
+joined = join(model, optimizer, sys.argv[1], metrics_port=int(sys.argv[2])) if sys.argv[1:] else None
 with joined or contextlib.nullcontext():
     for step in range(5):
         optimizer.zero_grad()
@@ -43,11 +44,11 @@ with joined or contextlib.nullcontext():
     ],
 )
 def test_the_page_says_how_a_script_has_ended(way: str, end: str | signal.Signals, how: str, tmp_path: Path) -> None:
-    (tmp_path / "train.py").write_text(SCRIPT)
+    (tmp_path / "train.py").write_text(JOIN + SCRIPT)
     page = free_address()
     port = page.rpartition(":")[2]
     words = {
-        "run": ["-m", "grapevine", "run", "--metrics-port", port, "train.py"],
+        "run": ["-m", "grapevine", *RUN, "--metrics-port", port, "train.py"],
         "join": ["train.py", free_address(), port],
     }
     with subprocess.Popen(

@@ -26,6 +26,7 @@ def test_a_ring_recovers_from_faults() -> None:
     simulate(draw(1000, "ring-all-reduce"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [2001, 2002])
 def test_peers_that_all_reduce_large_gradients_keep_the_model_of_one_machine(
     seed: int, monkeypatch: pytest.MonkeyPatch

@@ -42,7 +42,7 @@ class MakeSteps:
 @dataclass(frozen=True, slots=True)
 class ComputePart:
     """Effect: compute the gradient of this peer's part of a batch that all peers share. The host chooses the parts according to the speeds
-    of the peers (grapevine/sharing). The part is empty if this peer is late.
+    of the peers (grapevine/sharing). The part is empty if this peer is late. After `MoreRows`, it has rows of a straggler.
 
     position: how many samples of the run come before this batch. num_samples: the size of the whole batch."""
 

@@ -106,7 +106,7 @@ def test_a_machine_that_starts_late_reaches_its_last_line(start: Start) -> None:
     wait_for(first, "^epoch 1 ")
     late = start("--join", address)
     best, _ = end(first)
-    assert float(end(late)[0]) >= float(best)
+    assert float(end(late)[0]) == pytest.approx(float(best), abs=0.02)  # its epochs end at other steps
     assert first.returncode == late.returncode == 0
 
 
