@@ -1,0 +1,96 @@
+"""When a machine that has fast-forwarded fetches the state of the training, and from whom."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Final
+
+from grapevine.calls.messages import Offer, Position, Status
+
+#: The pause before another copy doubles from the first time to the second one. It is at least so many times as long as the last copy.
+MIN_PAUSE_SECONDS, MAX_PAUSE_SECONDS = 0.5, 300.0
+COPY_COST: Final = 10.0
+#: The others wait for a machine that copies a state of this size, because it could not keep their sums meanwhile.
+HOLD_BYTES: Final = 1 << 26
+#: After the copy, they wait so many seconds more.
+HOLD_SECONDS: Final = 10.0
+
+
+class Copying:
+    """donor: the machine whose state is on its way. offer: its answer. file: the state that has arrived, until the script has its name.
+    has_state: whether the script has a state that it has not loaded yet. state_at: its position.
+    holds_until: how long the others must wait for this machine."""
+
+    def __init__(self) -> None:
+        self.donor: int | None = None
+        self.offer: Offer | None = None
+        self.file = ""
+        self.has_state = False
+        self.state_at: Position = ()
+        self.holds_until = -math.inf
+        self._began_at = self._next_at = -math.inf
+        self._pause = 0.0
+        self._was_in_vain = False  # the script has computed no shard since the last copy
+        self._refusing: set[int] = set()
+
+    def donors(self, others: Mapping[int, Status]) -> dict[int, Status]:
+        """Return the machines that can send a state."""
+        return {slot: status for slot, status in others.items() if status.is_exact and slot not in self._refusing}
+
+    def begin(self, others: Mapping[int, Status], is_at_head: bool, now: float) -> int | None:
+        """Return the machine to ask for its state now, if any. Machines that have ended are asked at once, because they wait for that."""
+        donors = self.donors(others)
+        running = {slot: status for slot, status in donors.items() if not status.has_ended}
+        if (
+            self.donor is not None
+            or self.has_state
+            or not donors
+            or (running and not (is_at_head and now >= self._next_at))
+        ):
+            return None
+        donors = running or donors
+        self.donor = max(donors, key=lambda slot: (donors[slot].stepped, donors[slot].is_copy, -slot))
+        self._began_at = now
+        return self.donor
+
+    def accept(self, machine: int, offer: Offer, now: float) -> bool:
+        """Handle an offer. Return whether the state must be fetched."""
+        if machine != self.donor or self.offer is not None:
+            return False
+        if not offer.num_bytes:
+            self._refusing.add(machine)
+            self.donor = None
+            return False
+        self.offer, self.state_at = offer, offer.position
+        if offer.num_bytes > HOLD_BYTES or self._was_in_vain:
+            self.holds_until = math.inf
+        return True
+
+    def end(self, file: str, now: float) -> None:
+        """Handle the end of a copy. file: the state; empty if it has not arrived."""
+        self.file, self.has_state, self._was_in_vain = file, bool(file), bool(file)
+        if self.donor is not None and self.offer is not None and self.offer.is_final:
+            self._refusing.add(self.donor)  # it has no other state
+        if not file:
+            self.offer = None
+        self.donor, self.holds_until = None, min(self.holds_until, now + HOLD_SECONDS if file else now)
+        self._pause = min(max(2 * self._pause, MIN_PAUSE_SECONDS), MAX_PAUSE_SECONDS)
+        self._next_at = now + max(self._pause, COPY_COST * (now - self._began_at) if file else 0.0)
+
+    def forget(self, machine: int, now: float) -> None:
+        """Handle that a machine is silent or lost. A transfer that has begun ends by itself."""
+        self._refusing.discard(machine)
+        if machine == self.donor and self.offer is None:
+            self.donor = None
+
+    def take(self) -> tuple[Offer | None, str]:
+        """Return the state for the script, once."""
+        if not self.file:
+            return None, ""
+        taken, self.offer, self.file = (self.offer, self.file), None, ""
+        return taken
+
+    def take_part(self) -> None:
+        """Handle that the script computes shards again."""
+        self.holds_until, self._was_in_vain, self._pause = -math.inf, False, 0.0

@@ -1,0 +1,251 @@
+"""The leader: the live machine with the lowest number. It decides the entries of shared calls, and publishes the plan.
+
+It needs nothing from the leader before it: machines send their open shards again, and their statuses contain all measurements."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Mapping
+from typing import Final, NamedTuple
+
+from grapevine.calls.exchange import Exchange
+from grapevine.calls.messages import (
+    SMALL_BYTES,
+    START,
+    Entry,
+    Measure,
+    Message,
+    Notice,
+    Plan,
+    Position,
+    Probe,
+    Result,
+    Shards,
+    Status,
+    encode,
+)
+from grapevine.calls.planning import Network, make_plan
+from grapevine.sharing.messages import Close
+from grapevine.sharing.planning import MIN_PROBED, MIN_ROUNDED, Links
+
+#: How long the first training call waits until enough machines have reached it.
+START_SECONDS: Final = 120.0
+#: How long the shards of a new kind of call may take. A machine that joins a team may need so many seconds more than it is behind.
+FIRST_SECONDS: Final = 10.0
+JOIN_SECONDS: Final = 2.0
+#: A machine that was late gets no rows for the first time. The pause doubles up to the limit, unless it is then on time for as long.
+MIN_PAUSE_SECONDS, MAX_PAUSE_SECONDS = 0.25, 30.0
+#: Bytes per second of an all-gather or all-reduce, unless a link is known to be slow.
+FAST_RATE: Final = 300e6
+#: Gradients travel with 8 bits on a slow link if they would otherwise take this fraction of the time of their computation.
+SENDING: Final = 0.1
+ROUNDED: Final = "a link is slow, so gradients travel with 8 bits for each value; --full-precision forbids this"
+#: At most so many entries are open at a time.
+MAX_OPEN: Final = 64
+
+
+class Options(NamedTuple):
+    """min_machines: how many must have reached the first training call. may_round: whether gradients may travel with 8 bits."""
+
+    min_machines: int = 1
+    may_round: bool = True
+
+
+class _Standing:
+    """How punctual a machine is. paused_until: it gets no rows before. on_time: the last entry for which it came in time."""
+
+    def __init__(self) -> None:
+        self.paused_until = -math.inf
+        self.pause = 0.0
+        self.on_time: Position = ()
+
+    def miss(self, now: float) -> None:
+        is_repeated = now < self.paused_until + MAX_PAUSE_SECONDS
+        self.pause = min(2 * self.pause, MAX_PAUSE_SECONDS) if is_repeated else MIN_PAUSE_SECONDS
+        self.paused_until, self.on_time = now + self.pause, ()
+
+
+class Leader:
+    """send: sends a message to a machine, which can be this one. All methods get the statuses of the live machines, this one included."""
+
+    def __init__(self, options: Options, send: Callable[[int, Message], object]) -> None:
+        self.options = options
+        self.plan = Plan()
+        self._send = send
+        self._open: dict[Position, Exchange] = {}
+        self._decided: deque[tuple[Position, float]] = deque(maxlen=MAX_OPEN)
+        self._standings: dict[int, _Standing] = {}
+        self._usual: dict[tuple[int, bool], float] = {}  # as in `Exchange`, by the kind and by whether it is a sum
+        self._links = Links()
+        self._probed: dict[int, bool] = {}  # whether the measurement of a link is complete
+        self._serial = 0
+        self._announced: set[str] = set()
+
+    def add(self, machine: int, shards: Shards, now: float) -> None:
+        """Handle the shards of a machine. Call `proceed` afterwards."""
+        self._serial = max(self._serial, shards.serial)
+        if any(shards.position == position for position, _ in self._decided):
+            return
+        if shards.position not in self._open and len(self._open) < MAX_OPEN:
+            usual = self._usual.get((shards.kind, bool(shards.size)), FIRST_SECONDS)
+            self._open[shards.position] = Exchange(usual, now)
+        for position, exchange in self._open.items():
+            if position == shards.position:
+                exchange.add(machine, shards, now)
+
+    def probe(self, machine: int, probe: Probe, now: float) -> None:
+        if probe.data:  # a machine without a link to measure sends none
+            self._links.add(machine, len(probe.data), probe.num_left, now)
+        self._probed[machine] = not probe.num_left
+
+    def forget(self, machine: int) -> None:
+        """Handle the end of the link to a machine. Another one can get its number."""
+        self._standings.pop(machine, None)
+        self._probed.pop(machine, None)
+        self._links.forget(machine)
+
+    def proceed(self, statuses: Mapping[int, Status], now: float) -> float:
+        """Decide what can be decided. Return when this must be called again at the latest."""
+        return min((self._proceed(position, statuses, now) for position in sorted(self._open)), default=math.inf)
+
+    def _proceed(self, position: Position, statuses: Mapping[int, Status], now: float) -> float:
+        exchange = self._open[position]
+        able = {slot for slot, status in statuses.items() if status.position <= position and not status.has_ended}
+        for machine in exchange.received.keys() - able:
+            exchange.give_up(machine)
+            exchange.received.pop(machine, None)
+        if not exchange.received:
+            del self._open[position]
+            return math.inf
+        lacks_machines = position == START and len(exchange.received) < self.options.min_machines
+        if lacks_machines and now < exchange.opened_at + START_SECONDS:
+            return exchange.opened_at + START_SECONDS
+        if (_essential(statuses) & able) - exchange.received.keys():
+            return math.inf  # a machine holds for a limited time, and copies are useless without their first process
+        deadlines = {
+            machine: exchange.deadline(machine, self._extra(machine, statuses[machine]))
+            for machine in exchange.awaited() & able
+            if statuses[machine].is_exact or machine in exchange.received
+        }
+        waiting = {machine: deadline for machine, deadline in deadlines.items() if now < deadline}
+        if waiting:
+            return min(waiting.values())
+        for machine in exchange.awaited():
+            exchange.give_up(machine)
+        requests = list(exchange.assign(statuses, now))
+        for machine, request in requests:
+            self._send(machine, request)
+        if requests:
+            return min(exchange.deadline(machine, 0.0) for machine, _ in requests)
+        del self._open[position]
+        if exchange.received:
+            self._decide(exchange, statuses, now)
+        return math.inf
+
+    def _extra(self, machine: int, status: Status) -> float:
+        is_new = not self._standing(machine).on_time or (self._decided[-1][0] if self._decided else ()) <= START
+        return 2 * status.delay + (JOIN_SECONDS + 2 * status.lag if is_new else 0.0)
+
+    def _standing(self, machine: int) -> _Standing:
+        return self._standings.setdefault(machine, _Standing())
+
+    def _decide(self, exchange: Exchange, statuses: Mapping[int, Status], now: float) -> None:
+        entry = exchange.entry(
+            now - (self._decided[-1][1] if self.plan.teams and self._decided else exchange.opened_at)
+        )
+        self._decided.append((entry.position, now))
+        for machine in exchange.received:
+            self._standing(machine).on_time = entry.position
+        for machine in (exchange.late | exchange.faulty) & statuses.keys():
+            self._standing(machine).miss(now)
+        for machine in exchange.faulty:
+            self._announce(
+                f"machine {machine} computes NaN where another one does not, so its rows are computed again", statuses
+            )
+        close = None
+        if entry.sources:
+            used = exchange.received[next(iter(entry.sources.values()))]
+            key = used.kind, entry.is_sum
+            self._usual[key] = max(exchange.seconds, 0.8 * self._usual.get(key, 0.0))
+            if 4 * used.size > SMALL_BYTES:
+                close = self._close(entry, exchange, statuses)
+        if exchange.late or exchange.faulty:
+            self.make_plan(statuses, now)
+        result = Result(close, encode(entry))
+        for machine in statuses:
+            self._send(machine, result)
+
+    def _close(self, entry: Entry, exchange: Exchange, statuses: Mapping[int, Status]) -> Close:
+        """Return how the machines all-reduce a large vector."""
+        self._serial += 1
+        weights = {machine: float(machine in entry.sources.values()) for machine in sorted(exchange.received)}
+        wanting = (slot for slot, each in statuses.items() if (each.is_exact or each.is_copying) and not each.has_ended)
+        used = [exchange.received[machine] for machine in entry.sources.values()]
+        size, rate = used[0].size, self._slow_rate(statuses)
+        is_slow = rate is not None and size >= MIN_ROUNDED and 4 * size / rate > SENDING * exchange.seconds
+        rounds = is_slow and self.options.may_round and all(each.may_round and each.is_finite for each in used)
+        if rounds:
+            self._announce(ROUNDED, statuses)
+        receivers, grace = tuple(sorted(set(wanting) - weights.keys())), 0.3 * exchange.seconds
+        return Close(
+            self._serial, 0, weights, receivers, (size, 0), "int8" if rounds else "fp32", str(used[0].kind), grace
+        )
+
+    def _announce(self, sentence: str, statuses: Mapping[int, Status]) -> None:
+        if sentence not in self._announced:
+            self._announced.add(sentence)
+            for machine in statuses:
+                self._send(machine, Notice(sentence))
+
+    # the plan
+
+    def make_plan(self, statuses: Mapping[int, Status], now: float) -> None:
+        """Send a new plan to all machines if the measurements or the machines have changed."""
+        running = {slot: status for slot, status in statuses.items() if not status.has_ended}
+        largest = max(
+            (max(cost.gradient_bytes, cost.result_bytes) for each in running.values() for cost in each.costs.values()),
+            default=0.0,
+        )
+        for machine in running.keys() - self._probed.keys() if largest >= MIN_PROBED else ():
+            self._probed[machine] = False
+            self._send(machine, Measure())
+        rate = self._slow_rate(running) or FAST_RATE
+        rounded = rate * (4 if rate < FAST_RATE and self.options.may_round and largest >= 4 * MIN_ROUNDED else 1)
+        # In an all-reduce among n machines, each sends 2 (n - 1) / n vectors.
+        volume = max(2 - 2 / max(len(running), 1), 1.0)
+        network = Network({slot: status.delay for slot, status in running.items()}, rate / volume, rounded / volume)
+        ready = [slot for slot, status in running.items() if self._is_ready(slot, status, now)]
+        plan = make_plan(running, ready, network, self.plan)
+        if plan != self.plan:
+            for machine in {slot for team in self.plan.teams.values() for slot in team} if not plan.teams else ():
+                self._standing(machine).on_time = ()
+            self.plan = plan
+            for machine in statuses:
+                self._send(machine, plan)
+
+    def _is_ready(self, machine: int, status: Status, now: float) -> bool:
+        """Return whether a machine can get rows. While others share calls, it must first arrive in time without rows."""
+        standing = self._standing(machine)
+        if not status.position or not self._probed.get(machine, True) or now < standing.paused_until:
+            return False
+        is_sharing = (
+            bool(self.plan.teams and self._decided)
+            and now < self._decided[-1][1] + 2 * max(self._usual.values(), default=0) + 1
+        )
+        if status.holds or not status.is_exact:
+            return status.holds
+        is_in_team = any(machine in team for team in self.plan.teams.values())
+        is_recent = bool(self._decided) and standing.on_time >= self._decided[max(len(self._decided) - 3, 0)][0]
+        return is_in_team or (is_recent if is_sharing else status.is_near)
+
+    def _slow_rate(self, statuses: Mapping[int, Status]) -> float | None:
+        """Return the bytes per second of the slowest link, or None if no link is known to be slow."""
+        seconds = max((self._links.seconds(machine, 1) for machine in statuses), default=0.0)
+        return 1 / seconds if seconds else None
+
+
+def _essential(statuses: Mapping[int, Status]) -> set[int]:
+    """Return the machines that each entry waits for: those that hold, and the only one whose output somebody sees."""
+    seen = {slot for slot, status in statuses.items() if not status.is_copy}
+    return {slot for slot, status in statuses.items() if status.holds or (seen == {slot} and status.is_exact)}

@@ -1,0 +1,432 @@
+"""One machine of a cluster that shares calls. It answers the requests of its script from its log, or with the help of the leader."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Iterator
+from typing import Final, NamedTuple, TypeAlias
+
+from grapevine.calls.copying import Copying
+from grapevine.calls.exchange import is_valid
+from grapevine.calls.leader import Leader, Options
+from grapevine.calls.messages import (
+    Ask,
+    Compute,
+    Entries,
+    Entry,
+    Fact,
+    Fetch,
+    Measure,
+    Message,
+    NeedState,
+    Notice,
+    Offer,
+    Plan,
+    Position,
+    Probe,
+    Result,
+    Shards,
+    Status,
+    View,
+    decode,
+    encode,
+    join,
+    split,
+)
+from grapevine.calls.peers import Peers
+from grapevine.calls.replica import Replica
+from grapevine.sharing.messages import Close
+from grapevine.sharing.planning import NUM_PROBES, PROBE_ELEMENTS
+
+#: The pause between two statuses.
+STATUS_SECONDS: Final = 0.1
+#: A script without the right weights waits so long for a machine that has them. One that has ended waits so long for those that need it.
+DONOR_SECONDS: Final = 60.0
+#: A further process of a machine rests after so many training calls if no call is worth sharing.
+REST_AFTER: Final = 8
+#: The memory for facts.
+MAX_FACT_BYTES: Final = 1 << 24
+
+
+class Reduce(NamedTuple):
+    """The host must all-reduce a large vector, and then call `Member.reduced`. can_take_part: if not, it must refuse the exchanges, because
+    the script has gone on or this is a second decision."""
+
+    position: Position
+    close: Close
+    can_take_part: bool
+
+
+class Download(NamedTuple):
+    """The host must fetch the state of a machine, and then call `Member.downloaded`."""
+
+    donor: int
+    num_bytes: int
+
+
+class Reply(NamedTuple):
+    """The host must answer the script. If it has the sum for this position, it writes it into the vector of the script before."""
+
+    view: View
+    sum_at: Position | None
+
+
+Action: TypeAlias = Reduce | Download | Reply
+
+
+class Member:
+    """outbox: messages to send, each with its receiver. actions: what the host must do. The host empties both after each call.
+
+    status: of this machine. next_at: when `tick` must be called."""
+
+    def __init__(self, slot: int, options: Options, *, is_copy: bool = False, replica: Replica | None = None) -> None:
+        self.slot = slot
+        self.outbox: list[tuple[int, Message]] = []
+        self.actions: list[Action] = []
+        self.status = Status(is_copy=is_copy)
+        self.plan = Plan()
+        self.peers = Peers(slot)
+        self.leader = Leader(options, self._send)
+        self.next_at = 0.0
+        self._replica = replica or Replica()
+        self._copying = Copying()
+        self._request = _Request(Ask(()), 0.0, is_open=False)
+        self._own: deque[Message] = deque()  # from this machine to itself
+        self._reducing: set[Position] = set()
+        self._askers: dict[int, Position] = {}  # machines that need the state, and from where on
+        self._facts: dict[int, bytes] = {}
+        self._notices: deque[Notice] = deque(maxlen=32)
+
+    # events
+
+    def ask(self, ask: Ask, now: float) -> None:
+        """Handle a request of the script."""
+        request = self._request = _Request(ask, now)
+        if any(
+            cost.whole_rate and kind not in (*self.plan.teams, *self.plan.obstacles)
+            for kind, cost in (ask.costs or {}).items()
+        ):
+            self.peers.published_at = -math.inf  # a new kind of call needs a plan at once
+        self.status = self.status._replace(
+            position=ask.position,
+            stepped=ask.stepped,
+            is_exact=ask.is_exact,
+            loaded=ask.loaded,
+            has_ended=ask.until == "end",
+            costs=self.status.costs if ask.costs is None else ask.costs,
+        )
+        self._copying.has_state &= not ask.is_exact and ask.position <= self._copying.state_at
+        for message in map(decode, split(ask.data)):
+            match message:
+                case Entry() if not self.status.is_copy:
+                    self._replica.log.add(message)
+                case Shards():
+                    request.shards = message
+                    if message.shards:
+                        self._copying.take_part()
+                case Fact():
+                    request.fact = message
+                case Offer():
+                    for machine in [
+                        slot for slot, after in self._askers.items() if after <= message.position or message.is_final
+                    ]:
+                        self._send(machine, message)
+                        del self._askers[machine]
+                case Notice():
+                    self.outbox += [(machine, message) for machine in self.peers.links]
+        if ask.is_exact:
+            self._replica.pass_by(ask.position)
+        if self.status.has_ended:
+            self._publish(now)
+        self._proceed(now)
+
+    def link_up(self, peer: int, now: float) -> None:
+        self.peers.links.add(peer)
+        self.outbox += [(peer, Fact(key, True, data)) for key, data in self._facts.items()]
+        self.outbox.append((peer, self.status))
+
+    def link_down(self, peer: int, now: float) -> None:
+        self.peers.remove(peer)
+        self.leader.forget(peer)
+        self._askers.pop(peer, None)
+        self._request.sent_to = None
+        self._proceed(now)
+
+    def receive(self, peer: int, message: Message, now: float) -> None:
+        """Handle a message of another machine. Raises ValueError if it is invalid."""
+        is_new = self.peers.hear(peer, now)
+        self._receive(peer, message, now)
+        if is_new and self.peers.leader(now) == self.slot:
+            self._send(peer, self.leader.plan)
+        self._proceed(now)
+
+    def reduced(self, position: Position, now: float) -> None:
+        """Handle the end of a `Reduce`, also if it has failed."""
+        self._reducing.discard(position)
+        self._proceed(now)
+
+    def downloaded(self, file: str, now: float) -> None:
+        """Handle the end of a `Download`. file: the state; empty if it has not arrived."""
+        self._copying.end(file, now)
+        self._proceed(now)
+
+    def leave(self, now: float) -> None:
+        """Tell the others that the script is gone, so that they do not wait until this machine is silent."""
+        self.status = self.status._replace(has_left=True)
+        self._publish(now)
+
+    def tick(self, now: float) -> None:
+        self._proceed(now)
+
+    # messages
+
+    def _send(self, machine: int, message: Message) -> None:
+        if machine == self.slot:
+            self._own.append(message)
+        else:
+            self.outbox.append((machine, message))
+
+    def _receive(self, peer: int, message: Message, now: float) -> None:
+        request = self._request
+        match message:
+            case Status():
+                self.peers.statuses[peer] = message
+            case Shards() if is_valid(message):
+                self.peers.reach(peer, message.position)
+                self.leader.add(peer, message, now)
+            case Compute(position) if set(message.shards) <= message.division.keys():
+                if request.is_open and request.shards is not None and request.shards.position == position:
+                    request.compute = message
+            case Result(close, data) if isinstance(entry := decode(data), Entry):
+                self._receive_result(entry, close)
+            case Plan() if all(team and min(team.values()) > 0 for team in message.teams.values()):
+                if peer == self.peers.leader(now):
+                    self.plan = message
+            case Fetch(after):
+                self._send(peer, self._replica.serve(after))
+            case Entries():
+                self._replica.extend(peer, message)
+            case NeedState(after):
+                self._askers[peer] = after
+            case Offer():
+                if self._copying.accept(peer, message, now):
+                    self.actions.append(Download(peer, message.num_bytes))
+                    self._publish(now)
+            case Fact():
+                self._learn(peer, message)
+            case Measure():
+                data = bytes(4 * PROBE_ELEMENTS if peer not in self.peers.local else 0)
+                for num_left in reversed(range(NUM_PROBES)):
+                    self._send(peer, Probe(num_left, data))
+            case Probe():
+                self.leader.probe(peer, message, now)
+            case Notice():
+                self._notices.append(message)
+            case _:
+                raise ValueError("invalid message")
+
+    def _receive_result(self, entry: Entry, close: Close | None) -> None:
+        is_new, request = self._replica.log.get(entry.position) is None, self._request
+        self._replica.log.add(entry)
+        if close is None or self.slot not in (*close.weights, *close.receivers):
+            return
+        own = {shard for shard, machine in entry.sources.items() if machine == self.slot}
+        has_own = (
+            request.is_open
+            and request.shards is not None
+            and (request.shards.position, {*request.shards.shards}) == (entry.position, own)
+        )
+        self._replica.serial = max(self._replica.serial, close.step)
+        if can_take_part := is_new and (has_own or not own):
+            self._reducing.add(entry.position)
+        self.actions.append(Reduce(entry.position, close, can_take_part))
+
+    def _learn(self, peer: int, fact: Fact) -> None:
+        if fact.key not in self._facts and sum(map(len, self._facts.values())) + len(fact.data) <= MAX_FACT_BYTES:
+            self._facts[fact.key] = fact.data
+        decided = Fact(fact.key, True, self._facts.get(fact.key, fact.data))
+        if not fact.is_decided:
+            self.outbox += [(machine, decided) for machine in self.peers.links]
+        if self._request.fact is not None and self._request.fact.key == fact.key:
+            self._request.fact = decided
+
+    def _publish(self, now: float) -> None:
+        """Send the status of this machine to all others."""
+        others, replica, status = self.peers.live(now), self._replica, self.status
+        backlog = replica.log.backlog(status.position)
+        has_donor = any(not each.has_ended for each in self._copying.donors(others).values())
+        needs_state = not (status.is_exact or status.has_ended or self._copying.has_state)
+        self.status = status._replace(
+            frontier=() if status.is_copy else replica.frontier,
+            lag=backlog.seconds,
+            is_near=backlog.is_near
+            and replica.head(others)[:1] <= (max(replica.frontier, status.position, (0,))[0] + REST_AFTER,),
+            is_copying=self._copying.donor is not None or self._copying.has_state,
+            holds=now < self._copying.holds_until,
+            released=tuple(
+                slot
+                for slot, other in others.items()
+                if other.has_ended
+                and (
+                    has_donor
+                    or status.has_ended
+                    or (
+                        replica.frontier >= other.frontier
+                        and not (needs_state and slot in self._copying.donors(others))
+                    )
+                )
+            ),
+            delay=self.peers.delay,
+        )
+        self.outbox += [(machine, self.status) for machine in self.peers.links]
+        self.peers.published_at = now
+
+    # progress
+
+    def _proceed(self, now: float) -> None:
+        """Do all that is possible or due now."""
+        self.peers.run(now)
+        is_due = now >= self.peers.published_at + STATUS_SECONDS
+        if is_due:
+            self._publish(now)
+        others, leader = self.peers.live(now), self.peers.leader(now)
+        statuses = {self.slot: self.status, **others}
+        if leader != self.slot:
+            self.leader.plan = self.plan
+        elif is_due:
+            self.leader.make_plan(statuses, now)
+        self._copy(others, now)
+        if self._request.is_open:
+            self._forward(others, leader)
+        deadline = math.inf
+        while True:
+            while self._own:
+                self._receive(self.slot, self._own.popleft(), now)
+            deadline = self.leader.proceed(statuses, now)
+            if not self._own:
+                break
+        if not self.status.has_ended and (fetch := self._replica.fetch(others, self.status.position)) is not None:
+            self._send(*fetch)
+        if self._request.is_open and self._is_answered(others, now):
+            self._reply(others)
+        self.next_at = min(deadline, self.peers.published_at + STATUS_SECONDS)
+
+    def _copy(self, others: dict[int, Status], now: float) -> None:
+        copying, ask = self._copying, self._request.ask
+        if copying.donor is not None and copying.donor not in others:
+            copying.forget(copying.donor, now)
+        if self.status.is_exact or self.status.has_ended:
+            return
+        is_at_head = self._request.is_open and not self._has_reached(ask, others)
+        if (donor := copying.begin(others, is_at_head, now)) is not None:
+            self._publish(now)
+            self._send(donor, NeedState(ask.position))
+
+    def _forward(self, others: dict[int, Status], leader: int) -> None:
+        """Send the open shards or the open fact of the script to the leader, also to a new one."""
+        request = self._request
+        if request.sent_to == leader:
+            return
+        if request.fact is not None and not request.fact.is_decided:
+            if request.fact.key in self._facts:
+                request.fact = Fact(request.fact.key, True, self._facts[request.fact.key])
+                return
+            request.sent_to = leader
+            self._send(leader, request.fact)
+        elif (shards := request.shards) is not None and not self._is_decided(shards.position, others):
+            request.sent_to = leader
+            self._send(leader, shards._replace(serial=self._replica.serial))
+
+    def _is_decided(self, position: Position, others: dict[int, Status]) -> bool:
+        """Return whether this log or another one has got past this position."""
+        return self._replica.has(position) or self._replica.head(others) >= position
+
+    def _has_reached(self, ask: Ask, others: dict[int, Status]) -> bool:
+        """Return whether the cluster has got to where a fast-forward may continue."""
+        if ask.until == "step":
+            return self.peers.stepped > ask.position
+        return ask.until != "entry" or self._is_decided(ask.position, others)
+
+    def _is_answered(self, others: dict[int, Status], now: float) -> bool:
+        request, replica, ask = self._request, self._replica, self._request.ask
+        if self._stop(others):
+            return True
+        if request.fact is not None:
+            return request.fact.is_decided
+        if ask.until == "end":
+            waiting = [each for each in others.values() if not each.is_copy and self.slot not in each.released]
+            is_copied = any(each.is_copying for each in waiting)
+            is_needless = not waiting or self.status.is_copy or (now > request.at + DONOR_SECONDS and not is_copied)
+            return bool(self._askers) or is_needless
+        if self._copying.donor is not None or (
+            self.status.is_copy and not self.plan.is_worth and ask.position > (REST_AFTER,)
+        ):
+            return False
+        if request.shards is not None:
+            return request.compute is not None or (replica.has(ask.position) and ask.position not in self._reducing)
+        if ask.until == "entry" and not replica.has(ask.position) and replica.head(others) >= ask.position:
+            return False
+        if ask.is_exact or self._copying.file or self._has_reached(ask, others):
+            return True
+        if self._copying.donors(others):
+            request.at = now
+        return now > request.at + DONOR_SECONDS or (
+            bool(others) and all(each.has_ended for each in others.values()) and not self._copying.donors(others)
+        )
+
+    def _stop(self, others: dict[int, Status]) -> str:
+        if self._replica.is_lost:
+            return "forgotten"
+        is_behind = not (self.status.is_exact and self.status.is_near)
+        is_resting = not self.plan.is_worth and self.status.position > (REST_AFTER,)
+        has_ended = all(each.has_ended or each.is_copy for each in others.values()) and self.peers.has_met_first
+        return (
+            "needless"
+            if self.status.is_copy and has_ended and (is_behind or is_resting) and not self.status.has_ended
+            else ""
+        )
+
+    def _reply(self, others: dict[int, Status]) -> None:
+        request, replica = self._request, self._replica
+        request.is_open = False
+        entries, frontier = replica.read(request.ask.position, request.ask.cached)
+        offer, file = self._copying.take()
+        donors = [each for each in self._copying.donors(others).values() if not each.has_ended]
+        compute = None if replica.has(request.ask.position) else request.compute
+        messages: list[Message | None] = [*entries, compute, request.fact, *self._take_notices()]
+        view = View(
+            self.plan,
+            frontier,
+            replica.head(others),
+            self.peers.stepped,
+            num_machines=1 + len(others),
+            may_skip=bool(donors) and replica.log.backlog(request.ask.position).may_skip,
+            can_copy=bool(donors),
+            is_needed=any(not (each.is_copy or (each.is_exact and each.is_near)) for each in others.values()),
+            save_after=min(self._askers.values(), default=None),
+            offer=offer,
+            state=file,
+            number=request.ask.number,
+            stop=self._stop(others),  # type: ignore[arg-type]
+            data=join(encode(each) for each in messages if each is not None),
+        )
+        is_sum = request.shards is not None and request.shards.size > 0 and compute is None
+        self.actions.append(Reply(view, request.ask.position if is_sum else None))
+
+    def _take_notices(self) -> Iterator[Notice]:
+        while self._notices:
+            yield self._notices.popleft()
+
+
+class _Request:
+    """A request of the script. at: since when it waits. sent_to: the leader that has its shards or its fact."""
+
+    def __init__(self, ask: Ask, at: float, *, is_open: bool = True) -> None:
+        self.ask = ask
+        self.at = at
+        self.is_open = is_open
+        self.shards: Shards | None = None
+        self.compute: Compute | None = None
+        self.fact: Fact | None = None
+        self.sent_to: int | None = None

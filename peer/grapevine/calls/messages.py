@@ -1,0 +1,296 @@
+"""The messages of shared calls: between machines, and between a script and its daemon.
+
+A message is JSON, followed by the bytes of its field `data`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Annotated, Any, Final, Literal, NamedTuple, TypeAlias
+
+from grapevine.calls.fingerprints import Fingerprint
+from grapevine.sharing.encoding import Amount, Bits, Encoding, Number
+from grapevine.sharing.messages import Close
+
+#: Where a script is: (training calls so far, other events since the last one), and then the numbers of the calls inside a call.
+#: Positions are ordered like the events. An evaluation that only one machine makes does not shift the next training call.
+Position: TypeAlias = tuple[Number, ...]
+#: Before the first training call, the machines wait for each other and compare their fingerprints.
+START: Final[Position] = (1,)
+#: The rows that each machine computes, in the order of the batch. A shard has the number of the machine that owns it.
+Division: TypeAlias = dict[Number, Number]
+Data: TypeAlias = Annotated[bytes, lambda _: b""]
+
+#: Vectors of at most so many bytes travel to the leader, and are logged. Larger ones are all-reduced directly between the machines.
+SMALL_BYTES: Final = 1 << 17
+#: The first byte of these messages and a length of a header of `sharing` are never equal, so both can use one connection.
+PREFIX: Final = b"\xff\xff\xff\xff"
+
+
+class Entry(NamedTuple):
+    """An entry of the log: the results of a call, or a sum of vectors.
+
+    name: identifies the call and the shapes of its inputs. division: empty if one machine has computed the call whole. sources: the
+    machine that has computed each shard. seconds: how long a whole call has taken. gap: the time since the entry before.
+    present: for a sum, one bit for each parameter that has a gradient. data: the results of the shards (`join`), or the sum as float32;
+    empty if that was too large for the log."""
+
+    position: Position
+    name: str
+    fingerprint: Fingerprint | None = None
+    division: Division = {}  # noqa: RUF012
+    sources: dict[Number, Number] = {}  # noqa: RUF012
+    is_sum: bool = False
+    seconds: Amount = 0.0
+    gap: Amount = 0.0
+    present: Bits = 0
+    data: Data = b""
+
+
+class Shards(NamedTuple):
+    """What one machine has computed for an entry. To the leader.
+
+    kind: as in `Cost`. shards: those that `data` contains; they are added up if this is a sum. size: the number of elements of a sum; 0:
+    no sum. may_round: whether a sum may travel with 8 bits. seconds: how long the machine has computed. serial: as in `Close.step`."""
+
+    position: Position
+    name: str
+    fingerprint: Fingerprint
+    kind: Number = 0
+    division: Division = {}  # noqa: RUF012
+    shards: tuple[Number, ...] = ()
+    size: Number = 0
+    may_round: bool = False
+    is_finite: bool = True
+    seconds: Amount = 0.0
+    present: Bits = 0
+    serial: Number = 0
+    data: Data = b""
+
+
+class Compute(NamedTuple):
+    """The request of the leader to compute these shards, and to send them in new `Shards`."""
+
+    position: Position
+    division: Division
+    shards: tuple[Number, ...]
+
+
+class Result(NamedTuple):
+    """A new entry, from the leader. close: how the machines all-reduce a large vector for it. data: the encoded `Entry`."""
+
+    close: Close | None
+    data: Data
+
+
+class Cost(NamedTuple):
+    """What a machine has measured of one kind of call, which is a module with similar inputs.
+
+    rows, min_rows: of a call, and of a shard. work: the number of elements of its inputs. whole_rate, shard_rate: work per second in the
+    forward pass; 0: unknown. factor: the time of both passes, in forward passes. num_exchanges, result_bytes, gradient_bytes: for each
+    call."""
+
+    rows: Number
+    min_rows: Number
+    work: Amount
+    whole_rate: Amount
+    shard_rate: Amount
+    factor: Amount
+    num_exchanges: Amount
+    result_bytes: Amount
+    gradient_bytes: Amount
+
+
+Obstacle: TypeAlias = Literal["short", "results", "gradients", "rows", "slower"]
+
+
+class Plan(NamedTuple):
+    """Which calls are shared, from the leader.
+
+    teams: for each kind of call that is shared, the work per second of its machines. obstacles: why other kinds are not worth sharing.
+    is_worth: whether any call would be shared if no machine were behind."""
+
+    teams: dict[Number, dict[Number, Amount]] = {}  # noqa: RUF012
+    obstacles: dict[Number, Obstacle] = {}  # noqa: RUF012
+    is_worth: bool = True
+
+
+class Status(NamedTuple):
+    """The state of a machine, and its sign of life. To all machines.
+
+    position: of its script. frontier: its log is complete up to here. stepped: the position of its last optimizer step with the right
+    weights. is_exact: whether its script has the right weights. loaded: where it has last copied them. is_copy: whether this is a further
+    process of a machine, whose output nobody sees. has_ended: its script waits until nobody needs it. has_left: it is gone.
+    lag: by how many seconds it is behind. is_near: whether the others can wait so long.
+    is_copying: it fetches a state. holds: the others must wait until it has caught up after that. released: machines that have ended, and
+    that this one does not need any more. delay: the round trip to its leader."""
+
+    position: Position = ()
+    frontier: Position = ()
+    stepped: Position = ()
+    is_exact: bool = True
+    loaded: Position = ()
+    is_copy: bool = False
+    has_ended: bool = False
+    has_left: bool = False
+    lag: Amount = 0.0
+    is_near: bool = True
+    is_copying: bool = False
+    holds: bool = False
+    released: tuple[Number, ...] = ()
+    delay: Amount = 0.0
+    costs: dict[Number, Cost] = {}  # noqa: RUF012
+
+
+class Fetch(NamedTuple):
+    """The request for the entries after this position."""
+
+    after: Position
+
+
+class Entries(NamedTuple):
+    """The reply to `Fetch`: all entries up to `frontier`. is_lost: the log has forgotten the first of them."""
+
+    frontier: Position
+    is_lost: bool
+    data: Data
+
+
+class NeedState(NamedTuple):
+    """The request for the state of the training at this position or later."""
+
+    after: Position
+
+
+class Offer(NamedTuple):
+    """The reply to `NeedState`: the state at this position can be fetched. num_bytes: 0 if the machine can't send a state.
+    is_final: it was saved at the end of the script."""
+
+    position: Position
+    num_bytes: Number
+    is_final: bool = False
+
+
+class Fact(NamedTuple):
+    """Something that must be equal on all machines, such as the order of a folder. The first value that reaches the leader counts.
+
+    is_decided: whether it comes from the leader."""
+
+    key: Number
+    is_decided: bool
+    data: Data
+
+
+class Measure(NamedTuple):
+    """The request of the leader for `Probe` messages."""
+
+
+class Probe(NamedTuple):
+    """Useless bytes, with which the leader measures a link. num_left: how many more follow."""
+
+    num_left: Number
+    data: Data
+
+
+class Notice(NamedTuple):
+    """A sentence for the terminal of each machine."""
+
+    sentence: str
+
+
+# between a script and its daemon
+
+
+class Totals(NamedTuple):
+    """What a script has computed so far, for the metrics and the page. loss: of its last step, or NaN. reason: why the gain is poor."""
+
+    steps: Number = 0
+    samples: Amount = 0.0
+    seconds: Amount = 0.0
+    loss: float = float("nan")
+    gain: Amount = 1.0
+    reason: str = ""
+
+
+class Ask(NamedTuple):
+    """The request of a script. The daemon replies with a `View` of the same number, unless the next request comes first.
+
+    until: what the reply waits for. "": nothing. "entry": the log has reached `position`, or no machine has. "step": another machine has
+    made a later optimizer step. "end": no machine needs this script any more. The reply also waits for the answers to `Shards` and `Fact`.
+    cached: the last entry that the script has. vector: the file of the vector for a large sum. saved: the file of the state in `Offer`.
+    data: encoded messages (`join`): the `Entry` of each call that it has computed whole, and `Shards`, `Offer`, `Fact` or `Notice`."""
+
+    position: Position
+    until: Literal["", "entry", "step", "end"] = ""
+    cached: Position = ()
+    stepped: Position = ()
+    is_exact: bool = True
+    loaded: Position = ()
+    costs: dict[Number, Cost] | None = None
+    totals: Totals = Totals()
+    vector: str = ""
+    saved: str = ""
+    number: Number = 0
+    data: Data = b""
+
+
+class View(NamedTuple):
+    """The reply of the daemon.
+
+    frontier: the script has received all entries up to here. head: how far the foremost other machine is. stepped: the last optimizer
+    step of another machine. may_skip: whether a fast-forward would pay. can_copy: whether a machine can send its state later.
+    is_needed: whether a machine may need the state of this one. save_after: one needs it at this position or later.
+    has_vector: the sum is in the vector. offer, state: a state of another machine, and its file. stop: why this script can't stay in the
+    cluster. data: encoded messages: each next `Entry`, and `Compute`, `Fact` or `Notice`."""
+
+    plan: Plan = Plan()
+    frontier: Position = ()
+    head: Position = ()
+    stepped: Position = ()
+    num_machines: Number = 1
+    may_skip: bool = False
+    can_copy: bool = False
+    is_needed: bool = False
+    save_after: Position | None = None
+    has_vector: bool = False
+    offer: Offer | None = None
+    state: str = ""
+    stop: Literal["", "forgotten", "needless"] = ""
+    number: Number = 0
+    data: Data = b""
+
+
+_Exchanging: TypeAlias = Entry | Shards | Compute | Result | Plan | Status
+_Copying: TypeAlias = Fetch | Entries | NeedState | Offer
+Message: TypeAlias = _Exchanging | _Copying | Fact | Measure | Probe | Notice | Ask | View
+_HEADERS: Final = Encoding[Message](Message)
+
+
+def encode(message: Message) -> bytes:
+    data = getattr(message, "data", b"")
+    fields: Any = message
+    header = _HEADERS.encode(fields._replace(present=hex(fields.present)) if hasattr(fields, "present") else message)
+    return b"".join((PREFIX, len(header).to_bytes(4, "little"), header, data))
+
+
+def decode(data: bytes) -> Message:
+    """Return the message that these bytes encode. Raises ValueError if they are invalid."""
+    end = 8 + int.from_bytes(data[4:8], "little")
+    message = _HEADERS.decode(data[8:end])
+    return message._replace(data=data[end:]) if hasattr(message, "data") else message  # type: ignore[call-arg]
+
+
+def join(parts: Iterable[bytes]) -> bytes:
+    """Return several byte strings as one."""
+    return b"".join(each for part in parts for each in (len(part).to_bytes(4, "little"), part))
+
+
+def split(data: bytes) -> list[bytes]:
+    """Return the byte strings that `join` has got. Raises ValueError."""
+    parts, start = [], 0
+    while start < len(data):
+        end = start + 4 + int.from_bytes(data[start : start + 4], "little")
+        if end > len(data):
+            raise ValueError("invalid message")
+        parts.append(data[start + 4 : end])
+        start = end
+    return parts

@@ -1,0 +1,107 @@
+"""Calculates from measured times which machines share which kind of call.
+
+A call is shared by the team for which the sum of computation and communication is smallest. That can be one machine: then each machine
+computes the call whole."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from statistics import mean
+from typing import Final, NamedTuple
+
+from grapevine.calls.messages import Cost, Division, Obstacle, Plan, Status
+from grapevine.sharing.parts import divide
+
+#: An exchange costs so many seconds besides the round trip, and so many more for each machine.
+EXCHANGE_SECONDS: Final = 0.0015
+MACHINE_SECONDS: Final = 0.0002
+#: A call is shared if that takes less than the first fraction of the time alone. It stays shared up to the second one.
+BEGIN, CONTINUE = 0.9, 1.0
+#: The shards change if a call would otherwise take so much longer, as a fraction.
+IMBALANCE: Final = 0.04
+
+
+class Network(NamedTuple):
+    """delay: the round trip to each machine. result_rate: bytes per second of an all-gather. gradient_rate: of an all-reduce."""
+
+    delay: Mapping[int, float]
+    result_rate: float
+    gradient_rate: float
+
+
+def divide_rows(speeds: Mapping[int, float], rows: int, min_rows: int) -> Division:
+    """Return how many of the rows each machine computes. Machines without rows are left out."""
+    parts = divide(dict(sorted(speeds.items())), rows, min_rows)
+    counts = {machine: len(range(rows)[part.of(rows)]) for machine, part in parts.items()}
+    return {machine: count for machine, count in counts.items() if count}
+
+
+def make_plan(statuses: Mapping[int, Status], ready: Collection[int], network: Network, before: Plan) -> Plan:
+    """Return the next plan. statuses: of all machines that run their script. ready: those that are in step. Teams that are almost as good
+    as the best ones stay as they were."""
+    teams: dict[int, dict[int, float]] = {}
+    obstacles: dict[int, Obstacle] = {}
+    is_worth = False
+    for kind in sorted({kind for status in statuses.values() for kind in status.costs}):
+        costs = {machine: status.costs[kind] for machine, status in statuses.items() if kind in status.costs}
+        call = _Call(costs, statuses, network)
+        if not call.whole_rate:
+            continue
+        old = before.teams.get(kind)
+        limit = (CONTINUE if old else BEGIN) * call.alone
+        best = call.best_team(statuses)
+        if len(best) < 2 or call.seconds(best) > limit:
+            obstacles[kind] = call.obstacle()
+            continue
+        is_worth, team = True, call.best_team(ready)
+        if old and old.keys() <= set(ready) and call.seconds(old) <= (1 + IMBALANCE) * call.seconds(team):
+            team = old
+        if len(team) > 1 and call.seconds(team) <= limit:
+            teams[kind] = team
+    return Plan(teams, obstacles, is_worth)
+
+
+class _Call:
+    """One kind of call. A machine that has not measured it counts as an average one. alone: its time on the fastest machine."""
+
+    def __init__(self, costs: Mapping[int, Cost], machines: Collection[int], network: Network) -> None:
+        self._cost = cost = costs[min(costs, key=lambda machine: (not costs[machine].shard_rate, machine))]
+        self._network = network
+        self._work = cost.work * cost.factor
+        self.whole_rate = max(each.whole_rate for each in costs.values())
+        known = {machine: rate for machine, each in costs.items() if (rate := each.shard_rate or each.whole_rate)}
+        self._rates = {machine: known.get(machine) or mean(known.values()) for machine in machines} if known else {}
+        # The first calls are whole, and slower than later ones. A whole call is never less efficient than a shard.
+        self.alone = self._work / max(self.whole_rate, *self._rates.values(), 1e-9)
+
+    def best_team(self, machines: Collection[int]) -> dict[int, float]:
+        fastest = sorted(machines, key=lambda machine: (-self._rates[machine], machine))
+        teams = [{machine: self._rates[machine] for machine in fastest[:size]} for size in range(2, len(fastest) + 1)]
+        return min(teams, key=self.seconds, default={})
+
+    def seconds(self, team: Mapping[int, float]) -> float:
+        """Return how long the call takes if its rows are divided by these speeds."""
+        return self._computing(team) + sum(self._communicating(team).values()) if team else self.alone
+
+    def _computing(self, team: Mapping[int, float]) -> float:
+        rows = max(self._cost.rows, 1)
+        division = divide_rows(team, rows, max(self._cost.min_rows, 1))
+        return max(self._work * count / rows / self._rates[machine] for machine, count in division.items())
+
+    def _communicating(self, team: Collection[int]) -> dict[Obstacle, float]:
+        cost, network = self._cost, self._network
+        delay = max(network.delay.get(machine, 0.0) for machine in team)
+        return {
+            "short": cost.num_exchanges * (EXCHANGE_SECONDS + MACHINE_SECONDS * len(team) + delay),
+            "results": cost.result_bytes / network.result_rate,
+            "gradients": cost.gradient_bytes / network.gradient_rate,
+        }
+
+    def obstacle(self) -> Obstacle:
+        """Return why it is not worth sharing."""
+        if self._cost.rows < 2 * self._cost.min_rows:
+            return "rows"
+        if self._computing(self._rates) > BEGIN * self.alone:
+            return "slower" if min(self._rates.values()) < max(self._rates.values()) / 2 else "short"
+        costs = self._communicating(self._rates)
+        return max(costs, key=costs.__getitem__)
