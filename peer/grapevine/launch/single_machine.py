@@ -38,7 +38,9 @@ class SingleMachine:
         self._losses: list[tuple[int, float]] = []  # (number of batches, loss after them)
         self.speed = 0.0
         self._batch_size = config.batch_size
-        self._stream = SampleStream(partition_dataset(task, data, 1)[0], config.seed, 0, config.batch_size)
+        self._stream = SampleStream(
+            partition_dataset(task, data, 1, seed=config.seed)[0], config.seed, 0, config.batch_size
+        )
         self._gradient_worker = LocalGradientWorker(task, make_model(config, task), data)
         model = make_model(config, task)
         self._x = model.vector
