@@ -1,7 +1,7 @@
 """Grapevine: peer-to-peer data-parallel training for PyTorch that does not wait for stragglers.
 
 `grapevine.join` connects a training loop of the user to a cluster (grapevine/script/own_loop.py). `grapevine.part` returns this machine's
-shard of a batch that the loop makes itself (grapevine/script/split/batches.py).
+shard of a batch that the loop makes itself (grapevine/script/cluster.py).
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ former_names.install("grapevine")
 __all__ = ["__version__", "join", "part"]
 
 if TYPE_CHECKING:
+    from grapevine.script.cluster import part as part
     from grapevine.script.own_loop import join as join
-    from grapevine.script.split.batches import take_part as part
 
 
 def __getattr__(name: str) -> Any:
@@ -27,7 +27,7 @@ def __getattr__(name: str) -> Any:
 
         return join
     if name == "part":
-        from grapevine.script.split.batches import take_part
+        from grapevine.script.cluster import part
 
-        return take_part
+        return part
     raise AttributeError(f"module 'grapevine' has no attribute {name!r}")

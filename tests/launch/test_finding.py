@@ -8,9 +8,9 @@ from collections.abc import Sequence
 import pytest
 
 from grapevine.launch import start
-from grapevine.launch.door import ClusterRequest
 from grapevine.launch.loop_daemon import Session, options_of
 from grapevine.launch.start import InvitationAnswer, Slot
+from grapevine.options.request import ClusterRequest
 from grapevine.security.keyring import Keyring
 from grapevine.security.secret import new_secret
 from grapevine.system.exit_codes import ExitCode, Fatal

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from grapevine.launch import copies as launcher
-from grapevine.launch.door import ClusterRequest
+from grapevine.options.request import ClusterRequest
 from grapevine.sharing.channel import CORES, FILES
 from tests.ports import free_address
 

@@ -178,10 +178,10 @@ class MemoryDonor(PeerClient):
     async def introduce(self, identity: Identity, member: Member) -> list[Member]:
         return list(self._service().introduce(member))
 
-    async def complete_snapshot(self, most: int, timeout: float = 30.0) -> bytearray:
+    async def complete_snapshot(self, most: int, timeout: float = 30.0, *, of_script: bool = False) -> bytearray:
         try:
             async with asyncio.timeout(timeout):
-                state = await self._service().complete_snapshot()
+                state = await self._service().complete_snapshot(of_script=of_script)
         except TimeoutError:
             raise PeerUnreachable(f"the peer at {self._address} did not answer within {timeout:g} s") from None
         if state is None or state.numel() > most:

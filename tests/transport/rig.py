@@ -102,7 +102,7 @@ class StubService:
     async def snapshot(self) -> tuple[int, Tensor]:
         return self.round, self.vector.clone()
 
-    async def complete_snapshot(self) -> Tensor | None:
+    async def complete_snapshot(self, *, of_script: bool = False) -> Tensor | None:
         return self.vector.view(torch.uint8).clone() if self.vector.numel() else None
 
 

@@ -13,7 +13,8 @@ import typer
 from grapevine.cli.options import Certificates, SecretFile, switch
 from grapevine.launch.addresses import check_address, check_page_ports, free_address
 from grapevine.launch.copies import launch
-from grapevine.launch.door import MIN_SHARED_SECONDS, SLOTS, ClusterRequest
+from grapevine.launch.door import MIN_SHARED_SECONDS, SLOTS
+from grapevine.options.request import MIN_BATCH_NORM, ClusterRequest, splits_loader
 from grapevine.security.keyring import find_keyring
 from grapevine.system.event_loop import run_loop
 from grapevine.system.exit_codes import ConfigError
@@ -24,6 +25,37 @@ Preset = Annotated[
     typer.Option(
         "--preset",
         help="Time-outs for links: local, lan, or wan for machines far apart (default: local on one machine, else lan)",
+    ),
+]
+SplitName = Enum("SplitName", {"calls": "calls", "loader": "loader"}, type=str)
+Split = Annotated[
+    SplitName | None,
+    typer.Option(
+        "--split",
+        help="What the machines divide. calls (default): the calls of the model, with the result of one machine. loader: the batches, "
+        "so the script sees only its part, as with DDP",
+    ),
+]
+MinBatchNorm = Annotated[
+    int,
+    typer.Option(
+        "--min-batch-norm", min=1, help="A model with BatchNorm gets at least so many samples on each machine"
+    ),
+]
+FullPrecision = Annotated[bool, switch("--full-precision", "Never send gradients with 8 bits, even on slow links")]
+WholeBatches = Annotated[
+    bool,
+    switch(
+        "--whole-batches",
+        "Each machine computes whole batches of its own: the steps get better, not shorter. Selects --split loader",
+    ),
+]
+LocalSteps = Annotated[
+    int,
+    typer.Option(
+        "--local-steps",
+        min=1,
+        help="For slow links: each machine makes so many steps before it exchanges its model. Selects --split loader",
     ),
 ]
 Listen = Annotated[
@@ -73,21 +105,11 @@ def run(
         ),
     ] = 0,
     preset: Preset = None,
-    whole_batches: Annotated[
-        bool,
-        switch(
-            "--whole-batches",
-            "Each machine computes whole batches instead of its part: the steps get better, not shorter",
-        ),
-    ] = False,
-    local_steps: Annotated[
-        int,
-        typer.Option(
-            "--local-steps",
-            min=1,
-            help="For slow links: each machine makes so many steps before it exchanges its model",
-        ),
-    ] = 1,
+    split: Split = None,
+    min_batch_norm: MinBatchNorm = MIN_BATCH_NORM,
+    full_precision: FullPrecision = False,
+    whole_batches: WholeBatches = False,
+    local_steps: LocalSteps = 1,
     secret_file: SecretFile = None,
     certificates: Certificates = None,
 ) -> None:
@@ -96,6 +118,12 @@ def run(
         raise ConfigError("--log-dir: this option needs --local; a single process prints to the terminal")
     if listen is not None and not join:
         raise ConfigError("--listen: this option needs --join, with the address that the other machines use")
+    try:
+        splits = splits_loader(
+            split and split.value, whole_batches=whole_batches, local_steps=local_steps, min_batch_norm=min_batch_norm
+        )
+    except ValueError as error:
+        raise ConfigError(str(error)) from None
     request = ClusterRequest(
         join or [free_address()],
         num_loops=local or 1,
@@ -109,6 +137,9 @@ def run(
         listen=listen,
         seed=None if join else secrets.randbits(32),
         short_seconds=0.0 if min_peers or local_steps > 1 else MIN_SHARED_SECONDS,
+        splits_loader=splits,
+        min_batch_norm=min_batch_norm,
+        full_precision=full_precision,
     )
     _check_cluster(request)
     find_keyring(certificates, secret_file, os.environ)  # the daemon would report an error only at the first step

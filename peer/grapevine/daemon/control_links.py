@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from grapevine.calls.messages import PREFIX
 from grapevine.daemon.peer_parts import Parts
 from grapevine.daemon.prometheus_metrics import PeerMetrics
 from grapevine.gossip.broadcast import BroadcastLinks, decode, encode
@@ -23,6 +24,7 @@ from grapevine.web.cluster_monitor import ClusterMonitor
 from grapevine_topology import Schedule
 
 if TYPE_CHECKING:
+    from grapevine.daemon.calling import Calling
     from grapevine.daemon.spans import PeerSpans
     from grapevine.daemon.stepping import Stepping
 
@@ -35,6 +37,15 @@ class RefusedLink(NamedTuple):
     field: str
     sentence: str
     time: float
+
+
+class Progress(NamedTuple):
+    """parts: which part of each batch every peer computes. gain: as in `Pace`. reason: returns why it is not larger."""
+
+    steps: int
+    parts: Mapping[int, float]
+    gain: float
+    reason: Callable[[], str]
 
 
 class Change(asyncio.Event):
@@ -108,6 +119,7 @@ class ControlLinks:
     state_changed: is set after a message, a new or lost link, a finished batch, or a request to stop.
     refusals: the latest refused connection to each peer without a link.
     broadcast_links, stepping: the protocol that receives the messages of `Transport.send`. An algorithm has at most one of them.
+    calling: the protocol of shared calls, which a script has as well.
     on_membership: called when peers have become reachable or unreachable, or propose other members for the next sum.
     on_rival: called while another process uses the id of this peer. on_broadcast: called after each frame of the broadcast."""
 
@@ -137,6 +149,7 @@ class ControlLinks:
                 algorithm.broadcast, lambda peer, frame: transport.send(peer, encode(frame)), loop.time, loop.call_at
             )
         self.stepping: Stepping | None = None
+        self.calling: Calling | None = None
         self.coordination = Coordination(
             self.peer,
             parts.schedule,
@@ -164,6 +177,17 @@ class ControlLinks:
     @round.setter
     def round(self, round: int) -> None:
         self.coordination.round = round
+
+    def progress(self) -> Progress:
+        """Return the figures of the protocol with which this peer shares its batches."""
+        if self.calling is not None and self.calling.member.status.position:
+            totals = self.calling.totals
+            return Progress(totals.steps, self.calling.parts(), totals.gain, lambda: totals.reason)
+        if self.stepping is None:
+            return Progress(0, {}, 0.0, str)
+        steps = self.stepping.steps
+        parts = {} if steps.plan is None else {peer: part.size for peer, part in steps.plan.parts.items()}
+        return Progress(steps.num_steps, parts, self.stepping.pace.gain, self.stepping.reason)
 
     # the state of this peer
 
@@ -239,14 +263,16 @@ class ControlLinks:
         self.refusals.pop(peer, None)
         if self.coordination.link_up(peer, process, self._now()) and was_missing:
             log.warning("peer %d has a link to peer %d again", self.peer, peer, extra=event("link-back", neighbor=peer))
-        if (protocol := self.stepping or self.broadcast_links) is not None:
-            protocol.link_up(peer)
+        for protocol in (self.stepping, self.broadcast_links, self.calling):
+            if protocol is not None:
+                protocol.link_up(peer)
         self._on_membership()
         self.state_changed.set()
 
     def on_link_down(self, peer: int, reason: str) -> None:
-        if (protocol := self.stepping or self.broadcast_links) is not None:
-            protocol.link_down(peer)
+        for protocol in (self.stepping, self.broadcast_links, self.calling):
+            if protocol is not None:
+                protocol.link_down(peer)
         if not self._is_leaving:
             # If the peer has left or was silent before, the log already contains a message about it. So this one is less important.
             level = logging.WARNING if self.coordination.link_down(peer, self._now()) else logging.INFO
@@ -260,6 +286,8 @@ class ControlLinks:
         self.state_changed.set()
 
     def on_message(self, peer: int, data: bytes) -> str:
+        if self.calling is not None and data.startswith(PREFIX):
+            return self.calling.receive(peer, data)
         if self.stepping is not None:
             return self.stepping.receive(peer, data)
         if self.broadcast_links is None:

@@ -93,11 +93,15 @@ class LoopLink:
                 self.stepping.end()
                 self._on_finished(True)
 
+    def count(self, samples: float, seconds: float) -> None:
+        """Record what the loop has computed."""
+        self._num_samples += samples
+        self._seconds += seconds
+
     def _add(self, step: channel.Step) -> None:
         self._waiting = vector = self._vectors[step.memory]
         alone, steps = step.alone, self.stepping.steps
-        self._num_samples += step.samples + alone.samples
-        self._seconds += step.seconds + alone.seconds
+        self.count(step.samples + alone.samples, step.seconds + alone.seconds)
         self.stepping.count(*alone, step.loss)
         number = steps.next_step + alone.num_steps
         gradient = Gradient(number, step.about, step.seconds, step.samples, step.num_ahead, vector.numel(), None)

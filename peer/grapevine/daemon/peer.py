@@ -387,8 +387,9 @@ class Peer:
     async def _leave(self) -> None:
         control, transport = self.control, self.transport
         control.announce_exit()
-        if control.stepping is not None:
-            control.stepping.close()
+        for protocol in (control.stepping, control.calling):
+            if protocol is not None:
+                protocol.close()
         await self._stop_trainer()
         if self.stop_reason:
             # `Transport.stop` waits for the neighbours too, but not as long, because a peer must exit soon after a request to stop.
@@ -481,15 +482,14 @@ class Peer:
             empty_slots=empty,
         )
 
-    async def complete_snapshot(self) -> Tensor | None:
+    async def complete_snapshot(self, *, of_script: bool = False) -> Tensor | None:
+        if of_script:
+            return None if self.control.calling is None else self.control.calling.state
         return await self.snapshots.for_other_peer()
 
     def _parts_of_batch(self) -> Mapping[int, float]:
         """Return which part of each batch every peer computes. The result is empty if the peers don't share their batches."""
-        stepping = self.control.stepping
-        if stepping is None or stepping.steps.plan is None:
-            return {}
-        return {peer: part.stop - part.start for peer, part in stepping.steps.plan.parts.items()}
+        return self.control.progress().parts
 
     def _end_of_training(self) -> PeerEnd | None:
         if self._fatal is not None:
@@ -522,7 +522,7 @@ class Peer:
             bytes_sent=sum(link.bytes_sent for link in links),
             bytes_received=sum(link.bytes_received for link in links),
             samples_of_workers=self.parts.algorithm.samples_of_workers,
-            gain=0.0 if self.control.stepping is None else self.control.stepping.pace.gain,
+            gain=self.control.progress().gain,
         )
 
     def links(self) -> list[Neighbor]:
@@ -547,7 +547,7 @@ class Peer:
         )
 
     def _reason(self) -> str:
-        return "" if self.control.stepping is None else self.control.stepping.reason()
+        return self.control.progress().reason()
 
     def _shown_state(self) -> str:
         return "resting" if self.state == "training" and self.monitor.rests(self.peer) else self.state

@@ -316,9 +316,9 @@ class RoundRunner:
         control, stepping = self._control, self._control.stepping
         assert stepping is not None
         while not (stepping.num_new_steps and time.monotonic() >= self.host.began + REPORT_SECONDS):
-            control.round = stepping.steps.num_steps
+            control.round = control.progress().steps
             self.host.check_stop()
             await control.state_changed.next(REPORT_SECONDS)
-        control.round = stepping.steps.num_steps - 1
+        control.round = control.progress().steps - 1
         self.totals.first_round = control.round - self.totals.rounds  # one report can describe several steps
         return stepping.take_report()

@@ -125,6 +125,13 @@ class Stepping:
         self.steps.add(gradient._replace(vector=vector) if is_small else gradient, self.now)
         self._handle()
 
+    def expect(self, num_machines: int) -> None:
+        """Begin the first step with so many machines."""
+        self.steps.min_machines = num_machines
+        if self.steps.leading is not None:
+            self.steps.leading.min_machines = num_machines
+        self._tick()
+
     def count(self, num_steps: int, samples: float, seconds: float, loss: float | None) -> None:
         """Add what the loop has computed to the next report."""
         self.num_new_steps += num_steps

@@ -7,18 +7,22 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import signal
 import subprocess
+import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import IO, Final
 
-from grapevine.launch.door import ClusterRequest, Door
-from grapevine.sharing.channel import CORES, FILES, SEED, STARTED, VARIABLE
+from grapevine.launch.door import Door
+from grapevine.options.request import ClusterRequest
+from grapevine.sharing.channel import CORES, FILES, STARTED, VARIABLE, WARNINGS
 from grapevine.system.event_loop import Signals
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.own_process import command, print_notice
@@ -32,11 +36,30 @@ SIGNAL_SECONDS: Final = 0.5
 #: How much of the output of a failed process is shown: the number of lines, and of bytes.
 LAST_LINES, LAST_BYTES = 20, 1 << 16
 #: If the first copy fails within so many seconds too, the cause is probably the same.
-SAME_ERROR_SECONDS: Final = 3.0
+SAME_ERROR_SECONDS: Final = 2.0
 #: The exit codes of a process that ctrl-C has ended.
 INTERRUPTED: Final = (-signal.SIGINT, 128 + signal.SIGINT)
 #: The environment variable with the GPUs that a process may use.
 GPUS: Final = "CUDA_VISIBLE_DEVICES"
+#: If a scheduler has set these variables, a script or its framework would start DDP.
+RANKS: Final = (
+    *(
+        "RANK",
+        "WORLD_SIZE",
+        "LOCAL_RANK",
+        "LOCAL_WORLD_SIZE",
+        "GROUP_RANK",
+        "NODE_RANK",
+        "TORCHELASTIC_RUN_ID",
+        "PMI_RANK",
+        "PMI_SIZE",
+    ),
+    *(f"{mpi}_COMM_WORLD_{name}" for mpi in ("OMPI", "MV2") for name in ("RANK", "SIZE", "LOCAL_RANK", "LOCAL_SIZE")),
+)
+#: A warning of Grapevine or of Python, and its text.
+WARNING: Final = re.compile(r"^(?:grapevine: warning|\S.*:\d+: \w*Warning): (.+)$", re.MULTILINE)
+#: A warning of a further copy is shown after so many seconds, unless the first copy has had it too.
+SAME_WARNING_SECONDS: Final = 1.0
 
 
 async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bool, log_dir: Path | None) -> int:
@@ -65,17 +88,24 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
             "PYTHONHASHSEED": os.environ.get("PYTHONHASHSEED", "0"),
             VARIABLE: door.variable,
             FILES: files,
-            **({} if request.seed is None else {SEED: str(request.seed)}),
         }
         threads = stack.enter_context(ThreadPoolExecutor(request.num_loops, "output"))
         # The copies get the default handlers of these signals, also if a shell has started this process with SIGINT ignored.
         stack.enter_context(Signals(interrupt, interrupt))
+        warnings = Warnings(Path(files, "warnings"))
+        if os.environ.get("WORLD_SIZE", "1") != "1":
+            print_notice(
+                "the script does not get the variables RANK and WORLD_SIZE, because it must run as a single process"
+            )
         for number, log in enumerate(logs):
             command = _command(number, request, ["module" if is_module else "path", *words])
             variables = {**shared, **_resources(number, request.num_loops)}
+            variables |= {} if number else {WARNINGS: str(warnings.path)}
             first = copies[0] if copies else None
             copies.append(ScriptCopy(number, command, variables, log, first, is_shown=log_dir is None and not number))
             stack.callback(copies[-1].kill)
+            if log_dir is None:
+                copies[-1].on_output = partial(warnings.see, number)
         ended = [events.run_in_executor(threads, copy.wait) for copy in copies]
         # Only the first copy writes results, so without it the others would train for nothing.
         ended[0].add_done_callback(lambda first: stop("SIGTERM") if first.result() else None)
@@ -83,11 +113,17 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
         from grapevine.launch.loop_daemon import Session
 
         session = Session(request, stopped)
-        connections = [asyncio.create_task(session.connect(i, door.loop(i))) for i in range(request.num_loops)]
-        codes = await asyncio.gather(*ended)
-        for number, connection in enumerate(connections):
+        connections = [asyncio.create_task(session.connect(i, door)) for i in range(request.num_loops)]
+
+        def forget(number: int, _: object) -> None:
+            session.forget(number)
             if number not in session.joined:
-                connection.cancel()
+                connections[number].cancel()
+
+        for number, each in enumerate(ended):
+            each.add_done_callback(partial(forget, number))
+        codes = await asyncio.gather(*ended)
+        await asyncio.to_thread(warnings.wait)
         _, unfinished = await asyncio.wait(connections, timeout=LEAVE_SECONDS)
         for connection in unfinished:
             connection.cancel()
@@ -107,8 +143,7 @@ def _open_logs(folder: Path | None, number: int) -> Sequence[IO[bytes] | None]:
 
 def _command(number: int, request: ClusterRequest, words: Sequence[str]) -> Sequence[str]:
     return [
-        *command("grapevine.script.script_process", str(number), str(request.min_peers)),
-        *(str(request.local_steps), "whole" if request.whole_batches else "parts"),
+        *command("grapevine.script.script_process", str(number), request.to_json()),
         *(word.replace(NUMBER, str(number)) for word in words),
     ]
 
@@ -132,6 +167,28 @@ def _resources(number: int, num_copies: int) -> Mapping[str, str]:
     return found
 
 
+class Warnings:
+    """Shows the warnings that only a further copy has, each once. path: the file with those of the first copy."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._timers: dict[str, threading.Timer] = {}
+
+    def see(self, number: int, output: bytes) -> None:
+        for text in WARNING.findall(output.decode(errors="replace")):
+            if text not in self._timers and len(self._timers) < LAST_LINES:
+                timer = self._timers[text] = threading.Timer(SAME_WARNING_SECONDS, self._show, (number, text))
+                timer.start()
+
+    def _show(self, number: int, text: str) -> None:
+        if not self.path.exists() or text not in self.path.read_text(errors="replace"):
+            print_notice(f"process {number} warns: {text}")
+
+    def wait(self) -> None:
+        for timer in list(self._timers.values()):
+            timer.join()
+
+
 class ScriptCopy:
     """One copy of the script. Its output goes to the terminal, or is read here.
 
@@ -148,6 +205,7 @@ class ScriptCopy:
         *,
         is_shown: bool,
     ) -> None:
+        self.on_output: Callable[[bytes], object] = lambda data: None
         self._first = first
         self._number = number
         self._log = log
@@ -158,7 +216,7 @@ class ScriptCopy:
             stdin=None if is_shown else subprocess.DEVNULL,
             stdout=None if is_shown else subprocess.PIPE,
             stderr=None if is_shown else subprocess.STDOUT,
-            env={**os.environ, **variables},
+            env={**{name: value for name, value in os.environ.items() if name not in RANKS}, **variables},
         )
 
     def wait(self) -> int:
@@ -170,6 +228,7 @@ class ScriptCopy:
             while data := os.read(output.fileno(), LAST_BYTES):
                 self._last = (self._last + data)[-LAST_BYTES:]
                 self._save(data)
+                self.on_output(data)
         code = self._process.wait()
         if code and code not in INTERRUPTED and not self._was_stopped and not self._is_repeated():
             lines = self._last.decode(errors="replace").splitlines()[-LAST_LINES:]

@@ -10,7 +10,7 @@ import contextlib
 import secrets
 import threading
 from multiprocessing.connection import Connection, Listener
-from typing import Final, NamedTuple, cast
+from typing import Final, cast
 
 from grapevine.sharing.channel import Enter, receive, send_at_once
 
@@ -19,25 +19,6 @@ SLOTS: Final = 32
 #: The processes of `--local` share no steps that are shorter than this, because a sum takes a quarter of this time, and each step has a
 #: fixed cost. `--min-peers` makes them try it.
 MIN_SHARED_SECONDS: Final = 0.01
-
-
-class ClusterRequest(NamedTuple):
-    """The cluster that loops want to join, as in `grapevine.join`. num_loops: how many loops this daemon connects. local_steps,
-    whole_batches: as in `Cluster`. seed: that of the cluster, if it is a new one; its loops then start before their daemon.
-    short_seconds: as in `Lead`."""
-
-    addresses: list[str]
-    num_loops: int = 1
-    min_peers: int = 1
-    secret_file: str | None = None
-    certificates: str | None = None
-    metrics_port: int = 0
-    preset: str | None = None
-    local_steps: int = 1
-    whole_batches: bool = False
-    listen: str | None = None
-    seed: int | None = None
-    short_seconds: float = 0.0
 
 
 class Door:

@@ -7,8 +7,8 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
+import math
 import os
 import secrets
 import signal
@@ -16,13 +16,16 @@ import sys
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import cached_property, partial
-from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, Final, cast
 
 import torch
 
 from grapevine.assembly.parts import make_real_scenario, make_schedule
+from grapevine.calls.leader import Options
+from grapevine.calls.member import Member
+from grapevine.calls.messages import Totals
+from grapevine.daemon.calling import Calling
 from grapevine.daemon.loop_link import LoopLink
 from grapevine.daemon.peer import BoundPorts, Peer
 from grapevine.daemon.peer_parts import Parts, identity
@@ -31,18 +34,18 @@ from grapevine.gossip.algorithm import PeerState
 from grapevine.gossip.algorithms.shared_batch import ScriptSteps
 from grapevine.gossip.closing import make_closing
 from grapevine.launch.addresses import page_address, page_port
-from grapevine.launch.door import SLOTS, ClusterRequest, Door
+from grapevine.launch.door import SLOTS, Door
 from grapevine.launch.process import open_peer
 from grapevine.launch.start import Slot, SlotSearch
 from grapevine.options.config import SCRIPT, Config
+from grapevine.options.request import ClusterRequest
 from grapevine.security.keyring import find_keyring, is_loopback
-from grapevine.sharing.channel import DaemonFailed, Joined, Left, Others
+from grapevine.sharing.channel import FOR_CALLS, DaemonFailed, Joined, Left, Others
 from grapevine.sharing.steps import Steps
 from grapevine.system.event_loop import run_loop
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.system.own_process import print_notice
 from grapevine.training.trainer import ChunkEvent, Trainer
-from grapevine.transport.base import Transport
 
 log = logging.getLogger("grapevine.peer")
 
@@ -62,6 +65,8 @@ class Session:
         self._request = request
         self._stopped = stopped or asyncio.Event()
         self._neighbors: dict[int, Stepping] = {}
+        self._callings: dict[int, Calling] = {}
+        self._min_peers = request.min_peers
         self._first_listens = asyncio.Event()
         self._arrived = [asyncio.Event() for _ in range(request.num_loops)]  # a loop has joined, or never will
 
@@ -76,23 +81,31 @@ class Session:
         new_run = {**NEW_RUN, "run": f"script-{secrets.randbits(32) if request.seed is None else request.seed:08x}"}
         return SlotSearch(request.addresses, chosen, print_notice, new_run=new_run, listen=request.listen)
 
-    async def connect(self, number: int, connection: asyncio.Future[Connection]) -> None:
+    def forget(self, number: int) -> None:
+        """Handle the end of a loop's process. The first step no longer waits for it."""
+        self._min_peers -= 1
+        for calling in self._callings.values():
+            calling.member.leader.options = calling.member.leader.options._replace(min_machines=self._min_peers)
+        for stepping in list(self._neighbors.values()):
+            stepping.expect(self._min_peers)
+
+    async def connect(self, number: int, door: Door) -> None:
         """Connect one loop to the cluster until it has ended. Errors are reported to the loop."""
         try:
             if number:  # the first loop of this machine may have to start the run
                 await self._first_listens.wait()
-            await self.search.run(options_of(self._request, number), partial(self._serve, number, connection))
+            await self.search.run(options_of(self._request, number), partial(self._serve, number, door))
         except Exception as error:
             self._first_listens.set()
             if not isinstance(error, Fatal | ConfigError):
                 log.exception("a training loop has lost its cluster")
-            loop = LoopLink(number, await connection, lambda _: None)
+            loop = LoopLink(number, await door.loop(number), lambda _: None)
             loop.send(DaemonFailed(str(error), int(error.code if isinstance(error, Fatal) else ExitCode.CONFIG)))
             loop.close()
         finally:
             self._arrived[number].set()
 
-    async def _serve(self, number: int, connection: asyncio.Future[Connection], slot: Slot) -> None:
+    async def _serve(self, number: int, door: Door, slot: Slot) -> None:
         """Run the peer until its loop has ended."""
         leaving: list[asyncio.Future[None]] = []
 
@@ -114,27 +127,14 @@ class Session:
                 host.request_stop("the training loop has ended with an error, or was killed", has_failed=True)
 
         loop = LoopLink(
-            slot.number, await connection, lambda has_ended: leaving.append(asyncio.ensure_future(leave(has_ended)))
+            slot.number,
+            await door.loop(number),
+            lambda has_ended: leaving.append(asyncio.ensure_future(leave(has_ended))),
         )
 
         async def listening(bound: BoundPorts) -> Mapping[int, str]:
             self._first_listens.set()
             return slot.address_book(bound.address)
-
-        def make_stepping(transport: Transport) -> Stepping:
-            steps = Steps(
-                slot.number,
-                self._request.min_peers,
-                stragglers="wait",
-                can_rest=not self._request.whole_batches,
-                is_copy=number > 0,
-                has_slow_links=self._request.local_steps > 1,
-                short_seconds=self._request.short_seconds,
-            )
-            loop.stepping = Stepping(steps, transport, loop, self._neighbors)
-            loop.is_stopped = self._stopped.is_set
-            loop.stepping.pace.is_whole = self._request.whole_batches
-            return loop.stepping
 
         def joined() -> None:
             port, num_others = host.bound.metrics_port, host.num_ready() - 1
@@ -144,12 +144,42 @@ class Session:
             seed = int(slot.config.run.rpartition("-")[2], 16)  # all machines of the run have this number
             loop.send(Joined(seed, slot.number, num_others, slot.address(host.bound.address), page))
             loop.run()
+            calling.serve(calls)
             _report_others(host, loop, num_others)
 
+        calls = await door.loop(number + FOR_CALLS)
         async with open_peer(slot, partial(make_parts, loop)) as host:
             host.on_start.append(joined)
-            host.control.stepping = make_stepping(host.transport)
+            host.control.stepping = loop.stepping = self._make_stepping(number, host, loop)
+            host.control.calling = calling = self._make_calling(number, host, loop)
             await host.run(listening)
+
+    def _make_stepping(self, number: int, host: Peer, loop: LoopLink) -> Stepping:
+        """Return the protocol for `--split loader`. A script may select it later, with `grapevine.part`."""
+        request = self._request
+        steps = Steps(
+            host.peer,
+            self._min_peers,
+            stragglers="wait",
+            can_rest=not request.whole_batches,
+            is_copy=number > 0,
+            has_slow_links=None if request.full_precision else request.local_steps > 1,
+            short_seconds=request.short_seconds,
+        )
+        stepping = Stepping(steps, host.transport, loop, self._neighbors)
+        stepping.pace.is_whole, loop.is_stopped = request.whole_batches, self._stopped.is_set
+        return stepping
+
+    def _make_calling(self, number: int, host: Peer, loop: LoopLink) -> Calling:
+        def count(before: Totals, now: Totals) -> None:
+            samples, seconds = now.samples - before.samples, now.seconds - before.seconds
+            loop.count(samples, seconds)
+            loop.stepping.count(
+                max(now.steps - before.steps, 0), samples, seconds, None if math.isnan(now.loss) else now.loss
+            )
+
+        member = Member(host.peer, Options(self._min_peers, not self._request.full_precision), is_copy=number > 0)
+        return Calling(member, host.transport, self._callings, host.control.neighbors.addresses, count)
 
 
 def _report_others(host: Peer, loop: LoopLink, before: int) -> None:
@@ -208,8 +238,8 @@ async def main() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # ctrl-C interrupts only the loop, which ends this process
     door = Door()
     print(door.variable, flush=True)  # noqa: T201
-    session = Session(ClusterRequest(**json.loads(sys.argv[1])))
-    await session.connect(0, door.loop(0))
+    session = Session(ClusterRequest.from_json(sys.argv[1]))
+    await session.connect(0, door)
     door.close()
 
 

@@ -32,10 +32,10 @@ class DaemonConnection:
 
     on_lost: called with the reason if the daemon has ended. can_go_on: whether the loop continues alone if the daemon fails."""
 
-    def __init__(self, connection: Connection, on_lost: Callable[[str], object]) -> None:
+    def __init__(self, connection: Connection) -> None:
         self.is_open, self.can_go_on, self.num_others = True, False, 0
         self._connection = connection
-        self._on_lost = on_lost
+        self.on_lost: Callable[[str], object] = lambda reason: None
         self._vectors: dict[int, int] = {}  # address of a vector -> its number
         self._has_rested = False
         self._is_far_behind = False  # it rests behind a slow link, and has not got a state since
@@ -114,9 +114,14 @@ class DaemonConnection:
     def has_message(self, seconds: float) -> bool:
         return self._connection.poll(seconds)
 
-    def receive(self) -> Message | None:
+    def see_news(self) -> None:
+        """Print what the daemon has reported, without waiting."""
+        if self._joined is not None:
+            self.receive(waits=False)
+
+    def receive(self, *, waits: bool = True) -> Message | None:
         """Return the next message that is not only information. Return None if the connection is lost. Raises ClusterError."""
-        while self.is_open:
+        while self.is_open and (waits or self.has_message(0)):
             try:
                 message = channel.receive(self._connection)
             except (EOFError, OSError, ValueError):
@@ -144,7 +149,7 @@ class DaemonConnection:
 
     def lose(self, reason: str) -> None:
         self.close()
-        self._on_lost(reason)
+        self.on_lost(reason)
 
     def _report_rest(self, link_seconds: float) -> None:
         self._is_far_behind = link_seconds > 0

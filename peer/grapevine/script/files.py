@@ -72,9 +72,9 @@ class OwnFiles:
 
         @wraps(save)
         def new(content: Any, target: Any, *args: Any, **options: Any) -> Any:
-            return save(content, self._own(target) if _is_path(target) else target, *args, **options)
+            return save(content, self._own(target) if is_path(target) else target, *args, **options)
 
-        return _by_position(new, *SAVING)
+        return by_position(new, *SAVING)
 
     def read(self, load: Method) -> Method:
         """Return a new version of a function whose first argument is the path of a file that it reads."""
@@ -83,7 +83,11 @@ class OwnFiles:
         def new(source: Any, *args: Any, **options: Any) -> Any:
             return load(self._find(source) or source, *args, **options)
 
-        return _by_position(new, "f", "filename", "path")
+        return by_position(new, "f", "filename", "path")
+
+    def load(self, load: Method) -> Method:
+        """Like `read`, for a function that reads weights."""
+        return self.read(load)
 
     def open(self, old: Method) -> Method:
         """Return a new version of `open`."""
@@ -132,11 +136,11 @@ class OwnFiles:
 
         @wraps(old)
         def new(source: Any, *target: Any, **options: Any) -> None:
-            own = [path for path in self._written if path.is_relative_to(_absolute(source))] if _is_path(source) else []
+            own = [path for path in self._written if path.is_relative_to(_absolute(source))] if is_path(source) else []
             for path in own:
                 file = self._written.pop(path)
                 unused: Path | None = file
-                if target and _is_path(target[0]):
+                if target and is_path(target[0]):
                     moved = _absolute(target[0]) / path.relative_to(_absolute(source))
                     unused, self._written[moved] = self._written.get(moved), file
                 if unused is not None:
@@ -149,7 +153,7 @@ class OwnFiles:
             else:
                 old(source, *target, **options)
 
-        return _by_position(new, "src", "dst", "path")
+        return by_position(new, "src", "dst", "path")
 
     def link(self, old: Method) -> Method:
         """Return a new version of `os.symlink`, with which scripts name their best checkpoint."""
@@ -161,7 +165,7 @@ class OwnFiles:
             elif own := self._find(Path(target).parent / source):
                 self._copy(own, target)
 
-        return _by_position(new, "src", "dst")
+        return by_position(new, "src", "dst")
 
     def _release(self, path: Any, is_deleting: bool) -> bool:
         """Return whether this process may move or delete a common file or folder. If so, it is no longer its own."""
@@ -183,7 +187,7 @@ class OwnFiles:
 
     def _find(self, path: Any) -> Path | None:
         """Return the path of this process for a file that it has written. None: it has not."""
-        return self._written.get(_absolute(path)) if _is_path(path) and self._written else None
+        return self._written.get(_absolute(path)) if is_path(path) and self._written else None
 
     def _own(self, path: Any) -> Path:
         """Return the path of this process for a file that it writes."""
@@ -194,7 +198,7 @@ class OwnFiles:
 
     def _is_result(self, path: Any) -> bool:
         """Return whether a file belongs to the results of the training. Hidden and temporary files do not, such as those of a compiler."""
-        if not _is_path(path):
+        if not is_path(path):
             return False
         absolute, here = _absolute(path), Path.cwd()
         is_here = absolute.is_relative_to(here)
@@ -204,7 +208,7 @@ class OwnFiles:
         return not any(part.startswith(".") for part in (absolute.relative_to(here) if is_here else absolute).parts)
 
 
-def _by_position(function: Method, *names: str) -> Method:
+def by_position(function: Method, *names: str) -> Method:
     """Return a version of a function that gets the arguments with these names by position."""
 
     @wraps(function)
@@ -219,7 +223,7 @@ def _absolute(path: Any) -> Path:
     return Path(os.path.abspath(path))
 
 
-def _is_path(value: Any) -> bool:
+def is_path(value: Any) -> bool:
     return isinstance(value, str | os.PathLike)
 
 
@@ -246,21 +250,21 @@ def recorded_files() -> Iterator[list[Path]]:
         @wraps(save)
         def new(content: Any, target: Any, *args: Any, **options: Any) -> Any:
             done = save(content, target, *args, **options)
-            path: Any = target if _is_path(target) else getattr(target, "name", None)
-            if _is_path(path):
+            path: Any = target if is_path(target) else getattr(target, "name", None)
+            if is_path(path):
                 written.append(Path(path))
             return done
 
-        return _by_position(new, *SAVING)
+        return by_position(new, *SAVING)
 
     def follow(move: Method) -> Method:
         @wraps(move)
         def new(source: Any, target: Any, **options: Any) -> None:
-            if _is_path(target) and Path(target).suffix in CHECKPOINTS:
+            if is_path(target) and Path(target).suffix in CHECKPOINTS:
                 written.append(Path(target))
             move(source, target, **options)
 
-        return _by_position(new, "src", "dst")
+        return by_position(new, "src", "dst")
 
     with (
         patched(torch, "save", record),
@@ -286,16 +290,31 @@ def own_files(folder: Path, has_begun: Callable[[], bool], since: float) -> Iter
     """Redirect the files that this process writes inside a `with` block. The arguments are those of `OwnFiles`.
 
     Call `begin` of the result at the first step."""
+    files = OwnFiles(folder, has_begun, since)
+    with saving(files), redirected(files):
+        yield files
+
+
+@contextmanager
+def saving(files: OwnFiles) -> Iterator[None]:
+    """Let the functions of torch and safetensors that save and load weights use these files, inside a `with` block."""
     import safetensors.torch as safetensors
 
+    with (
+        patched(torch, "save", files.write),
+        patched(safetensors, "save_file", files.write),
+        patched(torch, "load", files.load),
+        patched(safetensors, "load_file", files.load),
+        patched(sys.modules["safetensors"], "safe_open", files.load),
+    ):
+        yield
+
+
+@contextmanager
+def redirected(files: OwnFiles) -> Iterator[None]:
+    """Let Python's functions for files use these files, inside a `with` block."""
     with ExitStack() as stack:
-        files = OwnFiles(folder, has_begun, since)
         for owner, name, make in (
-            (torch, "save", files.write),
-            (safetensors, "save_file", files.write),
-            (torch, "load", files.read),
-            (safetensors, "load_file", files.read),
-            (sys.modules["safetensors"], "safe_open", files.read),
             *((os, name, files.read) for name in ("stat", "chmod", "utime", "listxattr") if hasattr(os, name)),
             (os, "open", files.open_descriptor),
             (tempfile, "mkdtemp", files.make_folder),
@@ -309,7 +328,7 @@ def own_files(folder: Path, has_begun: Callable[[], bool], since: float) -> Iter
             (builtins, "open", files.open),
         ):
             stack.enter_context(patched(owner, name, make))
-        yield files
+        yield
 
 
 @contextmanager

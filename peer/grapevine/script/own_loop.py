@@ -8,7 +8,6 @@ torch.save(model.state_dict(), "model.pt")
 
 from __future__ import annotations
 
-import json
 import os
 import subprocess
 import sys
@@ -17,9 +16,11 @@ from pathlib import Path
 from typing import Any, Final, Literal
 
 from torch import nn
+from torch.optim import Optimizer
 
-from grapevine.script.daemon_connection import ClusterError, connect
-from grapevine.script.split.shared_loop import Cluster, Optimizer
+from grapevine.options.request import MIN_BATCH_NORM, ClusterRequest, splits_loader
+from grapevine.script.cluster import Cluster
+from grapevine.script.daemon_connection import ClusterError
 from grapevine.system.own_process import command
 
 #: The time, in seconds, that the daemon has to leave the cluster. After that, it is killed.
@@ -34,9 +35,8 @@ class JoinedCluster(Cluster):
     daemon: subprocess.Popen[str]
 
     def close(self, *, is_complete: bool = True) -> None:
-        was_connected = self.is_connected
         super().close(is_complete=is_complete)
-        if was_connected:
+        if os.getpid() == self._pid:
             _wait_for(self.daemon)
 
 
@@ -69,6 +69,9 @@ def join(
     listen: str | None = None,
     whole_batches: bool = False,
     local_steps: int = 1,
+    split: Literal["calls", "loader"] | None = None,
+    min_batch_norm: int = MIN_BATCH_NORM,
+    full_precision: bool = False,
 ) -> Cluster:
     """Connect your training loop to a cluster. Use the result in a `with` statement.
 
@@ -79,7 +82,7 @@ def join(
     min_peers: the number of peers that must be connected before the loop starts. metrics_port: the port of the web page and of `/metrics`;
     0: any free port, -1: none. preset: how long peers wait for each other. Use `wan` for machines that are far apart. None: `local` if all
     processes run on one machine, otherwise `lan`. listen: only for the machine with the first address, if this is the address of a router
-    or container host: the HOST:PORT at which connections arrive here. whole_batches, local_steps: as the options of `grapevine run`. Raises
+    or container host: the HOST:PORT at which connections arrive here. The last five: as the options of `grapevine run`. Raises
     ClusterError."""
     optimizers = [*map(_without_wrapper, [optimizer] if hasattr(optimizer, "step") else optimizer)]
     addresses = [address] if isinstance(address, str) else list(address)
@@ -89,18 +92,28 @@ def join(
             raise ClusterError(f"{each!r} is not an address; write HOST:PORT")
     if not any(p.requires_grad for one in optimizers for group in one.param_groups for p in group["params"]):
         raise ClusterError("the optimizer has no parameter that requires a gradient, so there is nothing to train")
-    request = {
-        "addresses": addresses,
-        "min_peers": min_peers,
-        "secret_file": secret_file,
-        "certificates": certificates,
-        "metrics_port": metrics_port,
-        "preset": preset,
-        "listen": listen,
-        "whole_batches": whole_batches,
-    }
+    try:
+        splits = splits_loader(
+            split, whole_batches=whole_batches, local_steps=local_steps, min_batch_norm=min_batch_norm
+        )
+    except ValueError as error:
+        raise ClusterError(str(error)) from None
+    request = ClusterRequest(
+        addresses,
+        min_peers=min_peers,
+        secret_file=None if secret_file is None else str(secret_file),
+        certificates=None if certificates is None else str(certificates),
+        metrics_port=metrics_port,
+        preset=preset,
+        local_steps=local_steps,
+        whole_batches=whole_batches,
+        listen=listen,
+        splits_loader=splits,
+        min_batch_norm=min_batch_norm,
+        full_precision=full_precision,
+    )
     daemon = subprocess.Popen(
-        command("grapevine.launch.loop_daemon", json.dumps(request, default=str)),
+        command("grapevine.launch.loop_daemon", request.to_json()),
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL if sys.stderr is None else None,  # None: it was closed at the start
@@ -110,14 +123,11 @@ def join(
     )
     assert daemon.stdout is not None
     try:
-        cluster = JoinedCluster(
-            connect(daemon.stdout.readline().strip(), 0), min_peers, local_steps, whole_batches=whole_batches
-        )
+        with daemon.stdout:
+            cluster = JoinedCluster(daemon.stdout.readline().strip(), 0, request, optimizers)
+        cluster.daemon = daemon
+        cluster.activate()
     except BaseException:
         _wait_for(daemon)
         raise
-    cluster.daemon = daemon
-    for one in optimizers:
-        cluster.gradients.register(one)
-    cluster.activate()
     return cluster

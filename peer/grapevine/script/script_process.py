@@ -1,8 +1,8 @@
 """Runs an unmodified PyTorch script as a part of a cluster. `grapevine run` starts this module as a process for each copy of the script:
 
-    python -P -m grapevine.script.script_process NUMBER MIN_PEERS LOCAL_STEPS parts|whole path|module SCRIPT ARGS...
+    python -P -m grapevine.script.script_process NUMBER REQUEST path|module SCRIPT ARGS...
 
-For the script, everything is the same as with `python SCRIPT`, except that its batches and gradients are shared.
+For the script, everything is the same as with `python SCRIPT`, except that it shares its work with other machines.
 """
 
 from __future__ import annotations
@@ -14,26 +14,30 @@ import runpy
 import signal
 import sys
 import time
+import warnings
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
+from contextlib import ExitStack, suppress
 from functools import partial
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from tempfile import mkdtemp
 from types import CodeType, FrameType, ModuleType, TracebackType
-from typing import Final, NoReturn
+from typing import Any, Final, NoReturn
 
 # The imports take seconds. If the user presses ctrl-C during that time, this ends the process without a traceback.
 if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
     signal.signal(signal.SIGINT, signal.SIG_DFL)
 
 
-from grapevine.script.daemon_connection import ClusterError, connect
-from grapevine.script.files import OwnFiles, common_folders, own_files, place_of_model, recorded_files
+from grapevine.options.request import ClusterRequest
+from grapevine.script.calls.exchanges import Needless
+from grapevine.script.cluster import Cluster
+from grapevine.script.daemon_connection import ClusterError
+from grapevine.script.files import common_folders, own_files, place_of_model, recorded_files
 from grapevine.script.split.batches import TrainingComplete
 from grapevine.script.split.passes import OWN_FOLDER
-from grapevine.script.split.shared_loop import Cluster
-from grapevine.sharing.channel import CORES, FILES, SEED, STARTED, VARIABLE
+from grapevine.sharing.channel import CORES, FILES, STARTED, VARIABLE, WARNINGS
+from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice
 from grapevine.system.user_modules import search_as_script
 
@@ -67,15 +71,8 @@ def run(words: Sequence[str], *, is_module: bool) -> None:
 
 def _summarize(cluster: Cluster, script: str, model: Path | None) -> None:
     """Print how many steps the machines have made, how fast they were, and where the model is."""
-    if not cluster.pace.num_steps:
-        print_notice(f"{script} ended without a step that machines could share")
-        return
-    for sentence in cluster.pace.summary():
+    for sentence in cluster.summary() or [f"{script} ended without a step that machines could share"]:
         print_notice(sentence)
-    if losses := cluster.gradients.whole_loss:
-        print_notice(f"the loss of the last step is {sum(map(float, losses)):.4g}")
-    if cluster.pace.has_shared and cluster.batches.num_whole:
-        print_notice("sums over training batches that the script has printed contain only the samples of this machine")
     if model is not None:
         print_notice(f"the model is in {model}")
 
@@ -119,58 +116,66 @@ def _without_own_calls(calls: TracebackType | None) -> TracebackType | None:
     return rest
 
 
+def _record_warnings(path: str) -> None:
+    """Add the text of each warning to a file as well."""
+    show = warnings.showwarning
+
+    def record(message: Warning | str, *rest: Any, **options: Any) -> None:
+        with suppress(OSError), open(path, "a", errors="replace") as file:
+            print(message, file=file)
+        show(message, *rest, **options)
+
+    warnings.showwarning = record
+
+
 def main() -> NoReturn:
     """Run the script, and exit like it."""
-    number, min_peers, local_steps, batches, kind, *words = sys.argv[1:]
+    number, request, kind, *words = sys.argv[1:]
     signal.signal(signal.SIGINT, _interrupt_once())
     variable = os.environ.pop(VARIABLE)
     started_at, folder = float(os.environ.pop(STARTED, 0)), os.environ.pop(FILES, None)
-    cluster, code, written = None, 1, None
-    try:
-        cluster = Cluster(
-            connect(variable, int(number)),
-            int(min_peers),
-            int(local_steps),
-            whole_batches=batches == "whole",
-            seed=int(os.environ.pop(SEED)) if SEED in os.environ else None,
-        )
-        cluster.num_cores = int(os.environ.pop(CORES, 0))
-        cluster.gradients.is_whole_process = True
-        cluster.activate()
-        has_trained = partial(getattr, cluster, "has_trained")
-        with (
-            own_files(Path(mkdtemp(dir=folder)), has_trained, started_at) if int(number) else recorded_files() as files,
-            common_folders(started_at) if started_at else nullcontext(),
-        ):
-            if isinstance(files, OwnFiles):
-                cluster.on_first_step = files.begin
+    if WARNINGS in os.environ:
+        _record_warnings(os.environ.pop(WARNINGS))
+    cluster, code, written = None, 1, list[Path]()
+    with ExitStack() as stack:
+        try:
+            cluster = Cluster(variable, int(number), ClusterRequest.from_json(request))
+            cluster.num_cores = int(os.environ.pop(CORES, 0))
+            if int(number):
+                files = own_files(Path(mkdtemp(dir=folder)), partial(getattr, cluster, "has_trained"), started_at)
+                cluster.on_first_step = stack.enter_context(files).begin
             else:
-                written = files
+                written = stack.enter_context(recorded_files())
+            if started_at:
+                stack.enter_context(common_folders(started_at))
+            cluster.activate()
             run(words, is_module=kind == "module")
-        code = 0
-    except ClusterError as error:
-        print_notice(str(error))
-        code = error.code
-    except TrainingComplete:
-        code = 0
-    except SystemExit as ended:
-        code = ended.code if isinstance(ended.code, int) else int(ended.code is not None)
-        if not isinstance(ended.code, int | None):
-            print(ended.code, file=sys.stderr)  # noqa: T201
-    except KeyboardInterrupt:
-        print_notice("interrupted")
-        code = 130
-    except BaseException as error:
-        if cluster is not None and cluster.has_run_out(error):
             code = 0
-        else:
-            print_error(error)
-            if cluster is not None and cluster.batches.is_first_part:
-                print_notice(FIXED_SIZE)
-    if cluster is not None:
-        cluster.close(is_complete=not code)
-        if not code:
-            _summarize(cluster, words[0], place_of_model(written or ()))
+        except ClusterError as error:
+            print_notice(str(error))
+            code = error.code
+        except TrainingComplete:
+            code = 0
+        except SystemExit as ended:
+            code = ended.code if isinstance(ended.code, int) else int(ended.code is not None)
+            if isinstance(ended, Needless):
+                print_notice("this process ends here, because the first one needs it no longer")
+            elif not isinstance(ended.code, int | None):
+                print(ended.code, file=sys.stderr)  # noqa: T201
+        except KeyboardInterrupt:
+            print_notice("interrupted")
+            code = ExitCode.INTERRUPTED
+        except BaseException as error:
+            if cluster is not None and cluster.has_run_out(error):
+                code = 0
+            else:
+                print_error(error)
+                if cluster is not None and cluster.is_first_part:
+                    print_notice(FIXED_SIZE)
+        if cluster is not None:
+            cluster.close(is_complete=not code)
+    if cluster is not None and (not code or (code == ExitCode.INTERRUPTED and cluster.has_trained)):
+        _summarize(cluster, words[0], place_of_model(written))
     sys.exit(code)
 
 

@@ -34,8 +34,10 @@ CORES: Final = "GRAPEVINE_CORES"
 STARTED: Final = "GRAPEVINE_STARTED"
 #: The environment variable with a folder for the files of a loop that nobody needs after the run.
 FILES: Final = "GRAPEVINE_FILES"
-#: The environment variable with the seed of the cluster, if it is known before the daemon has started.
-SEED: Final = "GRAPEVINE_LOOP_SEED"
+#: The environment variable with a file to which the first script adds its warnings, so that those of the others are not repeated.
+WARNINGS: Final = "GRAPEVINE_WARNINGS"
+#: A script has a second connection for shared calls (grapevine/calls). It enters with its number plus this one.
+FOR_CALLS: Final = 1000
 
 
 # from the loop
@@ -225,9 +227,10 @@ def connect(address: tuple[str, int], key: bytes) -> Connection:
 
 
 def send_at_once(connection: Connection) -> None:
-    """Make the system send each message at once. Otherwise, it waits for more data if a message consists of several parts."""
+    """Make the connection blocking, and send each message at once. Otherwise, the system waits for more data after a part of one."""
     used = socket.socket(fileno=connection.fileno())
     try:
+        used.setblocking(True)
         used.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     finally:
         used.detach()  # the connection stays open

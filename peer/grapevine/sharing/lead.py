@@ -145,7 +145,7 @@ class Lead:
         self.expected: set[int] = set()
         self._stragglers = stragglers
         self._id = lead_id(slot, now)
-        self._min_machines = min_machines
+        self.min_machines = min_machines
         self._has_started = origin.step > 0
         self._started_at = self._opened_at = now
         self._before_at = now  # when the step before the present one was opened
@@ -342,7 +342,7 @@ class Lead:
 
     def _start(self, now: float) -> None:
         """Begin with the first step if enough machines have joined. Those with another model copy that of this machine."""
-        is_enough = len(self._pending) >= self._min_machines or now >= self._started_at + START_SECONDS
+        is_enough = len(self._pending) >= self.min_machines or now >= self._started_at + START_SECONDS
         if self.slot not in self._pending or not is_enough:
             return
         self._has_started, self._opened_at = True, now

@@ -276,13 +276,13 @@ class Wire:
     """Chooses the format in which machines send large vectors. It is `fp32`, or `int8` on slow links.
 
     Rounding takes time too, so `int8` stays only if the exchanges get shorter. has_slow_links: the user has said so, and nothing is
-    measured."""
+    measured; None: the user forbids `int8`."""
 
-    def __init__(self, *, has_slow_links: bool = False) -> None:
+    def __init__(self, *, has_slow_links: bool | None = False) -> None:
         self._name: WireName = "int8" if has_slow_links else "fp32"
         self._seconds: deque[tuple[float, float]] = deque(maxlen=STEPS_OF_WIRE)
         self._exact_seconds: float | None = None  # how long an exchange with `fp32` has taken
-        self._is_decided = has_slow_links
+        self._is_decided = has_slow_links is not False
 
     def format(self, num_elements: int) -> WireName:
         """Return the format of a vector with so many elements."""

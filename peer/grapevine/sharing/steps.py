@@ -88,7 +88,7 @@ class Steps:
         stragglers: Stragglers = "drop",
         can_rest: bool = True,
         is_copy: bool = False,
-        has_slow_links: bool = False,
+        has_slow_links: bool | None = False,
         short_seconds: float = 0.0,
     ) -> None:
         self.slot = slot

@@ -61,7 +61,6 @@ MOVED: Final = MappingProxyType(
         "grapevine.session.random_order": "grapevine.script.split.random_order",
         "grapevine.session.shared_loop": "grapevine.script.split.shared_loop",
         "grapevine.session.step_samples": "grapevine.script.split.step_samples",
-        "grapevine.session.step_settings": "grapevine.script.split.step_settings",
         "grapevine.session.streams": "grapevine.script.split.streams",
         "grapevine.session.training_state": "grapevine.script.split.training_state",
         "grapevine.sources": "grapevine.options.sources",

@@ -45,6 +45,11 @@ def exit_at_once(code: int) -> None:
     os._exit(code)
 
 
+def print_warning(sentence: str) -> None:
+    """Print a line that the terminal also shows if it comes from a further process of `--local`."""
+    print_notice(f"warning: {sentence}")
+
+
 def print_notice(sentence: str) -> None:
     """Print a line for the user to standard error, because standard output belongs to the results or to the user's script."""
     with suppress(OSError):  # it may be closed, but the training goes on

@@ -97,8 +97,10 @@ class PeerClient:
         key = await self._read_snapshot(request, lambda total: Assembly(byte_view(out)), timeout)
         return key.round
 
-    async def complete_snapshot(self, most: int, timeout: float = 30.0) -> bytearray:
-        """Return the training state as a packed `Snapshot` of at most `most` bytes. timeout: how long to wait while no data arrives."""
+    async def complete_snapshot(self, most: int, timeout: float = 30.0, *, of_script: bool = False) -> bytearray:
+        """Return the training state as a packed `Snapshot` of at most `most` bytes. timeout: how long to wait while no data arrives.
+
+        of_script: as in `PeerService`."""
         content = bytearray()
 
         def allocate(total: int) -> Assembly:
@@ -109,7 +111,7 @@ class PeerClient:
             content = bytearray(total)
             return Assembly(memoryview(content), DType.BYTES)
 
-        request = wire.SnapshotRequest(tag=secrets.randbits(64), complete=True)
+        request = wire.SnapshotRequest(tag=secrets.randbits(64), complete=True, of_script=of_script)
         await self._read_snapshot(request, allocate, None, frame_timeout=timeout)
         return content
 

@@ -83,8 +83,10 @@ class PeerService(Protocol):
 
     def invitation(self) -> wire.Invitation: ...
 
-    async def complete_snapshot(self) -> Tensor | None:
-        """Return the training state as a packed `Snapshot` [n bytes] that never changes, or None. This may wait for the end of a round."""
+    async def complete_snapshot(self, *, of_script: bool = False) -> Tensor | None:
+        """Return the training state as a packed `Snapshot` [n bytes] that never changes, or None. This may wait for the end of a round.
+
+        of_script: return the state that the script of this peer has last saved instead."""
 
 
 class GrpcTransport(Transport):
@@ -276,7 +278,7 @@ class GrpcTransport(Transport):
         try:
             async with slots:
                 if request.complete:
-                    state = await self._service.complete_snapshot()
+                    state = await self._service.complete_snapshot(of_script=request.of_script)
                     if state is None:
                         await end(context, grpc.StatusCode.FAILED_PRECONDITION, "it has no state to copy at present")
                     round_, vector, dtype = 0, state, DType.BYTES

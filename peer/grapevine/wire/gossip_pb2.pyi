@@ -1217,21 +1217,25 @@ class SnapshotRequest(_message.Message):
 
     TAG_FIELD_NUMBER: _builtins.int
     COMPLETE_FIELD_NUMBER: _builtins.int
+    OF_SCRIPT_FIELD_NUMBER: _builtins.int
     tag: _builtins.int
     """A random number, which each frame of the answer contains."""
     complete: _builtins.bool
     """True: the answer is everything that a peer needs to continue after the current round, as bytes (peer/grapevine/state/snapshot.py). False: the
     answer is the vector, as float32.
     """
+    of_script: _builtins.bool
+    """With `complete`: the answer is the state that the script of the peer has last saved for a machine that fast-forwards."""
     def __init__(
         self,
         *,
         tag: _builtins.int = ...,
         complete: _builtins.bool = ...,
+        of_script: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["complete", b"complete", "tag", b"tag"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["complete", b"complete", "of_script", b"of_script", "tag", b"tag"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Final
 
 #: The words after `grapevine`.
-RUN: Final = ("run",)
+RUN: Final = ("run", "--split", "loader")
 #: The lines with which a program gets the function `join`.
 JOIN: Final = """
 import functools
 
 import grapevine
 
-join = functools.partial(grapevine.join)
+join = functools.partial(grapevine.join, split="loader")
 """

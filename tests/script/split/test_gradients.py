@@ -24,11 +24,11 @@ from torch.optim import lr_scheduler as schedulers
 from torch.optim.swa_utils import AveragedModel
 from torch.utils.data import DataLoader
 
+from grapevine.script.optimizer_state import StateError
 from grapevine.script.split.agreement import MAX_DIFFERENT, NUM_MARKS, Agreement
 from grapevine.script.split.gradients import Gradients
 from grapevine.script.split.losses import COMPARING, MIXED
 from grapevine.script.split.shared_loop import MAX_LATE
-from grapevine.script.split.training_state import StateError
 from grapevine.sharing.contribution import Contribution, Sum
 
 STEPS = 6

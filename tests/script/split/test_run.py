@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from grapevine.launch.copies import LEAVE_SECONDS
-from grapevine.launch.door import ClusterRequest
+from grapevine.options.request import ClusterRequest
 from tests.launch.test_finding import find
 from tests.ports import free_address
 from tests.script.split.commands import RUN

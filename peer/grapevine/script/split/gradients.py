@@ -31,8 +31,8 @@ from grapevine.script.split.agreement import Agreement
 from grapevine.script.split.gradient_vector import GradientVector, one_thread
 from grapevine.script.split.losses import Losses
 from grapevine.script.split.model_buffers import ModelBuffers
-from grapevine.script.split.step_settings import StepSettings
 from grapevine.script.split.training_state import TrainingState, read_state, restore_state
+from grapevine.script.step_settings import StepSettings
 from grapevine.sharing.contribution import Adder, Contribution
 
 Closure = Callable[[], Any]

@@ -21,7 +21,7 @@ import torch
 from torch import Tensor
 
 from grapevine.script.split.gradients import Gradients
-from grapevine.script.split.step_settings import StepSettings
+from grapevine.script.step_settings import StepSettings
 from grapevine.sharing.contribution import Contribution, Sum
 
 #: The momentum mu. With 0.5, four machines with 16 local steps reach about the loss of one machine, with AdamW and with SGD. DiLoCo's 0.9

@@ -17,7 +17,6 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from functools import cached_property
-from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Final, TypeAlias
 
@@ -26,11 +25,11 @@ from torch import Tensor
 from torch.nn.modules.batchnorm import _NormBase
 
 from grapevine.script.daemon_connection import ClusterError, DaemonConnection
+from grapevine.script.optimizer_state import StateError
 from grapevine.script.split.agreement import Agreement
 from grapevine.script.split.batches import Batches, TrainingComplete
 from grapevine.script.split.gradients import Gradients
 from grapevine.script.split.local_steps import Averaging
-from grapevine.script.split.training_state import StateError
 from grapevine.sharing import channel
 from grapevine.sharing.channel import (
     Alone,
@@ -43,7 +42,7 @@ from grapevine.sharing.contribution import Contribution, Sum, optimizer_of
 from grapevine.sharing.pace import Pace
 from grapevine.sharing.parts import Share
 from grapevine.state.snapshot import BadSnapshot, digest_tree, pack_tree, unpack_tree
-from grapevine.system.own_process import print_notice
+from grapevine.system.own_process import print_notice, print_warning
 
 Optimizer: TypeAlias = torch.optim.Optimizer
 
@@ -64,7 +63,7 @@ SKIPPING: Final = (
 )
 
 
-class Cluster:
+class SplitLoop:
     """The steps of a training loop with its cluster. If the connection is lost, the loop continues alone.
 
     Attributes:
@@ -73,14 +72,14 @@ class Cluster:
 
     def __init__(
         self,
-        connection: Connection,
+        daemon: DaemonConnection,
         min_peers: int = 1,
         local_steps: int = 1,
         *,
         whole_batches: bool = False,
         seed: int | None = None,
     ) -> None:
-        """connection: to the daemon. local_steps: how many steps each machine makes before it exchanges its model. With 1, machines
+        """local_steps: how many steps each machine makes before it exchanges its model. With 1, machines
         exchange gradients. whole_batches: this machine computes whole batches. seed: that of the cluster. If it is unknown, this waits
         until the daemon has joined the cluster; otherwise the first step does. Raises ClusterError."""
         self._num_steps = 0
@@ -106,11 +105,11 @@ class Cluster:
         self._samples: float | None = None  # of a step, if the loop reports them
         self._loss: float | None = None
         self._computes_since = time.monotonic()
-        self._daemon = DaemonConnection(connection, self._continue_alone)
+        self._daemon, daemon.on_lost = daemon, self._continue_alone
         self.batches = Batches(self._daemon.join().seed if seed is None else seed, self._begin, are_whole=whole_batches)
-        self.gradients = Gradients(self, self._weight, print_notice)
+        self.gradients = Gradients(self, self._weight, print_warning)
         self.gradients.on_step = self._after_step
-        self.gradients.agreement = Agreement(self._batch_mark, print_notice)
+        self.gradients.agreement = Agreement(self._batch_mark, print_warning)
         self._local_steps = local_steps
         self._local = Averaging(local_steps, self.gradients, self.allocate, self._average) if local_steps > 1 else None
         self.gradients.is_alone = self._add_alone
@@ -130,8 +129,6 @@ class Cluster:
     def step(self, samples: int = 1, loss: float | None = None) -> None:
         """Report the last step of the optimizer. samples: the number of its samples, if the loop uses no DataLoader. loss: their mean loss,
         which is only displayed."""
-        if not 0 <= samples < math.inf:
-            raise ValueError(f"a step can't have {samples} samples")
         self._samples, self._loss = float(samples), None if loss is None else float(loss)
 
     @property
@@ -163,8 +160,18 @@ class Cluster:
         """How many times as fast as the fastest machine alone the cluster is."""
         return self.pace.gain
 
-    def load_cluster_model(self) -> None:
-        """Do nothing, because the model of the loop always is that of the cluster. Programs for earlier versions call this method."""
+    def summary(self) -> list[str]:
+        """Return sentences about the steps, the gain and the loss. There are none if the loop has made no step."""
+        if not self.pace.num_steps:
+            return []
+        sentences = list(self.pace.summary())
+        if losses := self.gradients.whole_loss:
+            sentences.append(f"the loss of the last step is {sum(map(float, losses)):.4g}")
+        if self.pace.has_shared and self.batches.num_whole:
+            sentences.append(
+                "sums over training batches that the script has printed contain only the samples of this machine"
+            )
+        return sentences
 
     def close(self, *, is_complete: bool = True) -> None:
         """Leave the cluster. Further calls have no effect. is_complete: whether the loop has ended normally. Machines that still make
@@ -187,16 +194,6 @@ class Cluster:
         if has_run_out := self.batches.explains(error):
             print_notice(f"the training is complete; the loop has ended in an epoch that had no data left ({error!r})")
         return has_run_out
-
-    def __enter__(self) -> Cluster:
-        return self
-
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> bool:
-        if isinstance(error, KeyboardInterrupt):
-            self._daemon.send(channel.Interrupt())
-        is_complete = kind is None or issubclass(kind, TrainingComplete) or self.has_run_out(error)
-        self.close(is_complete=is_complete)
-        return kind is not None and is_complete
 
     # `Adder`, for the gradients
 

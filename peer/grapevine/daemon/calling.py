@@ -1,0 +1,230 @@
+"""Runs the protocol of shared calls (grapevine/calls) for one script: it connects it with the links, the script and the clock."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable, Coroutine, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any, Final
+
+import torch
+from torch import Tensor
+
+from grapevine.calls.member import Action, Download, Member, Reduce, Reply
+from grapevine.calls.messages import Ask, Message, Totals, decode, encode
+from grapevine.daemon.call_sums import CallSums
+from grapevine.sharing import channel
+from grapevine.transport.base import Transport
+from grapevine.transport.client import PeerUnreachable
+
+log = logging.getLogger("grapevine.peer")
+
+#: A larger reply is sent by a thread, because a script that is paused would otherwise stop the daemon.
+INLINE_BYTES: Final = 1 << 15
+#: A state is kept for so many seconds, and then as long as a machine copies one.
+STATE_SECONDS: Final = 5.0
+
+
+class Calling:
+    """All methods run on the event loop.
+
+    neighbors: the other scripts of this daemon, which need no network. addresses: of all peers. on_totals: gets what the script has
+    computed before and now. state: the last one that the script has saved for another machine."""
+
+    def __init__(
+        self,
+        member: Member,
+        transport: Transport,
+        neighbors: dict[int, Calling],
+        addresses: Mapping[int, str],
+        on_totals: Callable[[Totals, Totals], object],
+    ) -> None:
+        self.member = member
+        self.totals = Totals()
+        self.state: Tensor | None = None
+        self._is_closed = False
+        self.sums = CallSums(member.slot, transport, lambda: {slot: each.sums for slot, each in neighbors.items()})
+        self._transport = transport
+        self._neighbors = neighbors
+        self._addresses = addresses
+        self._on_totals = on_totals
+        self._events = asyncio.get_running_loop()
+        self._script: Connection | None = None
+        self._writer = ThreadPoolExecutor(1, "reply to the script")
+        self._timer: asyncio.TimerHandle | None = None
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._files: list[Path] = []
+        self._saved_at = 0.0
+        neighbors[member.slot] = self
+
+    def serve(self, script: Connection) -> None:
+        """Answer the requests of the script from now on."""
+        self._script = script
+        self._events.add_reader(script.fileno(), self._read)
+        channel.send_at_once(script)  # uvloop has made it non-blocking, but a long message arrives in several parts
+
+    def close(self) -> None:
+        """Take part no longer."""
+        if self._is_closed:
+            return
+        self.member.leave(self._events.time())
+        self._carry_out()
+        script, self._script, self._is_closed = self._script, None, True
+        self._neighbors.pop(self.member.slot, None)
+        if script is not None:
+            self._events.remove_reader(script.fileno())
+            self._writer.submit(script.close)
+        self._writer.shutdown(wait=False)
+        if self._timer is not None:
+            self._timer.cancel()
+        for task in self._tasks:
+            task.cancel()
+        for file in self._files:
+            channel.remove(file)
+
+    def parts(self) -> dict[int, float]:
+        """Return which part of the largest call each machine computes."""
+        costs, teams = self.member.status.costs, self.member.plan.teams
+        kind = max(teams.keys() & costs.keys(), key=lambda kind: costs[kind].work * costs[kind].factor, default=None)
+        return {} if kind is None else {slot: rate / sum(teams[kind].values()) for slot, rate in teams[kind].items()}
+
+    # events
+
+    def link_up(self, peer: int) -> None:
+        if not self._is_closed:
+            self.member.link_up(peer, self._events.time())
+            self._carry_out()
+
+    def link_down(self, peer: int) -> None:
+        if not self._is_closed:
+            self.member.link_down(peer, self._events.time())
+            self._carry_out()
+
+    def receive(self, peer: int, data: bytes) -> str:
+        """Handle a message of another peer. Return "" if it is valid, otherwise what is wrong with it."""
+        try:
+            self._receive(peer, decode(data))
+        except ValueError:
+            return "it sent an invalid message"
+        return ""
+
+    def _receive(self, peer: int, message: Message) -> None:
+        if not self._is_closed:
+            self.member.receive(peer, message, self._events.time())
+            self._carry_out()
+
+    def _read(self) -> None:
+        assert self._script is not None
+        try:
+            ask = decode(self._script.recv_bytes())
+        except (EOFError, OSError):
+            self.close()
+            return
+        assert isinstance(ask, Ask)
+        if ask.vector:
+            self.sums.vector = _take(Path(ask.vector), torch.float32)
+        if ask.saved:
+            self.state, self._saved_at = _take(Path(ask.saved), torch.uint8), self._events.time()
+        before, self.totals = self.totals, ask.totals
+        self._on_totals(before, ask.totals)
+        self.sums.forget_before(ask.position)
+        self.member.ask(ask, self._events.time())
+        self._carry_out()
+
+    def _tick(self) -> None:
+        now, peers = self._events.time(), self.member.peers
+        self._timer = None
+        peers.local = set(self._neighbors)
+        leader = peers.leader(now)
+        delay = getattr(self._transport.traffic().get(leader), "round_trip_seconds", math.nan)
+        peers.delay = 0.0 if leader in peers.local else peers.delay if math.isnan(delay) else min(delay, 2.0)
+        if now > self._saved_at + STATE_SECONDS and not any(each.is_copying for each in peers.statuses.values()):
+            self.state = None
+        self.member.tick(now)
+        self._carry_out()
+
+    # actions
+
+    def _carry_out(self) -> None:
+        member = self.member
+        messages, member.outbox, actions, member.actions = member.outbox, [], member.actions, []
+        encoded: dict[int, bytes] = {}
+        for peer, message in messages:
+            if (neighbor := self._neighbors.get(peer)) is not None:
+                self._events.call_soon(neighbor._receive, member.slot, message)
+            else:
+                self._transport.send(peer, encoded.get(id(message)) or encoded.setdefault(id(message), encode(message)))
+        for action in actions:
+            self._act(action)
+        if self._timer is None or member.next_at < self._timer.when():
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer = self._events.call_at(max(member.next_at, self._events.time() + 0.001), self._tick)
+
+    def _act(self, action: Action) -> None:
+        match action:
+            case Reduce(_, close, can_take_part=False):
+                self.sums.refuse(close)
+            case Reduce():
+                self._spawn(self._reduce(action), "all-reduce a vector")
+            case Download():
+                self._spawn(self._download(action), "fetch a state")
+            case Reply(view, sum_at) if sum_at is not None and self.sums.has(sum_at):
+                self._writer.submit(self.sums.deliver, sum_at)
+                self._writer.submit(self._write, encode(view._replace(has_vector=True)))
+            case Reply(view) if len(view.data) > INLINE_BYTES:
+                self._writer.submit(self._write, encode(view))
+            case Reply(view):
+                self._write(encode(view))
+
+    def _write(self, data: bytes) -> None:
+        if (script := self._script) is not None:
+            with suppress(OSError, ValueError):  # the script has ended; `_read` notices it
+                script.send_bytes(data)
+
+    def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
+        task = asyncio.create_task(work, name=name)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _reduce(self, reduce: Reduce) -> None:
+        self.member.peers.num_transfers += 1
+        try:
+            await self.sums.add_up(reduce.position, reduce.close)
+        except Exception:  # the script then computes the sum itself
+            log.exception("peer %d can't all-reduce a vector", self.member.slot)
+        self.member.peers.num_transfers -= 1
+        self.member.reduced(reduce.position, self._events.time())
+        self._carry_out()
+
+    async def _download(self, download: Download) -> None:
+        file = ""
+        try:
+            if (neighbor := self._neighbors.get(download.donor)) is not None and neighbor.state is not None:
+                content = neighbor.state.numpy().data
+            else:
+                async with self._transport.donor(self._addresses[download.donor]) as donor:
+                    content = memoryview(await donor.complete_snapshot(2 * download.num_bytes, of_script=True))
+            file = str(await asyncio.to_thread(self._store, content))
+        except (PeerUnreachable, OSError, KeyError) as error:
+            log.warning("peer %d can't copy the state of peer %d: %s", self.member.slot, download.donor, error)
+        self.member.downloaded(file, self._events.time())
+        self._carry_out()
+
+    def _store(self, content: memoryview) -> Path:
+        path = channel.make_file(content.nbytes)
+        self._files = [*self._files[-1:], path]
+        path.write_bytes(content)
+        return path
+
+
+def _take(path: Path, dtype: torch.dtype) -> Tensor:
+    """Return the vector in a file of the script, and delete the file."""
+    vector = channel.map_vector(path, path.stat().st_size // dtype.itemsize, dtype)
+    channel.remove(path)
+    return vector

@@ -1,0 +1,321 @@
+"""The interface between a script and the protocol: where the script is, whether its weights are right, and three verbs. `lookup` reads the
+log, `gather` exchanges the results of shards, and `add_up` all-reduces a vector.
+
+Each of them may answer that the cluster does not help. The script then computes the result itself."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from multiprocessing.connection import Connection
+from typing import Final, Literal, NamedTuple
+
+import torch
+from torch import Tensor
+
+from grapevine.calls.fingerprints import Fingerprint
+from grapevine.calls.messages import (
+    SMALL_BYTES,
+    START,
+    Ask,
+    Compute,
+    Division,
+    Entry,
+    Message,
+    Notice,
+    Position,
+    Shards,
+    encode,
+    join,
+)
+from grapevine.script.calls.gain import Activity, Gain
+from grapevine.script.calls.link import Link
+from grapevine.script.daemon_connection import ClusterError
+from grapevine.system.exit_codes import ExitCode
+from grapevine.system.own_process import print_notice
+
+#: The results of a call that has calls inside are logged after all of these.
+LAST: Final = 1 << 40
+#: A machine gives up after so many copies of the state that have not helped, unless so many training calls lie between two of them.
+MAX_STRIKES: Final = 3
+HEALED_CALLS: Final = 100
+
+DIFFERENT: Final = {
+    "settings": "other options of its optimizer, such as the learning rate",
+    "weights": "different weights; it may have a faulty device, other options, or a checkpoint that the others lack",
+    "inputs": "different data in a call of the model; use the same script, options, data and seed on all machines, or --split loader",
+    "labels": "a different loss or other labels; use the same script, options and data on all machines",
+    "nan": "weights that are NaN or infinite; it may have a faulty device",
+}
+NO_WEIGHTS: Final = (
+    "this machine was fast-forwarding, and no machine with the right weights is left; start the training again"
+)
+
+
+class Needless(SystemExit):
+    """The first process of this machine has ended, so nobody needs the results of this further one."""
+
+
+class Sum(NamedTuple):
+    """A vector [size] to all-reduce. rows: how many each machine has. seconds: how long this one has computed for it already.
+    fill: writes the vector of the rows of some machines, and returns `Entry.present`."""
+
+    name: str
+    kind: int
+    fingerprint: Fingerprint
+    rows: Division
+    size: int
+    fill: Callable[[Sequence[int], Tensor], int]
+    seconds: float = 0.0
+    are_gradients: bool = False
+
+
+class Exchanges:
+    """slot: the number of this machine. position: of the last event. is_exact: whether the weights are right; otherwise the script
+    fast-forwards. settings: as in `Fingerprint`. status: the fields of the next request that others set. adopts: whether this machine
+    takes the weights of the others if it begins with different ones. on_reply: called after each reply of the daemon.
+    on_behind: called when a fast-forward begins."""
+
+    def __init__(self, connection: Connection, slot: int, *, adopts: bool = False) -> None:
+        self.slot = slot
+        self.link = Link(connection, self._lose)
+        self.gain = Gain(slot)
+        self.position: Position = (0, 0)
+        self.is_exact = True
+        self.settings: tuple[float, ...] = ()
+        self.status = Ask(())
+        self.on_reply: Callable[[], object] = lambda: None
+        self.on_behind: Callable[[], object] = lambda: None
+        self.thread = threading.get_ident()
+        self.depth = 0  # how many of Grapevine's own blocks are open, in which torch behaves as usual
+        self._adopts = adopts
+        self._scopes: list[Position] = []  # of the calls that are open, each with the number of its last event
+        self._strikes: list[int] = []
+
+    # where the script is
+
+    def next_position(self, *, is_training: bool = False) -> Position:
+        if self._scopes:
+            self.position = self._scopes[-1] = (*self._scopes[-1][:-1], self._scopes[-1][-1] + 1)
+        else:
+            self.position = (self.position[0] + 1, 0) if is_training else (self.position[0], self.position[1] + 1)
+        return self.position
+
+    @contextmanager
+    def scope(self, position: Position) -> Iterator[None]:
+        """Number the events inside a `with` block as parts of the call at this position."""
+        self._scopes.append((*position, 0))
+        try:
+            yield
+        finally:
+            self._scopes.pop()
+
+    @property
+    def is_nested(self) -> bool:
+        return bool(self._scopes)
+
+    def is_outside(self) -> bool:
+        """Return whether the script's own code runs now, in the thread that trains."""
+        return not self.depth and threading.get_ident() == self.thread and torch._C._current_graph_task_id() < 0
+
+    @contextmanager
+    def inside(self, activity: Activity) -> Iterator[None]:
+        self.depth += 1
+        began = time.monotonic()
+        try:
+            yield
+        finally:
+            self.depth -= 1
+            if not self.depth:
+                self.gain.add(activity, time.monotonic() - began)
+
+    # requests
+
+    def ask(
+        self, until: Literal["", "entry", "step", "end"], position: Position, *messages: Message, saved: str = ""
+    ) -> list[Message]:
+        """Send a request to the daemon, and return the answers to the messages. Raises ClusterError and Needless."""
+        costs, totals = self.gain.report()
+        ask = self.status._replace(
+            position=position, until=until, is_exact=self.is_exact, costs=costs, totals=totals, saved=saved
+        )
+        answers, view = self.link.ask(ask, *messages), self.link.view
+        if view.stop == "needless":
+            raise Needless(0)
+        if view.stop == "forgotten":
+            self.leave("has come too late: the log of the others no longer reaches back to where its script is")
+        self.gain.see(view)
+        self.on_reply()
+        return answers
+
+    def lookup(self, position: Position) -> Entry | None:
+        """Return the entry at this position, or the first one inside the call there. None: there is none, or none yet."""
+        link = self.link
+        if link.is_open and (
+            link.is_due or (not self._knows(position) and (not self.is_exact or link.view.head >= position))
+        ):
+            with self.inside("requests"):
+                self.ask("entry", position)
+                while link.view.state and not self._knows(position):
+                    self.ask("entry", position)
+            if not self.is_exact and not self._knows(position):
+                raise ClusterError(NO_WEIGHTS, ExitCode.LOST)
+        return link.entry(position)
+
+    def _knows(self, position: Position) -> bool:
+        return position <= self.link.view.frontier or self.link.entry(position) is not None
+
+    def is_open(self, position: Position) -> bool:
+        """Return whether the cluster has yet to decide the entry at this position, and this machine can help."""
+        return self.link.is_open and self.is_exact and not self._knows(position)
+
+    def record(self, entry: Entry) -> None:
+        """Log a call that this machine has computed by itself."""
+        if self.is_exact and self.link.is_open:
+            self.link.outbox.append(encode(entry._replace(gap=self.gain.gap())))
+
+    def begin(self, mark: Fingerprint, name: str) -> None:
+        """Wait for the other machines before the first training call, and compare the fingerprints."""
+        entry = self.lookup(START)
+        if self.is_open(START):
+            self.ask("", START, Shards(START, name, mark))
+            entry = self.link.entry(START)
+        if entry is not None and entry.position == START:
+            self.accepts(entry, name, lambda: mark, is_training=True)
+
+    def gather(self, shards: Shards, compute: Callable[[int, Division], tuple[bytes, bool]]) -> Entry | None:
+        """Return the entry of a divided call. compute: returns the results of a shard, and whether they are free of NaN."""
+
+        def contribute(own: Shards) -> Shards:
+            results = [compute(shard, own.division) for shard in own.shards]
+            return own._replace(
+                data=join(data for data, _ in results), is_finite=all(is_finite for _, is_finite in results)
+            )
+
+        return self._exchange(shards, contribute, "results")
+
+    def add_up(self, total: Sum) -> tuple[Tensor, int] | None:
+        """Return (the sum of the vectors of all machines, `Entry.present`). It is valid until the next sum. None: it is unknown, because
+        this machine fast-forwards."""
+        position, is_small = self.next_position(), 4 * total.size <= SMALL_BYTES
+        entry = self.lookup(position)
+        try:
+            vector = (
+                torch.empty(total.size, dtype=torch.float32, device="cpu")
+                if is_small or not self.link.is_open
+                else self.link.vector(total.size)
+            )
+        except OSError as error:
+            self.leave(f"can't share memory with its daemon: {error.strerror}")
+            vector, entry = torch.empty(total.size, dtype=torch.float32, device="cpu"), None
+
+        def contribute(own: Shards) -> Shards:
+            if not own.shards:
+                return own
+            present, check = total.fill(own.shards, vector), vector.sum()
+            is_finite = bool(check.isfinite() if total.are_gradients else ~check.isnan())
+            return own._replace(
+                present=present, is_finite=is_finite, data=vector.numpy().tobytes() if is_small else b""
+            )
+
+        has_vector = False
+        if self.is_open(position) or (entry is not None and self.is_exact and not is_small):
+            shards = Shards(
+                position,
+                total.name,
+                total.fingerprint,
+                total.kind,
+                total.rows,
+                size=total.size,
+                may_round=total.are_gradients,
+                seconds=total.seconds,
+            )
+            entry = self._exchange(
+                shards if entry is None else shards._replace(division={}),
+                contribute,
+                "gradients" if total.are_gradients else "results",
+            )
+            has_vector = self.link.view.has_vector
+        if (
+            entry is not None
+            and entry.name == total.name
+            and self.accepts(entry, total.name, lambda: total.fingerprint, is_training=total.are_gradients)
+        ):
+            if len(entry.data) == 4 * total.size:
+                return torch.frombuffer(bytearray(entry.data), dtype=torch.float32), entry.present
+            if has_vector:
+                return vector, entry.present
+            view = self.link.view
+            if total.are_gradients and self.is_exact and view.can_copy and view.head[:1] > (position[0] + 1,):
+                self.fall_behind()
+        return (vector, total.fill(tuple(total.rows), vector)) if self.is_exact else None
+
+    def _exchange(
+        self, shards: Shards, contribute: Callable[[Shards], Shards], waits_for: Literal["results", "gradients"]
+    ) -> Entry | None:
+        request: Compute | None = Compute(
+            shards.position, shards.division, (self.slot,) if self.slot in shards.division else ()
+        )
+        seconds = shards.seconds
+        while request is not None:
+            began = time.monotonic()
+            own = contribute(shards._replace(division=request.division, shards=request.shards))
+            asked = time.monotonic()
+            answers = self.ask("", shards.position, own._replace(seconds=seconds + asked - began))
+            self.gain.add_wait(waits_for, time.monotonic() - asked)
+            request, seconds = next((each for each in answers if isinstance(each, Compute)), None), 0.0
+        self.gain.gap()
+        entry = self.link.entry(shards.position)
+        return entry if entry is not None and entry.position == shards.position else None
+
+    # machines that differ
+
+    def accepts(self, entry: Entry, name: str, mark: Callable[[], Fingerprint], *, is_training: bool) -> bool:
+        """Return whether an entry belongs to the present call. If a training call differs, this machine copies the state or leaves."""
+        if not self.is_exact or entry.fingerprint is None:
+            return entry.name == name
+        own = mark()
+        cause: str = own.difference(entry.fingerprint) or ("inputs" if entry.name != name else "")
+        if not (cause and is_training):
+            return not cause
+        is_first, has_copied = entry.position == START, bool(self.status.loaded)
+        heals = (cause == "weights" and (self._adopts or not is_first) and entry.name == name) or has_copied
+        cause = "nan" if not own.is_finite else "labels" if cause == "inputs" and entry.is_sum else cause
+        self._strikes = [at for at in self._strikes if at + HEALED_CALLS > self.position[0]] + [self.position[0]]
+        if heals and self.link.view.can_copy and len(self._strikes) <= MAX_STRIKES:
+            if not is_first:
+                self._complain(
+                    f"has {DIFFERENT[cause]}. It contributes nothing until it has copied the state of the others"
+                )
+            self.fall_behind()
+            return entry.name == name
+        self.leave(f"has {DIFFERENT[cause]}", is_right=not has_copied)
+        return False
+
+    def fall_behind(self) -> None:
+        """Fast-forward from now on, until the state of another machine is loaded."""
+        if self.is_exact:
+            self.is_exact = False
+            self.on_behind()
+
+    def leave(self, why: str, *, is_right: bool = True) -> None:
+        """Leave the cluster, and tell all machines why. Raises ClusterError unless the script can go on alone with a right result."""
+        goes_on = is_right and self.is_exact
+        sentence = f"machine {self.slot} {why}. It has left the cluster{' and trains alone' if goes_on else ''}"
+        self.link.ask(self.status._replace(position=self.position, is_exact=False), Notice(sentence))
+        self.link.close()
+        self.on_reply()
+        if not goes_on:
+            raise ClusterError(sentence, ExitCode.REFUSED)
+        print_notice(sentence)
+
+    def _complain(self, what: str) -> None:
+        print_notice(sentence := f"machine {self.slot} {what}")
+        self.link.outbox.append(encode(Notice(sentence)))
+
+    def _lose(self) -> None:
+        if not self.is_exact:
+            raise ClusterError(NO_WEIGHTS, ExitCode.LOST)
+        print_notice("the connection to the Grapevine daemon has ended; the script continues without the cluster")

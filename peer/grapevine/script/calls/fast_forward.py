@@ -1,0 +1,201 @@
+"""The end of a fast-forward: one machine saves its state after a step, and the other one loads it after the same step."""
+
+from __future__ import annotations
+
+import time
+import weakref
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any, Final, Generic, TypeVar
+
+from torch import Tensor, nn
+from torch.amp.grad_scaler import GradScaler
+from torch.optim import Optimizer
+
+from grapevine.calls.messages import Offer, Position
+from grapevine.script.calls.digests import settings_of
+from grapevine.script.calls.exchanges import Exchanges
+from grapevine.script.calls.state import Training, read_state, restore_state
+from grapevine.script.daemon_connection import ClusterError
+from grapevine.script.optimizer_state import StateError, parameters_of
+from grapevine.sharing import channel
+from grapevine.state.snapshot import BadSnapshot, pack_tree, unpack_tree
+from grapevine.system.exit_codes import ExitCode
+from grapevine.system.own_process import print_notice
+
+#: The speed of a fast-forward is measured for so many seconds before a line says how long it will take.
+MEASURED_SECONDS: Final = 1.0
+
+T = TypeVar("T")
+
+
+class Used(Generic[T]):
+    """Objects in the order of their first use, without keeping them alive."""
+
+    def __init__(self) -> None:
+        self._all: list[weakref.ref[Any]] = []
+        self._by_id: dict[int, weakref.ref[Any]] = {}
+
+    def add(self, used: T) -> None:
+        if (known := self._by_id.get(id(used))) is None or known() is not used:
+            self._by_id[id(used)] = weakref.ref(used)
+            self._all.append(self._by_id[id(used)])
+
+    def all(self) -> list[T | None]:
+        return [each() for each in self._all]
+
+    def alive(self) -> list[T]:
+        return [each for each in self.all() if each is not None]
+
+
+class FastForward:
+    """has_all_weights: whether the last state that this machine has loaded has replaced all its weights."""
+
+    def __init__(self, exchanges: Exchanges) -> None:
+        self.optimizers, self.modules, self.scalers = Used[Optimizer](), Used[nn.Module](), Used[GradScaler]()
+        self.has_all_weights = True
+        self._exchanges = exchanges
+        self._state: dict[str, Any] | None = None  # of another machine
+        self._final: dict[str, Any] | None = None  # a final state that was loaded, until the script trains on
+        self._hidden: list[tuple[Tensor, Tensor]] = []
+        self._versions = 0  # of the trained parameters after the last step
+        self._held: object = None  # what another machine may need after the script has dropped it
+        self._began: tuple[float, int, int] | None = None  # the time, this machine's position and that of the others
+
+    @property
+    def _training(self) -> Training:
+        return Training(self.optimizers.all(), self.modules.alive(), self.scalers.alive())
+
+    # events
+
+    def begin(self) -> None:
+        exchanges = self._exchanges
+        self._began = time.monotonic(), exchanges.position[0], max([0, *exchanges.link.view.head[:1]])
+
+    def see_reply(self) -> None:
+        view, position = self._exchanges.link.view, self._exchanges.position
+        if view.state:
+            try:
+                self._state = unpack_tree(Path(view.state).read_bytes())
+            finally:
+                channel.remove(Path(view.state))
+        if self._began is not None and (seconds := time.monotonic() - self._began[0]) > MEASURED_SECONDS and view.head:
+            behind, gaining = (
+                view.head[0] - position[0],
+                (position[0] - self._began[1]) - (view.head[0] - self._began[2]),
+            )
+            self._began = None
+            if behind > 1:
+                how_long = (
+                    f"for about {behind * seconds / gaining:.0f} s"
+                    if gaining > 0
+                    else "until they end, because its script is no faster without the model"
+                )
+                print_notice(
+                    f"this machine is {behind} calls of the model behind the others, and fast-forwards {how_long}"
+                )
+
+    def before_step(self, optimizer: Optimizer) -> None:
+        """Let an optimizer do nothing during a fast-forward. Its first step creates its state."""
+        self.optimizers.add(optimizer)
+        if not self._exchanges.is_exact and optimizer.state:
+            self._hidden = [(each, each.grad) for each in parameters_of(optimizer) if each.grad is not None]
+            for parameter, _ in self._hidden:
+                parameter.grad = None
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        exchanges, self._final = self._exchanges, None
+        for parameter, gradient in self._hidden:
+            parameter.grad = gradient
+        self._hidden, position = [], exchanges.next_position()
+        if not exchanges.is_exact:
+            # If this is the last step, the script must not reach its last lines without the weights.
+            while self._has_no_state(position) and exchanges.link.view.stepped <= position:
+                exchanges.ask("step", position)
+                if not exchanges.link.view.state:
+                    break
+            self._load_if_due(position)
+        exchanges.settings = settings_of(optimizer.param_groups)
+        if exchanges.is_exact:
+            exchanges.status = exchanges.status._replace(stepped=position)
+            self._versions = _versions(self.optimizers.alive())
+            self._held = (self.optimizers.alive(), self.modules.alive()) if exchanges.link.view.is_needed else None
+            self._save_if_due(position)
+
+    def before_call(self, position: Position, *, is_between_passes: bool) -> None:
+        """A script without an optimizer saves and loads its state before a call."""
+        self.renew()
+        if is_between_passes and not self.optimizers.all():
+            if self._exchanges.is_exact:
+                self._save_if_due(position)
+            else:
+                self._exchanges.lookup(position)
+                self._load_if_due(position)
+
+    def renew(self) -> None:
+        """Load a final state once more. It already contains what the script does after its last step, such as a moving average."""
+        if self._final is not None:
+            final, self._final = self._final, None
+            restore_state(self._training, final)
+
+    def finish(self) -> None:
+        """Wait until no machine needs the log or the final state of this one."""
+        exchanges = self._exchanges
+        end = exchanges.position[0] + 1, 0
+        exchanges.ask("end", end)
+        while exchanges.link.view.save_after is not None:
+            optimizers = self.optimizers.alive()
+            is_unchanged = bool(optimizers) and self._versions == _versions(optimizers) and exchanges.is_exact
+            offer, file = (
+                self._save(exchanges.status.stepped, is_final=True) if is_unchanged else (Offer((), 0, True), "")
+            )
+            exchanges.ask("end", end, offer, saved=file)
+
+    # states
+
+    def _has_no_state(self, position: Position) -> bool:
+        return self._state is None or tuple(self._state["position"]) < position
+
+    def _save_if_due(self, position: Position) -> None:
+        exchanges = self._exchanges
+        if (after := exchanges.link.view.save_after) is not None and after <= position:
+            with exchanges.inside("requests"):
+                offer, file = self._save(position, is_final=False)
+                exchanges.ask("", position, offer, saved=file)
+
+    def _save(self, position: Position, *, is_final: bool) -> tuple[Offer, str]:
+        try:
+            packed = pack_tree(
+                {"position": position, "is_final": is_final, **read_state(self._training, is_final=is_final)}
+            )
+            path = channel.make_file(packed.numel())
+            path.write_bytes(packed.numpy().data)
+        except (StateError, BadSnapshot, OSError) as error:
+            print_notice(f"another machine can't copy the state of this one: {getattr(error, 'strerror', error)}")
+            return Offer(position, 0, is_final), ""
+        return Offer(position, packed.numel(), is_final), str(path)
+
+    def _load_if_due(self, position: Position) -> None:
+        exchanges, state = self._exchanges, self._state
+        if state is None or tuple(state["position"]) > position:
+            return
+        self._state = None
+        if tuple(state["position"]) < position:
+            return
+        try:
+            self.has_all_weights = restore_state(self._training, state)
+        except StateError as error:
+            raise ClusterError(str(error), ExitCode.REFUSED) from None
+        exchanges.is_exact, exchanges.status = True, exchanges.status._replace(loaded=position)
+        self._final, self._began = state if state["is_final"] else None, None
+        for kind in exchanges.gain.kinds:
+            if kind.recipe is not None and kind.recipe.obstacle:
+                kind.due = 0  # its trial has seen wrong weights
+        exchanges.gain.begin()
+        print_notice(
+            f"this machine has fast-forwarded to step {exchanges.gain.steps}, and has the weights of the others now"
+        )
+
+
+def _versions(optimizers: Iterable[Optimizer]) -> int:
+    return sum(each._version for optimizer in optimizers for each in parameters_of(optimizer))

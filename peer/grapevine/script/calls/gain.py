@@ -1,0 +1,223 @@
+"""Measures where the time of a script goes, how much sooner it ends than on one machine, and why the gain is not larger."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import Counter
+from collections.abc import Iterator
+from typing import Final, Literal, TypeAlias
+
+from grapevine.calls.messages import Cost, Totals, View
+from grapevine.script.calls.kinds import BACKWARD, Kind
+from grapevine.system.own_process import print_notice
+
+#: What the process does besides the script's own code. "whole": a call that one machine would compute in the same way.
+Activity: TypeAlias = Literal["whole", "shards", "gradients", "trials", "requests"]
+
+#: The gain is poor below this fraction of the number of machines.
+GOOD: Final = 0.75
+#: A line about a poor gain appears after so many seconds with the same number of machines.
+NEWS_SECONDS: Final = 10.0
+#: The costs of so many kinds of calls are reported, after each pause.
+MAX_KINDS: Final = 64
+COSTS_SECONDS: Final = 0.2
+#: Fewer bytes in a call are not what makes an exchange slow.
+MANY_BYTES: Final = 1 << 20
+
+CURES: Final = {
+    "loading": (
+        "{part} of the time passes outside the model, usually in loading, which every machine repeats; use more workers, or --split loader"
+    ),
+    "short": "the calls of the model are too short ({milliseconds:.0f} ms) for an exchange; use larger batches",
+    "results": (
+        "the results of {label} are too large for the link ({results:.0f} MB); compute the loss inside the model, or use --split loader"
+    ),
+    "gradients": (
+        "the gradients are too large for the link ({gradients:.0f} MB); use a faster link, larger batches, accumulation, "
+        "or --local-steps 16"
+    ),
+    "rows": "the batches of {label} are too small to divide; use larger ones",
+    "norm": "BatchNorm needs {min_rows} samples on each machine; use larger batches, or lower --min-batch-norm",
+    "slower": "some machines are much slower than the fastest one",
+    "whole": "{label} can't be divided: {obstacle}; try --split loader",
+    "late": "other machines were late, lost or behind for a part of the time",
+}
+
+
+class Gain:
+    """kinds: all kinds of calls. steps: of the optimizers. loss: of the last backward pass. num_machines: the most that were connected."""
+
+    def __init__(self, slot: int) -> None:
+        self.kinds: list[Kind] = []
+        self.steps = 0
+        self.loss = math.nan
+        self.num_machines = 1
+        self.min_batch_norm = 1
+        self._slot = slot
+        self._view = View()
+        self._sums: Counter[str] = Counter()  # seconds of each activity, and rows
+        self._at_step: Counter[str] = Counter()  # the same up to the last step
+        self._totals = Totals()
+        self._began_at: float | None = None
+        self._logged_at = self._reported_at = time.monotonic()
+        self._news_at = math.inf
+
+    # measurements
+
+    def begin(self) -> None:
+        """Measure from now on."""
+        self._began_at = self._logged_at = time.monotonic()
+        self._sums.clear()
+        self._at_step.clear()
+        for kind in self.kinds:
+            kind.whole_seconds = 0.0
+
+    def add(self, name: str, amount: float) -> None:
+        self._sums[name] += amount  # type: ignore[assignment]
+
+    def add_wait(self, what: str, seconds: float) -> None:
+        self.add(f"waiting for {what}", seconds)
+
+    def add_rows(self, own: int, total: int, *, is_training: bool) -> None:
+        self.add("own rows", own)
+        self.add("rows", total)
+        self._totals = self._totals._replace(samples=self._totals.samples + own * is_training)
+
+    def add_shard(self, kind: Kind, fraction: float, seconds: float) -> None:
+        """Record that this machine has computed a fraction of a call in this time."""
+        speeds, costs = self._view.plan.teams.get(kind.number, {}), kind.costs
+        relative = speeds.get(self._slot, 0.0) / max(speeds.values()) if self._slot in speeds else 1.0
+        # A shard can take almost as long as a whole batch.
+        efficiency = min(costs.shard_rate / costs.whole_rate, 1.0) if costs.shard_rate and costs.whole_rate else 1.0
+        self.add("alone", seconds / fraction * relative * efficiency)
+        self.add("computing", seconds)
+
+    def add_foreign(self, kind: Kind, work: float) -> None:
+        """Record a call of which this machine has computed nothing."""
+        fastest = max([kind.costs.whole_rate, *self._view.plan.teams.get(kind.number, {}).values()])
+        self.add("alone", work * kind.costs.factor / fastest if fastest else 0.0)
+
+    def gap(self) -> float:
+        """Return the seconds since the last entry of the log."""
+        before, self._logged_at = self._logged_at, time.monotonic()
+        return self._logged_at - before
+
+    def step(self) -> None:
+        """Record the end of a step."""
+        if self._began_at is not None:
+            self._sums["all"] = time.monotonic() - self._began_at  # type: ignore[assignment]
+            self._at_step = self._sums.copy()
+
+    def see(self, view: View) -> None:
+        self._view, now = view, time.monotonic()
+        if view.num_machines > self.num_machines:
+            self.num_machines, self._news_at = view.num_machines, math.nan
+        if math.isnan(self._news_at) and self._began_at is not None:
+            self._news_at = now + NEWS_SECONDS
+        if now > self._news_at and self._at_step["all"] > NEWS_SECONDS:
+            self._news_at = math.inf
+            if reason := self.reason():
+                print_notice(f"{self._sentence()}; it is not more because {reason}")
+
+    def report(self) -> tuple[dict[int, Cost] | None, Totals]:
+        """Return the fields `costs` and `totals` of a request."""
+        is_new = any(1 < kind.costs.num_calls < 4 for kind in self.kinds)
+        if time.monotonic() < self._reported_at + COSTS_SECONDS and not is_new:
+            return None, self._totals
+        self._reported_at = time.monotonic()
+        divisible = [
+            kind for kind in self.kinds if kind.recipe is not None and not (kind.recipe.obstacle or kind.is_whole)
+        ]
+        divisible.sort(key=lambda kind: -kind.whole_seconds - kind.costs.forward)
+        costs = {
+            kind.number: kind.costs.report(self.min_rows(kind), self.steps - kind.first_step)
+            for kind in divisible[:MAX_KINDS]
+        }
+        computing = self._at_step["all"] - self._at_step["waiting for results"] - self._at_step["waiting for gradients"]
+        self._totals = Totals(
+            self.steps, self._totals.samples, max(computing, self._totals.seconds), self.loss, self.gain, self.reason()
+        )
+        return costs, self._totals
+
+    def min_rows(self, kind: Kind) -> int:
+        assert kind.recipe is not None
+        return max(kind.recipe.min_rows, self.min_batch_norm if kind.recipe.normalizes else 1)
+
+    # results
+
+    @property
+    def gain(self) -> float:
+        """The time that the fastest machine would have needed alone from the first step to the last, divided by the time together."""
+        sums = self._at_step
+        alone = sums["all"] - sums["shards"] - sums["gradients"] - sums["trials"] - sums["requests"] + sums["alone"]
+        return max(alone, 0.0) / sums["all"] if sums["all"] else 1.0
+
+    def reason(self) -> str:
+        """Return the largest cause of a poor gain, and its cure. Empty if the gain is good."""
+        sums = self._at_step
+        if self.num_machines == 1 or self.gain >= GOOD * self.num_machines or not sums["all"] or not self.kinds:
+            return ""
+        largest = max(self.kinds, key=lambda kind: kind.costs.forward)
+        causes: Counter[tuple[str, Kind]] = Counter()
+        whole = 0.0
+        for kind in self.kinds:
+            seconds = kind.whole_seconds * (1 + BACKWARD * bool(kind.costs.trained_bytes))
+            causes[self._why_whole(kind), kind] += seconds  # type: ignore[assignment]
+            whole += seconds
+        outside = sums["all"] - sum(sums[name] for name in ("shards", "gradients", "trials", "requests")) - whole
+        count = max(largest.costs.num_shared, 1)
+        sizes = {"results": largest.costs.result_bytes / count, "gradients": largest.costs.gradient_bytes / count}
+        for name, size in sizes.items():
+            causes[name if size > MANY_BYTES else "short", largest] += sums[f"waiting for {name}"]
+        causes["short", largest] += (
+            sums["shards"] + sums["gradients"] - sums["computing"] - sum(sums[f"waiting for {name}"] for name in sizes)
+        )
+        if team := self._view.plan.teams.get(largest.number):
+            lacking = 1 - sum(team.values()) / max(team.values()) / self.num_machines
+            is_limited = largest.costs.rows < self.num_machines * self.min_rows(largest)
+            name = self._too_few(largest) if is_limited else "late" if len(team) < self.num_machines - 1 else "slower"
+            causes[name, largest] += lacking * sums["computing"]  # type: ignore[assignment]
+        if not any(
+            self._view.plan.obstacles.get(kind.number) == "short" for kind in self.kinds
+        ) or outside > 0.02 * max(self.steps, 1):
+            causes["loading", largest] += outside  # type: ignore[assignment]
+        (name, kind), _ = causes.most_common(1)[0]
+        cost = kind.costs.report(1, self.steps - kind.first_step)
+        return CURES[name].format(
+            part=f"{outside / sums['all']:.0%}",
+            label=kind.label,
+            milliseconds=1000 * cost.work * cost.factor / (cost.whole_rate or math.inf),
+            results=cost.result_bytes / 1e6,
+            gradients=kind.costs.trained_bytes / 1e6,
+            min_rows=self.min_batch_norm,
+            obstacle="its gradient is computed with torch.autograd.grad"
+            if kind.is_whole
+            else kind.recipe and kind.recipe.obstacle,
+        )
+
+    def _why_whole(self, kind: Kind) -> str:
+        if kind.recipe is None or kind.recipe.obstacle or kind.is_whole:
+            return "whole"
+        obstacle = self._view.plan.obstacles.get(kind.number, "late")
+        return self._too_few(kind) if obstacle == "rows" else obstacle
+
+    def _too_few(self, kind: Kind) -> str:
+        return "norm" if kind.recipe is not None and kind.recipe.normalizes else "rows"
+
+    def _sentence(self) -> str:
+        return f"{self.num_machines} machines: {self.gain:.1f} times as fast as the fastest one alone"
+
+    def summary(self) -> Iterator[str]:
+        """Yield the sentences for the end of the script."""
+        sums = self._at_step
+        share = (
+            f"; this one computed {sums['own rows'] / sums['rows']:.0%} of the samples"
+            if self.num_machines > 1 and sums["rows"]
+            else ""
+        )
+        yield f"{self.steps} steps in {sums['all']:.1f} s{share}"
+        if self.num_machines > 1 and sums["all"]:
+            yield self._sentence()
+            if reason := self.reason():
+                yield f"it is not more because {reason}"

@@ -1,0 +1,291 @@
+"""Connects shared calls to torch: it sees the calls of modules, the steps of optimizers, and the steps of a Trainer."""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.amp.grad_scaler import GradScaler
+from torch.nn.parameter import is_lazy
+from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+from torch.utils._pytree import tree_map_only
+from torch.utils.data import DataLoader
+
+from grapevine.script.calls.digests import number_of
+from grapevine.script.calls.exchanges import Exchanges
+from grapevine.script.calls.fast_forward import FastForward
+from grapevine.script.calls.gradients import PendingGradients
+from grapevine.script.calls.kinds import BACKWARD, Kind
+from grapevine.script.calls.later import Later
+from grapevine.script.calls.module_call import ModuleCall
+from grapevine.script.calls.recipe import ARGUMENTS, Recipe
+from grapevine.script.calls.surroundings import is_transformed
+from grapevine.script.calls.trainer import TrainerStep, is_worth_dealing
+from grapevine.script.calls.trees import Opaque, Tree, take_apart
+from grapevine.script.calls.work import Work, carry_out
+from grapevine.script.patching import Method, patched
+
+#: A module has at most so many kinds of calls. Others are computed as if there were no cluster.
+MAX_KINDS = 64
+
+
+class Hooks:
+    """connect: returns the interface to the protocol, when the script first needs it. on_first_step: called before the first training call.
+    has_trained: whether there has been one."""
+
+    def __init__(self, connect: Callable[[], Exchanges]) -> None:
+        self.on_first_step: Callable[[], object] = lambda: None
+        self.has_trained = False
+        self.is_active = False
+        self._connect = connect
+        self._parts: tuple[Exchanges, PendingGradients, FastForward] | None = None
+        self._kinds: dict[int, dict[object, Kind]] = {}  # by the id of their module or trainer
+        self._loss: Tensor | None = None
+        self._is_scaled = False  # whether the next backward pass has a scaled loss
+        self._patches = ExitStack()
+        self._knows_trainer = False
+
+    @property
+    def parts(self) -> tuple[Exchanges, PendingGradients, FastForward]:
+        if self._parts is None:
+            exchanges = self._connect()
+            self._parts = exchanges, PendingGradients(exchanges), FastForward(exchanges)
+        return self._parts
+
+    @property
+    def is_connected(self) -> bool:
+        return self._parts is not None
+
+    @contextmanager
+    def active(self) -> Iterator[None]:
+        """Share the calls inside a `with` block."""
+        os.register_at_fork(after_in_child=self._stop) if hasattr(os, "register_at_fork") else None
+        with self._patches as patches:
+            patches.enter_context(patched(nn.Module, "__call__", self._calling))
+            patches.enter_context(patched(torch.autograd, "backward", self._seeing_loss))
+            patches.enter_context(patched(GradScaler, "scale", self._seeing_scaler))
+            patches.enter_context(patched(DataLoader, "__init__", self._finding_trainer))
+            patches.callback(register_optimizer_step_pre_hook(_outside_compiler(self._before_step)).remove)
+            patches.callback(register_optimizer_step_post_hook(_outside_compiler(self._after_step)).remove)
+            patches.callback(self._stop)
+            self.is_active = True
+            yield
+
+    def _stop(self) -> None:
+        self.is_active = False
+
+    def _is_outside(self) -> bool:
+        """Return whether the script's own code runs now, in a process that shares its calls."""
+        if not self.is_active:
+            return False
+        if self._parts is None:
+            return True
+        exchanges = self._parts[0]
+        if not self.has_trained and not exchanges.depth and torch.is_grad_enabled():
+            exchanges.thread = threading.get_ident()
+        return exchanges.link.is_open and exchanges.is_outside()
+
+    # calls
+
+    def _calling(self, call: Method) -> Method:
+        def __call__(module: nn.Module, *args: Any, **options: Any) -> Any:
+            if (
+                torch.compiler.is_compiling()
+                or not self._is_outside()
+                or (work := self._work(module, args, options)) is None
+            ):
+                return call(module, *args, **options)
+            return self._carry_out(work)
+
+        return __call__
+
+    def _work(self, module: nn.Module, args: tuple[Any, ...], options: dict[str, Any]) -> Work | None:
+        if not isinstance(next(module.parameters(), None), nn.Parameter) or is_transformed():
+            return None
+        given, arguments = (args, options), None
+        with suppress(Opaque):
+            arguments = take_apart(given)
+        leaves = [] if arguments is None else arguments.leaves
+        if any(isinstance(leaf, Later) for leaf in leaves):
+            args, options = given = tree_map_only(Later, Later.whole, given)
+            arguments = take_apart(given)
+        is_training = torch.is_grad_enabled() and any(
+            getattr(each, "requires_grad", False) for group in (leaves, module.parameters()) for each in group
+        )
+        key = module.training, is_training, arguments and _pattern(arguments)
+        if (
+            kind := self._kinds.get(id(module), {}).get(key) or self._new_kind(module, key, is_training=is_training)
+        ) is None:
+            return None
+        exchanges, pending, _ = self.parts
+        work = ModuleCall(exchanges, pending, kind, module, given, arguments, is_training=is_training)
+        kind.costs.num_calls += 1
+        if arguments is None:
+            kind.recipe = Recipe(ARGUMENTS)
+        elif kind.costs.num_calls >= kind.due:
+            self._begin(work)
+            work.run_trial()
+        return work
+
+    def _new_kind(self, owner: Any, key: object, *, is_training: bool, model: nn.Module | None = None) -> Kind | None:
+        parameters = list((model or owner).parameters())
+        if (
+            any(is_lazy(each) or each.is_meta for each in parameters)
+            or len(self._kinds.get(id(owner), ())) >= MAX_KINDS
+        ):
+            return None
+        exchanges, _, forward = self.parts
+        if id(owner) not in self._kinds:
+            weakref.finalize(owner, self._kinds.pop, id(owner), None)
+        forward.modules.add(model or owner)
+        label = type(getattr(owner, "_orig_mod", owner)).__name__
+        number = number_of(label, [tuple(each.shape) for each in parameters], key)
+        kind = Kind(number, label, exchanges.gain.steps, backward=BACKWARD if is_training and model is None else 0.0)
+        kind.costs.trained_bytes = 4 * is_training * sum(each.numel() for each in parameters if each.requires_grad)
+        self._kinds.setdefault(id(owner), {})[key] = kind
+        exchanges.gain.kinds = [*(each for kinds in self._kinds.values() for each in kinds.values())]
+        return kind
+
+    def _begin(self, work: Work) -> None:
+        """Meet the other machines before the first training call."""
+        if work.is_training and not self.has_trained:
+            self.has_trained = True
+            self.on_first_step()
+            with work.exchanges.inside("requests"):
+                work.exchanges.begin(work.mark, work.name)
+            work.exchanges.gain.begin()
+
+    def _carry_out(self, work: Work) -> Any:
+        exchanges, pending, forward = self.parts
+        self._begin(work)
+        pending.limit()
+        position = exchanges.next_position(is_training=work.is_training)
+        if work.is_training and not forward.optimizers.all():
+            exchanges.gain.steps += 1
+            exchanges.gain.step()
+        forward.before_call(position, is_between_passes=not pending)
+        work.kind.costs.add_call(work.rows, work.work)
+        return carry_out(work, position)
+
+    # steps
+
+    def _before_step(self, optimizer: Optimizer, args: Any, options: Any) -> None:
+        if self._parts is not None and self.has_trained and self._parts[0].is_outside():
+            exchanges, pending, forward = self._parts
+            pending.add_up()
+            if not forward.optimizers.all():
+                exchanges.gain.steps = 0
+            forward.before_step(optimizer)
+
+    def _after_step(self, optimizer: Optimizer, args: Any, options: Any) -> None:
+        if self._parts is not None and self.has_trained and self._parts[0].is_outside():
+            exchanges, _, forward = self._parts
+            exchanges.gain.steps += 1
+            exchanges.gain.step()
+            forward.after_step(optimizer)
+
+    def _seeing_loss(self, backward: Method) -> Method:
+        def new(tensors: Any, *args: Any, **options: Any) -> Any:
+            if not torch.compiler.is_compiling() and self._parts is not None and self._parts[0].is_outside():
+                if not self._is_scaled and type(tensors) is Tensor and not tensors.dim():
+                    self._loss = tensors.detach()
+                self._is_scaled = False
+            return backward(tensors, *args, **options)
+
+        return new
+
+    def _seeing_scaler(self, scale: Method) -> Method:
+        def new(scaler: GradScaler, outputs: Any) -> Any:
+            if self._parts is not None and scaler.is_enabled():
+                self._parts[2].scalers.add(scaler)
+                if self._parts[0].is_outside() and type(outputs) is Tensor and not outputs.dim():
+                    self._loss, self._is_scaled = outputs.detach(), True
+            return scale(scaler, outputs)
+
+        return new
+
+    @property
+    def loss(self) -> float | None:
+        """The loss of the last backward pass."""
+        return None if self._loss is None else float(self._loss)
+
+    def show_loss(self, loss: float) -> None:
+        self._loss = torch.tensor(loss, device="cpu")
+
+    # Trainer
+
+    def _finding_trainer(self, make: Method) -> Method:
+        """A Trainer makes a loader before it trains, and has been imported by then."""
+
+        def new(loader: Any, *args: Any, **options: Any) -> None:
+            trainer = getattr(sys.modules.get("transformers.trainer"), "Trainer", None)
+            if self.is_active and not self._knows_trainer and hasattr(trainer, "get_batch_samples"):
+                self._knows_trainer = True
+                self._patches.enter_context(patched(trainer, "get_batch_samples", self._dealing))
+            make(loader, *args, **options)
+
+        new.__wrapped__ = make  # type: ignore[attr-defined]  # frameworks read the signature
+        return new
+
+    def _dealing(self, read: Method) -> Method:
+        def new(trainer: Any, *args: Any, **options: Any) -> Any:
+            samples = read(trainer, *args, **options)
+            if self._is_outside() and is_worth_dealing(trainer) and samples[0] and "training_step" not in vars(trainer):
+                trainer.training_step = self._collecting(trainer, len(samples[0]))
+            return samples
+
+        return new
+
+    def _collecting(self, trainer: Any, count: int) -> Method:
+        """Return a `training_step` for one step. It returns the loss of all micro-batches with the last one."""
+        step, batches = trainer.training_step, list[tuple[Any, ...]]()
+
+        def training_step(model: nn.Module, inputs: Any, num_items_in_batch: Any = None) -> Tensor:
+            batches.append((model, inputs, num_items_in_batch))
+            if len(batches) < count and not trainer.accelerator.sync_gradients:
+                return torch.zeros((), device=trainer.args.device)
+            del trainer.training_step
+            kind = self._kinds.get(id(trainer), {}).get("step") or self._new_kind(
+                trainer, "step", is_training=True, model=model
+            )
+            if kind is None or not self._is_outside():
+                return sum((step(*each) for each in batches[1:]), step(*batches[0]))  # type: ignore[no-any-return]
+            exchanges, pending, _ = self.parts
+            kind.costs.num_calls += 1
+            loss: Tensor = self._carry_out(TrainerStep(exchanges, pending, kind, trainer, step, batches))
+            self._loss = loss
+            return loss
+
+        return training_step
+
+
+def _pattern(arguments: Tree) -> tuple[object, ...]:
+    """Return what the calls of one kind have in common: containers, options, and which dimensions of the tensors can be their rows."""
+    sizes = next(
+        (leaf.shape[:2] for leaf in arguments.leaves if isinstance(leaf, Tensor) and leaf.dim() and not leaf.is_nested),
+        (),
+    )
+    pattern: list[object] = [arguments.shape, [size == 1 for size in sizes].count(True)]
+    for leaf in arguments.leaves:
+        if isinstance(leaf, Tensor) and not leaf.is_nested:
+            fitting = tuple(own == size for own in leaf.shape[:2] for size in sizes)
+            pattern.append((leaf.dim(), str(leaf.dtype), fitting, leaf.requires_grad, leaf.is_leaf))
+        else:
+            pattern.append(leaf if isinstance(leaf, bool | None) else type(leaf).__name__)
+    return tuple(pattern)
+
+
+def _outside_compiler(hook: Method) -> Method:
+    """Return a hook that `torch.compile` calls instead of tracing it. It does not import the compiler."""
+
+    def new(*args: Any) -> None:
+        (torch.compiler.disable(hook) if torch.compiler.is_compiling() else hook)(*args)  # type: ignore[no-untyped-call]
+
+    return new

@@ -1,0 +1,120 @@
+"""A kind of call is a module with similar arguments. This module keeps what is known of each: its recipe and its costs."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from statistics import median
+from typing import TYPE_CHECKING, Final
+
+from grapevine.calls.messages import Cost
+
+if TYPE_CHECKING:
+    from grapevine.script.calls.recipe import Recipe
+
+#: Rates are those of so many last calls.
+NUM_RATES: Final = 7
+#: The first call is slow, so it only counts if it takes so many seconds.
+LONG_SECONDS: Final = 0.02
+#: A machine without shards counts as twice as fast after so many seconds, so that it is measured again.
+DOUBT_SECONDS: Final = 30.0
+#: Before it is measured, a backward pass counts as so many forward passes.
+BACKWARD: Final = 2.0
+
+
+class Costs:
+    """What the calls of a kind take. Its numbers are sums over all calls so far.
+
+    rows, work: of the largest recent call. trained_bytes: of the gradient. forward, backward: seconds of this machine's shards."""
+
+    def __init__(self, backward: float) -> None:
+        self.rows = self.work = self.trained_bytes = self.num_calls = self.num_shared = 0
+        self.num_sums = self.num_exchanges = self.result_bytes = self.gradient_bytes = 0.0
+        self.forward = self.backward = 0.0
+        self._usual_backward = backward
+        self._whole: deque[float] = deque(maxlen=NUM_RATES)
+        self._shards: deque[float] = deque(maxlen=NUM_RATES)
+        self._shard_at = 0.0
+        self._is_measured = False
+
+    def add_call(self, rows: int, work: int) -> None:
+        if work >= self.work or not self.num_calls % NUM_RATES:
+            self.rows, self.work = rows, work
+
+    def add_whole(self, work: float, seconds: float) -> None:
+        self._whole.append(work / max(seconds, 1e-7))
+        self._is_measured = len(self._whole) > 1 or seconds > LONG_SECONDS
+        if time.monotonic() > self._shard_at + DOUBT_SECONDS:
+            self._shards.clear()
+
+    def add_shard(self, work: float, seconds: float) -> None:
+        if time.monotonic() > self._shard_at + DOUBT_SECONDS:
+            self._shards.clear()
+        self._shards.append(work / max(seconds, 1e-7))
+        self._shard_at, self.forward = time.monotonic(), self.forward + seconds
+
+    @property
+    def whole_rate(self) -> float:
+        return max(self._whole) if self._is_measured else 0.0
+
+    @property
+    def shard_rate(self) -> float:
+        """The first shard does not count, because a new shape is slow at first."""
+        if len(self._shards) < 3:
+            return 0.0
+        return median(self._shards) * 2 ** min((time.monotonic() - self._shard_at) // DOUBT_SECONDS, 10)
+
+    @property
+    def factor(self) -> float:
+        """The time of both passes, in forward passes."""
+        return 1 + (self.backward / self.forward if self.backward and self.forward else self._usual_backward)
+
+    def report(self, min_rows: int, steps: int) -> Cost:
+        """steps: how many the optimizers have made since the first call. Until it is measured, each one counts as one all-reduce."""
+        if count := self.num_shared:
+            exchanges, results, gradients = (
+                (self.num_exchanges + self.num_sums) / count,
+                self.result_bytes / count,
+                self.gradient_bytes / count,
+            )
+        else:
+            exchanges, results, gradients = 1.0, self.result_bytes, 0.0
+        if self.trained_bytes and not self.num_sums:
+            sums = min(max(steps, 1) / self.num_calls, 1.0)
+            exchanges, gradients = exchanges + sums, sums * self.trained_bytes
+        return Cost(
+            self.rows,
+            min_rows,
+            float(self.work),
+            self.whole_rate,
+            self.shard_rate,
+            self.factor,
+            exchanges,
+            results,
+            gradients,
+        )
+
+
+class Kind:
+    """number: identifies it on all machines. label: names it for the user. recipe: None before the first trial. due: the number of the call
+    with the next trial. is_whole: whether its backward pass needs all rows on each machine. whole_seconds: the time of its whole calls."""
+
+    def __init__(self, number: int, label: str, first_step: int, *, backward: float = 0.0) -> None:
+        self.number = number
+        self.label = label
+        self.first_step = first_step
+        self.costs = Costs(backward)
+        self.recipe: Recipe | None = None
+        self.due = 1
+        self.is_whole = False
+        self.whole_seconds = 0.0
+
+    def learn(self, recipe: Recipe) -> None:
+        """Record the result of a trial. Later ones follow at growing intervals."""
+        self.recipe, self.due = recipe, self.costs.num_calls * (2 if recipe.obstacle else 4)
+
+    def refuse(self, obstacle: str) -> None:
+        """Divide no call until the next trial, because a shard has contradicted the last one."""
+        assert self.recipe is not None
+        self.recipe = self.recipe._replace(obstacle=obstacle)
+        self.due = max(self.due, 4 * self.costs.num_calls)

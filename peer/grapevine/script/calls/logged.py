@@ -1,0 +1,39 @@
+"""The logged results of a call that every machine runs, because it does more than to compute them."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.utils._pytree import tree_leaves
+
+from grapevine.calls.messages import split
+from grapevine.script.calls.packing import describe, pack, travelling, unpack
+
+
+def _tensors(result: Any) -> list[Tensor]:
+    return [
+        leaf
+        for leaf in tree_leaves(result)
+        if type(leaf) is Tensor and leaf.layout is torch.strided and not (leaf.is_nested or leaf.is_meta)
+    ]
+
+
+def log_results(result: Any, *, is_training: bool) -> bytes:
+    tensors = _tensors(result)
+    chosen = travelling([each.nbytes for each in tensors], (), is_training=is_training)
+    return pack([describe(each, travels=travels) for each, travels in zip(tensors, chosen, strict=True)])
+
+
+def replace_results(result: Any, data: bytes) -> None:
+    """Write the logged values into the tensors of a result, as far as they fit."""
+    with suppress(ValueError, IndexError):
+        for tensor, logged in zip(_tensors(result), unpack(split(data)[0])[0], strict=False):
+            if logged.value is not None and logged.value.shape == tensor.shape:
+                with (
+                    suppress(RuntimeError),
+                    torch.inference_mode(tensor.is_inference()),
+                ):  # its elements can share memory
+                    tensor.data.copy_(logged.value)

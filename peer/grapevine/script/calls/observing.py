@@ -1,0 +1,146 @@
+"""Runs a call for a trial: without random numbers, without the statistics of the batch, and without leaving a trace in a tensor."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from typing import Any, Final
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor
+from torch.overrides import TorchFunctionMode
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves
+
+#: The value of the argument `reduction` that means "mean".
+MEAN: Final = 1
+#: The arguments with the probability of dropout in fused operators.
+DROPOUT: Final = ("dropout_p", "dropout")
+
+
+class Observer(TorchDispatchMode):
+    """statistics: the running statistics of normalization layers, which may change.
+
+    denominators: the numbers by which the call has divided, also inside a mean. compared: the whole numbers with which it has compared
+    tensors. draws: whether it has drawn random numbers. normalizes: whether it has used BatchNorm on its batch. has_written: whether it has
+    changed a tensor that it has not made. is_half: whether it has computed with 16 bits."""
+
+    def __init__(self, statistics: Sequence[Tensor]) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self.denominators: list[float] = []
+        self.compared: set[int] = set()
+        self.draws = self.normalizes = self.has_written = self.is_half = False
+        self._statistics = {_memory(each) for each in statistics}
+        self._saved = [(each, each.clone()) for each in statistics]
+        self._made: set[int] = set()
+
+    def has_made(self, tensor: Tensor) -> bool:
+        return _memory(tensor) in self._made
+
+    @contextmanager
+    def active(self) -> Iterator[None]:
+        """Observe inside a `with` block. Compiled code runs as Python there."""
+        stance: Any = getattr(torch.compiler, "set_stance", None)
+        try:
+            with stance("force_eager") if stance else nullcontext(), _WithoutBatchNorm(self), self:
+                yield
+        finally:
+            for tensor, old in reversed(self._saved):
+                tensor.data.copy_(old)
+
+    def normalize(self, running: Sequence[Tensor | None]) -> None:
+        self.normalizes = True
+        self.has_written |= any(each is not None and _memory(each) not in self._statistics for each in running)
+
+    def __torch_dispatch__(self, operator: Any, types: Any, args: Any = (), options: Any = None) -> Any:
+        declared, args, options = operator._schema.arguments, list(args), dict(options or {})
+        named = {each.name: value for each, value in zip(declared, args, strict=False)} | options
+        for each in declared:
+            if each.alias_info is not None and each.alias_info.is_write:
+                self._before_write(named.get(each.name))
+        if torch.Tag.nondeterministic_seeded in operator.tags:
+            result = self._without_chance(operator, args, options, named)
+        else:
+            result = operator(*args, **options)
+        given = {_memory(each) for each in tree_leaves((args, options)) if isinstance(each, Tensor)}
+        for each in tree_leaves(result):
+            if isinstance(each, Tensor):
+                self.is_half |= each.is_floating_point() and each.itemsize < 4
+                if _memory(each) not in given or operator is torch.ops.aten.lift_fresh.default:
+                    self._made.add(_memory(each))
+        defaults = {each.name: each.default_value for each in declared if each.name in ("reduction", "ignore_index")}
+        self._note_division(operator.overloadpacket.__name__.rstrip("_"), args, defaults | named, result)
+        return result
+
+    def _before_write(self, written: Any) -> None:
+        for each in tree_leaves(written):
+            if (
+                isinstance(each, Tensor)
+                and each.numel()
+                and not self.has_made(each)
+                and _memory(each) not in self._statistics
+            ):
+                self.has_written = True
+                self._saved.append((each, each.clone()))
+
+    def _without_chance(self, operator: Any, args: list[Any], options: dict[str, Any], named: dict[str, Any]) -> Any:
+        """Run a random operator so that each row gets the same result in any batch."""
+        name, names = operator.overloadpacket.__name__, [each.name for each in operator._schema.arguments]
+        if (generator := named.get("generator")) is not None and generator is not torch.default_generator:
+            self.has_written = True
+            options["generator"] = None
+        if name == "native_dropout":
+            self.draws = True
+            return args[0].clone(), torch.ones_like(args[0], dtype=torch.bool)
+        if (dropout := next((each for each in DROPOUT if each in names), None)) is not None:
+            if named.get(dropout):
+                self.draws = True
+                if dropout in options:
+                    options[dropout] = 0.0
+                else:
+                    args[names.index(dropout)] = 0.0
+            return operator(*args, **options)
+        self.draws, result = True, operator(*args, **options)
+        if isinstance(result, Tensor) and name != "randperm":  # a permutation mixes the rows, which the trial then sees
+            result.fill_(1 if "bernoulli" in name else 0.5 if result.is_floating_point() else named.get("low", 0))
+        elif name == "randperm":
+            result.copy_(torch.arange(len(result)).roll(1))
+        return result
+
+    def _note_division(self, name: str, args: list[Any], named: dict[str, Any], result: Any) -> None:
+        if name in ("nll_loss_forward", "nll_loss2d_forward"):
+            self.compared.add(named["ignore_index"])
+            if named["reduction"] == MEAN:
+                self.denominators.append(float(result[1]) if named["weight"] is None else float("nan"))
+        elif name in ("eq", "ne", "gt", "ge", "lt", "le") and type(args[1]) is int:
+            self.compared.add(args[1])
+        elif name in ("div", "reciprocal"):
+            divisor = args[name == "div"]
+            if isinstance(divisor, int | float) or (isinstance(divisor, Tensor) and not divisor.dim()):
+                self.denominators.append(float(divisor.detach() if isinstance(divisor, Tensor) else divisor))
+        elif (name == "mean" or named.get("reduction") == MEAN) and isinstance(result, Tensor) and not result.dim():
+            self.denominators.append(float(args[0].numel()))
+
+
+class _WithoutBatchNorm(TorchFunctionMode):
+    """Normalizes each row by itself instead."""
+
+    def __init__(self, observer: Observer) -> None:
+        self._observer = observer
+
+    def __torch_function__(self, function: Callable[..., Any], types: Any, args: Any = (), options: Any = None) -> Any:
+        options = options or {}
+        if function is not F.batch_norm or not options.get("training"):
+            return function(*args, **options)
+        self._observer.normalize(args[1:3])
+        x, shape = args[0], (-1, *[1] * (args[0].dim() - 2))
+        x = x * (x.square().flatten(1).mean(1) + 1).rsqrt().view(-1, *[1] * (x.dim() - 1)).to(x.dtype)
+        if options.get("weight") is not None:
+            x = x * options["weight"].view(shape).to(x.dtype)
+        return x if options.get("bias") is None else x + options["bias"].view(shape).to(x.dtype)
+
+
+def _memory(tensor: Tensor) -> int:
+    """Return a number that views of the same memory have in common."""
+    return tensor.untyped_storage()._cdata if torch._C._has_storage(tensor) else id(tensor)

@@ -1,0 +1,123 @@
+"""Computes rows of one call of a module, now or later, always with the same random numbers and without changing the module."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from grapevine.script.calls.digests import number_of
+from grapevine.script.calls.recipe import KEEPS, RESULTS, Recipe
+from grapevine.script.calls.surroundings import Precision, own_random, statistics_of
+from grapevine.script.calls.trees import Form, Opaque, Tree, take_apart, tensors_of
+from grapevine.script.calls.trial import cut_rows, has_changed
+from grapevine.script.calls.watch import Watch
+from grapevine.script.calls.work import Contradicted
+
+
+class Shard:
+    """inputs: its differentiable arguments. results: the tensors of its result. statistics: the running statistics after it.
+    derived: functions of the results that were needed."""
+
+    def __init__(self, rows: range, inputs: list[Tensor], results: list[Tensor], statistics: list[Tensor]) -> None:
+        self.rows, self.inputs, self.results, self.statistics = rows, inputs, results, statistics
+        self.derived: dict[object, Tensor] = {}
+
+
+class Shards:
+    """The shards of a call with `size` rows. kept: those that wait for their backward pass. trained: the parameters that get gradients.
+    records: whether there is a backward pass."""
+
+    def __init__(self, module: nn.Module, arguments: Tree, recipe: Recipe, size: int, seed: int) -> None:
+        self.size = size
+        self.layers, self.parameters = list(module.modules()), list(module.parameters())
+        self.records = torch.is_grad_enabled()
+        self.trained = [each for each in self.parameters if each.requires_grad and self.records]
+        self.statistics = statistics_of(self.layers)
+        self.device = self.parameters[0].device
+        self.kept: dict[range, Shard] = {}
+        self._module, self._recipe, self._seed = module, recipe, seed
+        self._places = [
+            place
+            for place, leaf in enumerate(arguments.leaves)
+            if self.records and getattr(leaf, "requires_grad", False)
+        ]
+        # The script may reuse the memory of its batch.
+        self._arguments = arguments._replace(
+            leaves=[leaf.detach().clone() if isinstance(leaf, Tensor) else leaf for leaf in arguments.leaves]
+        )
+        self._precision = Precision(self.device)
+        self._watch = Watch(self.layers, self.statistics)
+
+    @property
+    def input_dims(self) -> list[int]:
+        return [self._recipe.cuts.get(place, -1) for place in self._places]
+
+    @property
+    def num_bytes(self) -> int:
+        return sum(each.nbytes for each in tensors_of(self._arguments))
+
+    def first(self, rows: range) -> Shard:
+        """Compute a shard during the call, and keep it. Raises Contradicted."""
+        try:
+            shard = self._run(rows, None, self._watch)
+        except Contradicted:
+            self._watch.restore()
+            raise
+        except Exception as error:  # the whole call shows whether the script has an error
+            self._watch.restore()
+            raise Contradicted(f"a part of its batch raises {type(error).__name__}") from None
+        self.kept[rows] = shard
+        return shard
+
+    def take(self, rows: range) -> Shard:
+        """Return a shard for its backward pass."""
+        return self.kept.pop(rows, None) or self.compute(rows)
+
+    def compute(self, rows: range, aliases: Sequence[Tensor] | None = None) -> Shard:
+        """Compute a shard after the call. aliases: tensors that stand for the differentiable arguments and the trained parameters."""
+        now = Watch(self.layers, self.statistics)
+        self._watch.restore(only_modules=True)  # the script may have called `eval` since then
+        try:
+            return self._run(rows, aliases, None)
+        finally:
+            now.restore(only_modules=True)
+
+    def _run(self, rows: range, aliases: Sequence[Tensor] | None, watch: Watch | None) -> Shard:
+        before = [each.clone() for each in self.statistics]
+        try:
+            with self._precision.restored(), own_random(self.device, number_of(self._seed, rows.start)):
+                leaves = list(self._arguments.leaves)
+                for place, alias in zip(self._places, aliases or (), strict=False):
+                    leaves[place] = alias
+                leaves = leaves if len(rows) == self.size else cut_rows(leaves, self._recipe.cuts, rows)
+                for place in self._places if aliases is None else ():
+                    leaves[place] = leaves[place].detach().requires_grad_()
+                arguments = self._arguments.build(leaves)
+                result = self._call(arguments, aliases)
+            after = [each.clone() for each in self.statistics]
+        finally:
+            for statistic, old in zip(self.statistics, before, strict=True):
+                statistic.data.copy_(old)
+        try:
+            tree = take_apart(result, objects=True)
+        except Opaque:
+            raise Contradicted(RESULTS) from None
+        if watch is not None:
+            if watch.has_changed() or has_changed(self._arguments._replace(leaves=leaves), arguments):
+                raise Contradicted(KEEPS)
+            if self._recipe.form is None or not Form.of(tree).matches(self._recipe.form):
+                raise Contradicted(RESULTS)
+        return Shard(rows, [leaves[place] for place in self._places], tensors_of(tree), after)
+
+    def _call(self, arguments: Any, aliases: Sequence[Tensor] | None) -> Any:
+        args, options = arguments
+        if aliases is None:
+            return nn.Module._wrapped_call_impl(self._module, *args, **options)  # type: ignore[no-untyped-call]
+        names = {id(each): name for name, each in self._module.named_parameters()}
+        replaced = {
+            names[id(each)]: alias for each, alias in zip(self.trained, aliases[len(self._places) :], strict=True)
+        }
+        return torch.func.functional_call(self._module, replaced, args, options)

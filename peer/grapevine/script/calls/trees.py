@@ -1,0 +1,133 @@
+"""Takes the arguments and the results of a call apart into tensors and plain values, and builds them again."""
+
+from __future__ import annotations
+
+import copy
+import enum
+from collections import UserDict
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import is_dataclass
+from typing import Any, Final, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.utils import _pytree as pytree
+
+PLAIN: Final = (int, float, str, bytes, type(None), enum.Enum, torch.dtype, torch.device, torch.Size, slice)
+#: Deeper or larger values are not taken apart.
+MAX_DEPTH: Final = 8
+MAX_LEAVES: Final = 4096
+
+Build = Callable[[Iterator[Any]], Any]
+
+
+class Opaque(Exception):
+    """A value contains an object that can't be taken apart."""
+
+
+class Tree(NamedTuple):
+    """leaves: tensors and plain values. shape: the types and keys of the containers. in_objects: the numbers of the leaves that are
+    attributes of objects, such as a cache. lengths: of the lists and tuples that hold plain values."""
+
+    leaves: list[Any]
+    shape: tuple[object, ...]
+    in_objects: frozenset[int]
+    lengths: frozenset[int]
+    builder: Build
+
+    def build(self, leaves: Sequence[Any]) -> Any:
+        """Return new containers with these leaves."""
+        return self.builder(iter(leaves))
+
+
+def take_apart(value: Any, *, objects: bool = False) -> Tree:
+    """Return the tree of a value. objects: whether to look into objects other than containers and data classes. Raises Opaque."""
+    leaves: list[Any] = []
+    shape: list[object] = []
+    in_objects: set[int] = set()
+    lengths: set[int] = set()
+
+    def visit(node: Any, depth: int, is_inside: bool) -> Build:
+        if isinstance(node, (Tensor, *PLAIN)):
+            if is_inside:
+                in_objects.add(len(leaves))
+            leaves.append(node)
+            return next
+        if depth > MAX_DEPTH or len(leaves) > MAX_LEAVES:
+            raise Opaque
+        children, keys, make, is_object = _children(node, objects)
+        shape.append((type(node).__name__, len(leaves), keys))
+        if isinstance(node, list | tuple) and depth > 1 and not any(isinstance(child, Tensor) for child in children):
+            lengths.add(len(children))
+        builders = [visit(child, depth + 1, is_inside or is_object) for child in children]
+        return lambda rest: make([builder(rest) for builder in builders])
+
+    builder = visit(value, 0, False)
+    return Tree(leaves, tuple(shape), frozenset(in_objects), frozenset(lengths), builder)
+
+
+def _children(node: Any, objects: bool) -> tuple[Sequence[Any], object, Callable[[list[Any]], Any], bool]:
+    """Return (the values in a container, their keys, a function that makes such a container, whether it is another object)."""
+    kind = type(node)
+    if kind in (tuple, list):
+        return node, len(node), kind, False
+    if kind is dict:
+        keys = tuple(node)
+        return list(node.values()), keys, lambda values: dict(zip(keys, values, strict=True)), False
+    if isinstance(node, tuple) and hasattr(kind, "_make"):
+        return node, len(node), kind._make, False
+    if (known := pytree.SUPPORTED_NODES.get(kind)) is not None:
+        children, context = known.flatten_fn(node)
+        return children, str(context), lambda values: known.unflatten_fn(values, context), False
+    is_data = is_dataclass(node) or isinstance(node, UserDict)
+    if (
+        not (is_data or objects)
+        or callable(node)
+        or isinstance(node, dict | list | tuple)
+        or not hasattr(node, "__dict__")
+    ):
+        if objects and isinstance(node, type):
+            return (), node.__name__, lambda _: node, True
+        raise Opaque
+    # The tokens of a tokenizer have a list of its own objects beside their tensors.
+    names = ("data",) if isinstance(node, UserDict) else tuple(vars(node))
+    try:
+        empty = copy.copy(node)
+    except (TypeError, RecursionError):
+        raise Opaque from None
+    vars(empty).update(dict.fromkeys(names, {}))  # noqa: RUF024
+
+    def make(values: list[Any]) -> Any:
+        new = copy.copy(empty)
+        vars(new).update(zip(names, values, strict=True))
+        return new
+
+    return [vars(node)[name] for name in names], names, make, not is_data
+
+
+class Form(NamedTuple):
+    """What the results of a kind of call have in common: everything but the content of their tensors. tree: it has no tensors, but their
+    types."""
+
+    tree: Tree
+    places: tuple[int, ...]
+
+    @classmethod
+    def of(cls, tree: Tree) -> Form:
+        places = tuple(number for number, leaf in enumerate(tree.leaves) if isinstance(leaf, Tensor))
+        leaves = [type(leaf) if isinstance(leaf, Tensor) else leaf for leaf in tree.leaves]
+        return cls(tree._replace(leaves=leaves), places)
+
+    def matches(self, other: Form) -> bool:
+        return (self.tree.shape, self.tree.leaves) == (other.tree.shape, other.tree.leaves)
+
+    def build(self, tensors: Sequence[Tensor]) -> Any:
+        leaves = list(self.tree.leaves)
+        for place, tensor in zip(self.places, tensors, strict=True):
+            is_subclass = leaves[place] not in (Tensor, torch.nn.Parameter)
+            leaves[place] = tensor.as_subclass(leaves[place]) if is_subclass else tensor
+        return self.tree.build(leaves)
+
+
+def tensors_of(tree: Tree) -> list[Tensor]:
+    return [leaf for leaf in tree.leaves if isinstance(leaf, Tensor)]

@@ -1,0 +1,193 @@
+"""Decides for each call of a model, and for each step of a Trainer: take it from the log, divide it, or compute it whole."""
+
+from __future__ import annotations
+
+import time
+from abc import ABC, abstractmethod
+from functools import cached_property
+from typing import Any, Final
+
+from torch import Tensor
+
+from grapevine.calls.fingerprints import Fingerprint
+from grapevine.calls.messages import Division, Entry, Position, Shards, join
+from grapevine.calls.planning import divide_rows
+from grapevine.script.calls.exchanges import LAST, Exchanges
+from grapevine.script.calls.kinds import Kind
+from grapevine.script.calls.logged import log_results, replace_results
+
+#: `Work.take` returns this if an entry is of no use.
+MISSING: Final = object()
+#: A whole call is logged with its fingerprint if it is one of the first ones, each so many, or longer than so many seconds. A machine
+#: begins to fast-forward only at such a call.
+FIRST_MARKED: Final = 4
+MARKED_EVERY: Final = 16
+MARKED_SECONDS: Final = 0.02
+
+
+class Contradicted(Exception):
+    """A shard has shown that the call can't be divided as the trial said. Its argument is the obstacle."""
+
+
+class Work(ABC):
+    """One call. name: as in `Entry`. rows, work: as in `Cost`."""
+
+    def __init__(self, exchanges: Exchanges, kind: Kind, name: str, rows: int, work: int, *, is_training: bool) -> None:
+        self.exchanges, self.kind, self.name, self.rows, self.work, self.is_training = (
+            exchanges,
+            kind,
+            name,
+            rows,
+            work,
+            is_training,
+        )
+        self.position: Position = ()
+
+    @cached_property
+    def mark(self) -> Fingerprint:
+        return self._fingerprint()
+
+    @abstractmethod
+    def _fingerprint(self) -> Fingerprint: ...
+
+    @property
+    @abstractmethod
+    def is_pure(self) -> bool:
+        """Whether the call does nothing but compute its results, so that a machine may leave it out."""
+
+    @property
+    @abstractmethod
+    def has_parts(self) -> bool:
+        """Whether the calls inside this one may be divided instead."""
+
+    @abstractmethod
+    def prepare(self) -> bool:
+        """Return whether this very call can be divided."""
+
+    @abstractmethod
+    def shard(self, rows: range) -> tuple[bytes, bool]:
+        """Compute some rows. Return (the packed results, whether they are free of NaN). Raises Contradicted."""
+
+    @abstractmethod
+    def take(self, entry: Entry) -> Any:
+        """Return the result of the call from its entry, or MISSING."""
+
+    @abstractmethod
+    def whole(self) -> tuple[Any, bytes]:
+        """Compute a pure call. Return (its result, the packed result)."""
+
+    @abstractmethod
+    def plain(self) -> Any:
+        """Compute the call as the script would."""
+
+
+def rows_of(division: Division) -> dict[int, range]:
+    """Return the rows of each shard."""
+    found, start = {}, 0
+    for shard, count in division.items():
+        found[shard], start = range(start, start + count), start + count
+    return found
+
+
+def carry_out(work: Work, position: Position) -> Any:
+    """Return the result of a call."""
+    exchanges, kind = work.exchanges, work.kind
+    work.position, entry = position, exchanges.lookup(position)
+    team = exchanges.link.view.plan.teams.get(kind.number)
+    if entry is not None or team:
+        with exchanges.inside("shards"):
+            if team and exchanges.is_open(position):
+                entry = _divide(work, team)
+            if entry is not None and entry.position == position and (result := _take(work, entry)) is not MISSING:
+                return result
+    is_inside = entry is not None and entry.position != position
+    if (work.has_parts and not (work.is_pure and entry is not None and not is_inside)) or (
+        is_inside and not exchanges.is_exact
+    ):
+        with exchanges.scope(position):
+            result = work.plain()
+        return _log(work, (*position, LAST), result)
+    began = time.monotonic()
+    with exchanges.inside("whole"):
+        result, data = work.whole() if work.is_pure else (work.plain(), None)
+    seconds = time.monotonic() - began
+    kind.whole_seconds += seconds
+    exchanges.gain.add_rows(work.rows, work.rows, is_training=work.is_training)
+    if data is None:
+        return _log(work, position, result)
+    kind.costs.add_whole(work.work, seconds)
+    is_marked = position[0] <= FIRST_MARKED or not position[0] % MARKED_EVERY or seconds > MARKED_SECONDS
+    exchanges.record(
+        Entry(
+            position,
+            work.name,
+            work.mark if is_marked and work.is_training else None,
+            seconds=seconds,
+            data=join([data]),
+        )
+    )
+    return result
+
+
+def _divide(work: Work, team: dict[int, float]) -> Entry | None:
+    """Exchange the shards of a call, if it can be divided."""
+    exchanges, kind = work.exchanges, work.kind
+    if kind.recipe is None or kind.recipe.obstacle or kind.is_whole or not work.is_pure:
+        return None
+    division = divide_rows(team, work.rows, exchanges.gain.min_rows(kind))
+    if len(division) < 2 or not work.prepare():
+        return None
+    done: dict[range, tuple[bytes, bool]] = {}
+
+    def compute(shard: int, division: Division) -> tuple[bytes, bool]:
+        if (rows := rows_of(division)[shard]) not in done:
+            began = time.monotonic()
+            done[rows] = work.shard(rows)
+            seconds, fraction = time.monotonic() - began, len(rows) / work.rows
+            if len(done) == 1:
+                kind.costs.add_shard(work.work * fraction, seconds)
+                exchanges.gain.add_shard(kind, fraction, seconds)
+            exchanges.gain.add_rows(len(rows), 0, is_training=work.is_training)
+        return done[rows]
+
+    try:
+        return exchanges.gather(Shards(work.position, work.name, work.mark, kind.number, division), compute)
+    except Contradicted as error:
+        kind.refuse(error.args[0])
+        return None
+
+
+def _take(work: Work, entry: Entry) -> Any:
+    exchanges, costs = work.exchanges, work.kind.costs
+    may_skip = exchanges.link.view.may_skip and entry.fingerprint is not None
+    if not work.is_pure or (exchanges.is_exact and not entry.division and not may_skip):
+        return MISSING
+    if not exchanges.accepts(entry, work.name, lambda: work.mark, is_training=work.is_training):
+        return MISSING
+    if not entry.division:
+        exchanges.fall_behind()
+    elif sum(entry.division.values()) != work.rows:
+        return MISSING
+    result = work.take(entry)
+    if result is not MISSING:
+        exchanges.gain.add_rows(0, work.rows, is_training=work.is_training)
+        if exchanges.slot not in entry.sources.values():
+            exchanges.gain.add_foreign(work.kind, work.work)
+        if entry.division:
+            costs.result_bytes = len(entry.data) + (costs.result_bytes if costs.num_shared else 0.0)
+            costs.num_shared, costs.num_exchanges = costs.num_shared + 1, costs.num_exchanges + 1
+    return result
+
+
+def _log(work: Work, position: Position, result: Any) -> Any:
+    """Log the result of a call that every machine must run. A machine that fast-forwards replaces its wrong values by the logged ones."""
+    exchanges = work.exchanges
+    if exchanges.is_exact:
+        exchanges.record(Entry(position, work.name, data=join([log_results(result, is_training=work.is_training)])))
+    elif (entry := exchanges.lookup(position)) is not None and entry.name == work.name:
+        replace_results(result, entry.data)
+    return result
+
+
+def size_of(tensors: list[Tensor]) -> int:
+    return sum(each.numel() for each in tensors)

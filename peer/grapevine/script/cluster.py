@@ -1,0 +1,277 @@
+"""A script as a part of a cluster. It shares the calls of its model (calls/), or splits its loader (split/)."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from typing import Final, TypeVar
+
+import torch
+from torch.optim import Optimizer
+
+from grapevine.calls.member import REST_AFTER
+from grapevine.calls.messages import Fact
+from grapevine.options.request import ClusterRequest
+from grapevine.script.calls.exchanges import Exchanges, Needless
+from grapevine.script.calls.hooks import Hooks
+from grapevine.script.calls.state import random_state, restore_random
+from grapevine.script.daemon_connection import DaemonConnection, connect
+from grapevine.script.folders import common_order
+from grapevine.script.seeds import seed_generators, seeded_numpy
+from grapevine.script.split import batches
+from grapevine.script.split.shared_loop import SplitLoop
+from grapevine.script.withheld import WithheldFiles
+from grapevine.sharing import channel
+from grapevine.state.snapshot import pack_tree, unpack_tree
+from grapevine.system.own_process import print_notice
+
+T = TypeVar("T")
+
+#: The key of the `Fact` with the random generators.
+RANDOM: Final = 1 << 32
+#: The daemon's messages about other machines are read after each pause.
+NEWS_SECONDS: Final = 0.2
+WITHOUT_WEIGHTS: Final = (
+    "this machine has ended before it got the weights of the others, so what it has printed from the weights is wrong"
+)
+
+_active: Cluster | None = None
+
+
+def part(batch: T) -> T:
+    """Return this machine's part of a batch that the loop makes itself. The first call selects `--split loader`.
+
+    batch: a tensor, an array or a list with one element for each sample, or a tuple or dict of them. Outside a cluster, the result is the
+    whole batch."""
+    if _active is not None:
+        _active.split_loader()
+    return batches.take_part(batch)
+
+
+class Cluster:
+    """The connection of a training loop to its cluster. If it is lost, the loop continues alone.
+
+    variable: where the daemon is. number: that of this script among those of the daemon. optimizers: those of `grapevine.join`; None: the
+    whole process is the script. num_cores: how many threads this process may use while all others of the daemon rest; 0: their number
+    stays. on_first_step: called when the training begins. Raises ClusterError."""
+
+    def __init__(
+        self, variable: str, number: int, request: ClusterRequest, optimizers: list[Optimizer] | None = None
+    ) -> None:
+        self.num_cores = 0
+        self.on_first_step: Callable[[], object] = lambda: None
+        self._request, self._number, self._optimizers = request, number, optimizers
+        self._daemon = DaemonConnection(connect(variable, number))
+        self._connection = connect(variable, number + channel.FOR_CALLS)
+        self._hooks = Hooks(self._connect)
+        self._exchanges: Exchanges | None = None
+        self._split: SplitLoop | None = None
+        self._files = WithheldFiles(self._is_wrong, lambda: self._connect().fall_behind())
+        self._patches, self._sharing = ExitStack(), ExitStack()
+        self._pid, self._num_threads, self._news_at = os.getpid(), torch.get_num_threads(), 0.0
+
+    def activate(self) -> None:
+        """Take part from now on."""
+        global _active
+        request, _active = self._request, self
+        seed = self._daemon.join().seed if request.seed is None else request.seed
+        if torch.initial_seed() >= 2**32:  # torch's own first seed has 64 random bits
+            seed_generators(seed)
+        if request.seed is None:  # other machines can have other file systems
+            self._patches.enter_context(common_order(self._agree))
+        if request.splits_loader:
+            self.split_loader()
+            return
+        if self._optimizers is not None:
+            restore_random(unpack_tree(self._agree(RANDOM, pack_tree(random_state()).numpy().tobytes())))
+        self._hooks.on_first_step = self._begin
+        self._sharing.enter_context(seeded_numpy())
+        self._sharing.enter_context(self._hooks.active())
+        if not self._number:
+            self._patches.enter_context(self._files.active())
+
+    def split_loader(self) -> None:
+        """Divide the batches from now on, and no longer the calls."""
+        if self._split is not None:
+            return
+        if self._hooks.is_connected:
+            self._hooks.parts[1].add_up()
+            self._hooks.parts[2].finish()
+        self._sharing.close()
+        request = self._request
+        self._split = split = SplitLoop(
+            self._daemon, request.min_peers, request.local_steps, whole_batches=request.whole_batches, seed=request.seed
+        )
+        split.num_cores, split.on_first_step = self.num_cores, lambda: self.on_first_step()
+        split.gradients.is_whole_process = self._optimizers is None
+        for optimizer in self._optimizers or ():
+            split.gradients.register(optimizer)
+        split.activate()
+
+    # shared calls
+
+    def _connect(self) -> Exchanges:
+        if self._exchanges is None:
+            exchanges = Exchanges(self._connection, self._daemon.join().peer, adopts=self._optimizers is not None)
+            exchanges.gain.min_batch_norm, exchanges.on_reply, exchanges.on_behind = (
+                self._request.min_batch_norm,
+                self._see_reply,
+                self._fall_behind,
+            )
+            self._exchanges = exchanges
+        return self._exchanges
+
+    def _agree(self, key: int, value: bytes) -> bytes:
+        """Return the value that the first machine has had for this key."""
+        exchanges = self._connect()
+        if os.getpid() != self._pid or not exchanges.is_outside():
+            return value
+        answers = exchanges.ask(
+            "", exchanges.position if self.has_trained and self._split is None else (), Fact(key, False, value)
+        )
+        return next((each.data for each in answers if isinstance(each, Fact)), value)
+
+    def _begin(self) -> None:
+        self.on_first_step()
+        self._daemon.see_news()
+        if self.num_others + 1 < self._request.min_peers and self._request.seed is None:
+            print_notice(f"waiting until {self._request.min_peers} machines are connected, at most two minutes")
+
+    def _fall_behind(self) -> None:
+        self._hooks.parts[2].begin()
+        if not self._number:
+            self._files.begin()
+
+    def _is_wrong(self) -> bool:
+        """Return whether a file would get wrong weights now."""
+        if not self._hooks.is_connected:
+            return False
+        exchanges, _, forward = self._hooks.parts
+        forward.renew()
+        return not (exchanges.is_exact and forward.has_all_weights)
+
+    def _see_reply(self) -> None:
+        exchanges, now = self._connect(), time.monotonic()
+        if self._number and not exchanges.link.is_open:
+            raise Needless(0)
+        if self._hooks.is_connected:
+            self._hooks.parts[2].see_reply()
+        if now < self._news_at or self._split is not None:
+            return
+        self._news_at = now + NEWS_SECONDS
+        self._daemon.see_news()
+        if (loss := self._hooks.loss) is not None:
+            exchanges.gain.loss = loss
+        if self.num_cores and not self._number and exchanges.position > (REST_AFTER + 1,):
+            before, after = (
+                (self.num_cores, self._num_threads)
+                if exchanges.link.view.plan.is_worth
+                else (self._num_threads, self.num_cores)
+            )
+            if torch.get_num_threads() == before:  # otherwise the script has set it
+                torch.set_num_threads(after)
+
+    # for the user
+
+    def step(self, samples: int = 1, loss: float | None = None) -> None:
+        """Report the last step of the optimizer. samples: the number of its samples; it only counts if a loop without a DataLoader splits
+        its batches. loss: their mean loss, which is only displayed."""
+        if not 0 <= samples < float("inf"):
+            raise ValueError(f"a step can't have {samples} samples")
+        if self._split is not None:
+            self._split.step(samples, loss)
+        elif loss is not None:
+            self._hooks.show_loss(float(loss))
+
+    @property
+    def steps(self) -> int:
+        """How many steps the loop has made with the cluster."""
+        return self._split.steps if self._split is not None else self._connect().gain.steps
+
+    @property
+    def peer(self) -> int:
+        """The number of this machine in the cluster."""
+        return self._daemon.join().peer
+
+    @property
+    def is_connected(self) -> bool:
+        return self._daemon.is_open and (self._split is not None or self._connect().link.is_open)
+
+    @property
+    def num_others(self) -> int:
+        """How many other peers take part now."""
+        return self._daemon.num_others
+
+    @property
+    def has_trained(self) -> bool:
+        return self._hooks.has_trained or (self._split is not None and self._split.has_trained)
+
+    @property
+    def gain(self) -> float:
+        """How many times as fast as the fastest machine alone the cluster is."""
+        return self._split.gain if self._split is not None else self._connect().gain.gain
+
+    def load_cluster_model(self) -> None:
+        """Do nothing, because the model of the loop always is that of the cluster. Programs for earlier versions call this method."""
+
+    # the end
+
+    @property
+    def is_first_part(self) -> bool:
+        """Whether the script has just got a part of a batch for the first time."""
+        return self._split is not None and self._split.batches.is_first_part
+
+    def has_run_out(self, error: BaseException | None) -> bool:
+        """Return whether a loop that splits its loader has failed only because the training is complete."""
+        return self._split is not None and self._split.has_run_out(error)
+
+    def summary(self) -> list[str]:
+        """Return sentences about the steps, the gain and the loss. There are none if the script has made no step."""
+        if self._split is not None:
+            return self._split.summary()
+        if not self._hooks.has_trained:
+            return []
+        loss = self._hooks.loss
+        return [
+            *self._connect().gain.summary(),
+            *([] if loss is None else [f"the loss of the last step is {loss:.4g}"]),
+        ]
+
+    def close(self, *, is_complete: bool = True) -> None:
+        """Leave the cluster. The other machines go on. Further calls have no effect. is_complete: whether the loop has ended normally.
+        Then this waits until machines that fast-forward have what they need."""
+        global _active
+        if os.getpid() != self._pid or _active is not self:
+            return
+        _active = None
+        if self._split is not None:
+            self._split.close(is_complete=is_complete)
+        elif self._hooks.is_connected:
+            exchanges, pending, forward = self._hooks.parts
+            if is_complete and self._optimizers is not None:  # the program goes on, and may read the gradients
+                pending.add_up()
+            pending.discard()
+            forward.renew()
+            if is_complete:
+                with suppress(Needless):
+                    forward.finish()
+            if not exchanges.is_exact and is_complete and not self._number:
+                print_notice(WITHOUT_WEIGHTS)
+        self._sharing.close()
+        self._patches.close()
+        self._connection.close()
+        if is_complete and self._daemon.is_open:
+            self._daemon.finish(lambda: None)
+        self._daemon.close()
+
+    def __enter__(self) -> Cluster:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> bool:
+        if isinstance(error, KeyboardInterrupt):
+            self._daemon.send(channel.Interrupt())
+        is_complete = kind is None or issubclass(kind, batches.TrainingComplete) or self.has_run_out(error)
+        self.close(is_complete=is_complete)
+        return kind is not None and is_complete

@@ -1,0 +1,74 @@
+"""Gives all machines the same order of the files in a folder, because scripts number their samples and classes in this order.
+
+It is the order of the machine that lists the folder first. Sorting would give other numbers than `python` does."""
+
+from __future__ import annotations
+
+import os
+import sys
+from array import array
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, TypeVar
+from zlib import crc32
+
+from grapevine.script.patching import Method, patched
+
+T = TypeVar("T")
+
+
+class _Entries:
+    """Works like the result of `os.scandir`."""
+
+    def __init__(self, entries: Sequence[Any]) -> None:
+        self._entries = iter(entries)
+
+    def __iter__(self) -> Iterator[Any]:
+        return self
+
+    def __next__(self) -> Any:
+        return next(self._entries)
+
+    def __enter__(self) -> _Entries:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        self._entries = iter(())
+
+
+@contextmanager
+def common_order(agree: Callable[[int, bytes], bytes]) -> Iterator[None]:
+    """List folders in the common order inside a `with` block. agree: returns the first value that any machine has had for a key."""
+    libraries = tuple(
+        {os.path.join(prefix, name, "") for prefix in (sys.prefix, sys.base_prefix) for name in ("lib", "Lib")}
+    )
+
+    def ordered(path: Any, entries: list[T], names: Sequence[Any]) -> list[T]:
+        if len(entries) < 2 or isinstance(path, int) or os.path.abspath(os.fsdecode(path or ".")).startswith(libraries):
+            return entries
+        by_name = sorted(range(len(names)), key=names.__getitem__)
+        ranks = array("I", sorted(range(len(names)), key=by_name.__getitem__))
+        agreed = agree(crc32(b"/".join(os.fsencode(names[number]) for number in by_name)), ranks.tobytes())
+        common = array("I", agreed) if len(agreed) == len(ranks) * ranks.itemsize else ranks
+        return [entries[by_name[rank]] for rank in common] if sorted(common) == sorted(ranks) else entries
+
+    def listing(old: Method) -> Method:
+        def listdir(path: Any = ".") -> list[Any]:
+            names = old(path)
+            return ordered(path, names, names)
+
+        return listdir
+
+    def scanning(old: Method) -> Method:
+        def scandir(path: Any = ".") -> _Entries:
+            with old(path) as found:
+                entries = list(found)
+            return _Entries(ordered(path, entries, [entry.name for entry in entries]))
+
+        return scandir
+
+    with patched(os, "listdir", listing), patched(os, "scandir", scanning):
+        yield
