@@ -44,11 +44,7 @@ def loss(running: subprocess.Popen[str]) -> float:
 @pytest.mark.processes
 def test_fashion_has_the_same_loss_in_a_cluster() -> None:
     """One process trains alone first. Then two processes train together, and must reach the same loss. This is tested with the ordinary
-    script and `grapevine run`, and with the script that uses `grapevine.join`.
-
-    The steps take about 2 ms, so only `--min-peers` makes the processes try to share them. On a busy computer, a process is often late
-    with its part of a batch, which is then left out. The losses can therefore differ by a few percent.
-    tests/script compares losses exactly, with longer steps."""
+    script and `grapevine run`, and with the script that uses `grapevine.join`."""
     words = ["--data", str(FASHION), "--steps", "400"]
     alone = loss(start("examples/fashion.py", *words))
     together = loss(
@@ -58,29 +54,27 @@ def test_fashion_has_the_same_loss_in_a_cluster() -> None:
             "run",
             "--local",
             "2",
-            "--min-peers",
-            "2",
             "--metrics-port",
             "-1",
             "examples/fashion.py",
             *words,
         )
     )
-    assert together == pytest.approx(alone, rel=0.12)
+    assert together == pytest.approx(alone, rel=0.002)
     address = free_address()
     both = [start("examples/fashion_together.py", *words, "--join", address) for _ in range(2)]
-    assert [loss(running) for running in both] == pytest.approx([alone, alone], rel=0.12)
+    assert [loss(running) for running in both] == pytest.approx([alone, alone], rel=0.002)
 
 
 @pytest.mark.slow
 @pytest.mark.processes
 def test_the_first_example_of_the_readme_learns_in_a_cluster() -> None:
-    """On a busy computer, a late shard is left out of its step. So the losses can differ a little. Before the training, the loss is 1.5."""
+    """Before the training, the loss is 1.5."""
     words = ["examples/forecast.py", "--epochs", "1"]
     alone = loss(start(*words))
     assert alone < 1.0
     together = loss(start("-m", "grapevine", "run", "--local", "2", "--metrics-port", "-1", *words))
-    assert together == pytest.approx(alone, rel=0.12)
+    assert together == pytest.approx(alone, rel=0.002)
 
 
 def test_the_two_fashion_scripts_differ_only_in_the_lines_for_grapevine() -> None:
