@@ -1,6 +1,7 @@
 """Run unchanged training scripts alone, with `grapevine run` and with torch DDP, and print how much sooner they end.
 
     python bench/scripts.py                 # execute the runs that are missing in the result file, then print the tables; about an hour
+    python bench/scripts.py --repeats 1     # the same with one run for each row
     python bench/scripts.py --only loop     # only this part; several names are possible
     python bench/scripts.py --table         # only print the tables of the result file
     python bench/scripts.py --insert        # the same, and write them into docs/reference/results.md
@@ -18,6 +19,7 @@ import argparse
 import json
 import math
 import os
+import re
 import secrets
 import signal
 import statistics
@@ -61,7 +63,7 @@ class Run:
     loopback interface. With `slow links`, each is a host of its own with a link of MBIT (slow_links.py).
     threads: of one machine alone.
     options: more options for `grapevine run`.
-    fault: `pause` pauses the last machine. `kill` kills the last two machines, and another one joins."""
+    fault: `pause` pauses the last machine. `join` starts one more machine at half of the steps."""
 
     name: str
     script: str
@@ -69,7 +71,7 @@ class Run:
     machines: int = 1
     threads: int = 1
     options: str = ""
-    fault: Literal["", "pause", "kill"] = ""
+    fault: Literal["", "pause", "join"] = ""
 
     @property
     def has_slow_links(self) -> bool:
@@ -84,7 +86,6 @@ class Part:
     runs: Sequence[Run]
     table: Callable[[Part, Sequence[Sequence[Result]]], str]
     repeats: int = 3
-    has_seeds: bool = False
 
 
 # how a script is started
@@ -100,7 +101,8 @@ def commands(run: Run, script: Sequence[str], address: str) -> list[list[str]]:
             torchrun = [python, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", str(run.machines)]
             return [[*torchrun, *script]]
         case "grapevine":
-            return [[python, "-m", "grapevine", "run", "--local", str(run.machines), "--metrics-port", "-1", *script]]
+            options = ["--local", str(run.machines), "--metrics-port", "-1", *run.options.split()]
+            return [[python, "-m", "grapevine", "run", *options, *script]]
         case "ddp, slow links":
             host, port = address.split(":")
             common = [f"MASTER_ADDR={host}", f"MASTER_PORT={port}", f"WORLD_SIZE={run.machines}"]
@@ -140,10 +142,10 @@ def kill(machine: subprocess.Popen[bytes]) -> None:
     machine.wait()
 
 
-def execute(run: Run, seed: int, is_quick: bool) -> Result | None:
+def execute(run: Run, is_quick: bool) -> Result | None:
     """Run a script once. Return what it has printed, and the duration of the whole command. Return None if it fails."""
     script, *arguments = run.script.split()
-    words = [str(HERE / "workloads" / script), *arguments, "--seed", str(seed)]
+    words = [str(HERE / "workloads" / script), *arguments]
     network: AbstractContextManager[list[list[str]]] = nullcontext([[]] * run.machines)
     if run.has_slow_links:
         network = slow_links.hosts(run.machines, MBIT)
@@ -164,12 +166,15 @@ def execute(run: Run, seed: int, is_quick: bool) -> Result | None:
                 for machine in machines:
                     machine.wait(max(began + MAX_SECONDS - time.monotonic(), 0.0))
         whole = time.monotonic() - began
-        # A machine that has rested or missed steps can end without its last lines.
-        lines = [line for out in sorted(folder.glob("*.out"), reverse=True) for line in out.read_text().splitlines()]
-        if machines[0].returncode or not lines or not lines[-1].startswith("{"):
-            print(f"failed: {' '.join(all_commands[0])}\n{(folder / '0.err').read_text()[-2000:]}", flush=True)
+        outputs = [out.read_text().splitlines() for out in sorted(folder.glob("*.out"))]
+        results = [json.loads(lines[-1]) for lines in outputs if lines and lines[-1].startswith("{")]
+        errors = (folder / "0.err").read_text()
+        if machines[0].returncode or not results:
+            print(f"failed: {' '.join(all_commands[0])}\n{errors[-2000:]}", flush=True)
             return None
-    return {**json.loads(lines[-1]), "whole": round(whole, 2)}
+    gains, reasons = re.findall(r"([\d.]+) times as fast", errors), re.findall(r"not more because (.*)", errors)
+    summary = {"gain": float(gains[-1])} if gains else {}
+    return {**summary, **results[0], "whole": round(whole, 2), "reason": "".join(reasons[-1:]), "last": results[-1]}
 
 
 # faults
@@ -180,18 +185,16 @@ def cause_fault(run: Run, folder: Path, machines: list[subprocess.Popen[bytes]],
     Raises TimeoutError if the run ends before."""
     if not run.fault:
         return
+    if run.fault == "join":
+        wait_for_pid(folder / "half", machines[0])
+        machines.append(start([*joining, "--machine", str(len(machines))], run, folder, len(machines)))
+        return
     wait_for_pid(folder / "trains", machines[0])
     last = wait_for_pid(folder / str(run.machines - 1), machines[0])
     time.sleep(PAUSED_AFTER)
-    if run.fault == "pause":
-        os.kill(last, signal.SIGSTOP)
-        time.sleep(PAUSE_SECONDS)
-        os.kill(last, signal.SIGCONT)
-        return
-    for machine in machines[-2:]:
-        kill(machine)
-        time.sleep(PAUSED_AFTER)
-    machines.append(start(joining, run, folder, len(machines)))
+    os.kill(last, signal.SIGSTOP)
+    time.sleep(PAUSE_SECONDS)
+    os.kill(last, signal.SIGCONT)
 
 
 def wait_for_pid(file: Path, first: subprocess.Popen[bytes]) -> int:
@@ -214,9 +217,11 @@ def median(results: Sequence[Result], name: str) -> float | None:
 def times(part: Part, results: Sequence[Sequence[Result]]) -> str:
     """Return a table with the duration of each run, and how many times as fast as the first one it is.
 
+    `summary` is the gain that Grapevine has printed, and `stopwatch` the measured one from the first step to the last.
+
     The speed of the computer changes over minutes, so each run is compared with the first one of the same repetition."""
     lines = [
-        f"| {part.title} | training | times as fast | from, to | final loss | with start |",
+        f"| {part.title} | training | times as fast | summary, stopwatch | final loss | with start |",
         "|---|--:|--:|--:|--:|--:|",
     ]
     for run, found in zip(part.runs, results, strict=True):
@@ -225,8 +230,13 @@ def times(part: Part, results: Sequence[Sequence[Result]]) -> str:
         if not gains:
             lines.append(f"| {run.name} | – | – | | – | – |")
             continue
-        spread = "" if found is results[0] else f"{min(gains):.2f}, {max(gains):.2f}"
-        cells = f"{seconds:.1f} s | {statistics.median(gains):.2f} | {spread} | {loss:.4f} | {whole:.0f} s"
+        pairs = [
+            (one["gain"], first["all"] / one["all"])
+            for first, one in zip(results[0], found, strict=False)
+            if {"gain", "all"} <= {*one}
+        ]
+        checked = "{:.1f}, {:.2f}".format(*pairs[0]) if pairs else ""
+        cells = f"{seconds:.1f} s | {statistics.median(gains):.2f} | {checked} | {loss:.4f} | {whole:.0f} s"
         lines.append(f"| {run.name} | {cells} |")
     return "\n".join(lines)
 
@@ -275,36 +285,31 @@ def pauses(part: Part, results: Sequence[Sequence[Result]]) -> str:
     return "\n".join(lines)
 
 
-def costs(part: Part, results: Sequence[Sequence[Result]]) -> str:
-    """Return a table with the processor time that a sum takes in the process of the script."""
-    lines = [f"| {part.title} | processor time of a sum |", "|---|--:|"]
+def joins(part: Part, results: Sequence[Sequence[Result]]) -> str:
+    """Return a table with the time from the first call of a late machine's model to its first shard."""
+    lines = [
+        f"| {part.title} | training | it takes part after | final loss, first and late machine |",
+        "|---|--:|--:|--:|",
+    ]
     for run, found in zip(part.runs, results, strict=True):
-        cost = median(found, "processor")
-        lines.append(f"| {run.name} | {'–' if cost is None else f'{1000 * cost:.1f} ms'} |")
-    return "\n".join(lines)
-
-
-def losses(part: Part, results: Sequence[Sequence[Result]]) -> str:
-    """Return a table with the mean final loss over all seeds, and its difference from that of the first run."""
-    lines = [f"| {part.title} | mean final loss | difference |", "|---|--:|--:|"]
-    means = [statistics.fmean(one["loss"] for one in found) if found else None for found in results]
-    for run, mean in zip(part.runs, means, strict=True):
-        if mean is None or means[0] is None:
-            lines.append(f"| {run.name} | – | – |")
-            continue
-        lines.append(f"| {run.name} | {mean:.4f} | {mean / means[0] - 1:+.2%} |")
+        for one in found:
+            late = one["last"]
+            lines.append(
+                f"| {run.name} | {one['all']:.0f} s | {late['joined']:.1f} s | {one['loss']:.4f}, {late['loss']:.4f} |"
+            )
     return "\n".join(lines)
 
 
 # the measurements
 
-LOOP = "loop.py --sample-ms 2 --steps 120"
+LOOP = "loop.py --sample-ms 2 --steps 120 --validation 2048"
+LOADING = "loop.py --sample-ms 2 --load-ms 2 --steps 60"
+LONG = "loop.py --sample-ms 2 --steps 3300 --validation 2048"
 ONE_SLOW = f"{LOOP} --machine {{peer}} --slowness 1 1 1 10"
 #: The paused machine must return before the end, so this training takes longer.
 PAUSED = "loop.py --sample-ms 2 --steps 300"
 SHORT = "loop.py --task recurrent --steps 500"
 FASHION = "loop.py --task fashion --batch 16 --steps 2000"
-SUMS = [("1,000", 1000), ("25M", 25_000_000)]
 LINKS_1M = "loop.py --sample-ms 7.8 --ballast 1000000 --steps 40"
 LINKS_25M = "loop.py --sample-ms 7.8 --ballast 25000000 --idle"
 #: The target is about the loss that one machine has at the end.
@@ -322,7 +327,7 @@ def both_ways(script: str, machines: int) -> list[Run]:
 
 PARTS = {
     "loop": Part(
-        "own loop, 2 ms a sample",
+        "own loop with validation, 2 ms a sample",
         [
             *both_ways(LOOP, 2),
             *both_ways(LOOP, 4)[1:],
@@ -343,8 +348,24 @@ PARTS = {
         ],
         pauses,
     ),
+    "loading": Part(
+        "loading takes half of the time",
+        [
+            Run("one machine alone", LOADING, "alone"),
+            Run("4 machines", LOADING, machines=4),
+            Run("4 machines, `--split loader`", LOADING, machines=4, options="--split loader"),
+            Run("4 machines, torch DDP", LOADING, "ddp", 4),
+        ],
+        times,
+    ),
+    "join": Part(
+        "a machine joins at half of the steps",
+        [Run("2 machines and a late one", LONG, "links", 2, fault="join")],
+        joins,
+        repeats=1,
+    ),
     "lora": Part(
-        "LoRA with the Trainer of transformers, 2 cores",
+        "LoRA with Trainer, batch 1 x 8, 2 cores",
         [
             Run("alone, one thread", "lora.py", "alone"),
             Run("alone, both cores", "lora.py", "alone", threads=2),
@@ -355,11 +376,6 @@ PARTS = {
     ),
     "short": Part("small recurrent network, steps of 10 ms", both_ways(SHORT, 2), times, repeats=9),
     "fashion": Part("the model of examples/fashion.py, steps of 1.5 ms", both_ways(FASHION, 2), times, repeats=5),
-    "sum": Part(
-        "cost of a sum in the process of the script",
-        [Run(f"{name} parameters", f"sum.py --size {size}", "alone") for name, size in SUMS],
-        costs,
-    ),
     "links-1m": Part(
         f"links of {MBIT} Mbit/s, 1M parameters, steps of 0.5 s",
         [
@@ -385,16 +401,6 @@ PARTS = {
         parts_of_speeds,
         repeats=1,  # every run has the same result
     ),
-    "faults": Part(
-        "4 machines, five seeds",
-        [
-            Run("no faults", LOOP, "links", 4),
-            Run("two are killed, one joins", LOOP, "links", 4, fault="kill"),
-        ],
-        losses,
-        repeats=5,
-        has_seeds=True,
-    ),
 }
 
 
@@ -415,7 +421,7 @@ def key(run: Run, number: int) -> str:
 
 def measure(saved: dict[str, Result], add: Callable[[str, Result], None], part: Part, a: argparse.Namespace) -> None:
     """Execute the runs of a part that are missing. saved: the finished ones. add: saves another one."""
-    for number in range(1 if a.quick else part.repeats):
+    for number in range(1 if a.quick else min(a.repeats, part.repeats)):
         for run in part.runs:
             name = key(run, number)
             if name in saved:
@@ -423,7 +429,7 @@ def measure(saved: dict[str, Result], add: Callable[[str, Result], None], part: 
             if run.has_slow_links and not slow_links.is_possible():
                 print(f"{name}: left out, because slow links need root and the package iproute2", flush=True)
                 continue
-            result = execute(run, number if part.has_seeds else 0, a.quick)
+            result = execute(run, a.quick)
             if result is not None:
                 add(name, result)
                 print(f"{name}: {result}  load {os.getloadavg()[0]:.1f}", flush=True)
@@ -444,6 +450,7 @@ def tables(saved: dict[str, Result], names: Sequence[str]) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", nargs="+", choices=list(PARTS), default=list(PARTS), metavar="PART")
+    parser.add_argument("--repeats", type=int, default=9, help="at most so many runs for each row")
     parser.add_argument("--table", action="store_true", help="only print the tables")
     parser.add_argument("--insert", action="store_true", help="print the tables and write them into the docs")
     parser.add_argument("--quick", action="store_true", help="only test the benchmark with a few steps")

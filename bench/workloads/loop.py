@@ -4,10 +4,13 @@
     grapevine run --local 4 bench/workloads/loop.py --sample-ms 2 --machine {peer} --slowness 1 1 1 10
     torchrun --nproc-per-node 4 bench/workloads/loop.py --sample-ms 2
 
---sample-ms emulates an accelerator: for each sample of its batch, a machine sleeps so long. --slowness multiplies this time, with one
-number for each machine. The last line of the output has the results as JSON: the duration of the training in seconds, and the loss on the
-test data. The duration is that of all steps after the first ones (--warm-up), in which the machines find each other, for all steps.
-`reached` is the time from the first step until the loss on the test data is below --target-loss.
+--sample-ms emulates an accelerator: the model sleeps so long for each sample, a third of it in the forward pass. --slowness multiplies this
+time, with one number for each machine. --load-ms is a sleep in the data set. --validation evaluates so many samples after each epoch; DDP
+divides them among its processes.
+
+The last line of the output has the results as JSON. `seconds`: the duration of the steps after the first ones (--warm-up), scaled to all
+steps. `all`: from the first step to the last. `joined`: from the first call of the model to the first shard. `reached`: from the first step
+until the loss on the test data is below --target-loss. `loss`: on the test data.
 """
 
 from __future__ import annotations
@@ -17,10 +20,9 @@ import gzip
 import json
 import math
 import os
-import statistics
 import time
 from collections.abc import Iterator
-from itertools import pairwise
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -29,10 +31,50 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
+from torch.utils.data import DataLoader, Dataset, DistributedSampler, TensorDataset
 
 FASHION = Path("/usr/share/datasets/fashion-mnist")
 NUM_TEST = 2048
+#: The steps between two validations.
+EPOCH_STEPS = 40
+#: A shard has more samples than the trials of Grapevine.
+TRIAL_SAMPLES = 5
+
+first_shard_at = math.inf
+
+
+class Accelerated(nn.Module):
+    """A model that takes time for each sample without using the processor. batch: the size of a whole batch."""
+
+    def __init__(self, model: nn.Module, seconds: float, batch: int) -> None:
+        super().__init__()
+        self.model, self.seconds, self.batch = model, seconds, batch
+
+    def forward(self, x: Tensor) -> Tensor:
+        global first_shard_at
+        if self.training and TRIAL_SAMPLES < len(x) < self.batch:
+            first_shard_at = min(first_shard_at, time.monotonic())
+        time.sleep(self.seconds / 3 * len(x))
+        outputs: Tensor = self.model(x)
+        if outputs.requires_grad:
+            outputs.register_hook(lambda _: time.sleep(2 * self.seconds / 3 * len(x)))  # type: ignore[no-untyped-call]
+        return outputs
+
+
+class Loaded(Dataset[tuple[Tensor, ...]]):
+    """A data set that takes time for each sample."""
+
+    def __init__(self, data: TensorDataset, seconds: float) -> None:
+        self._data, self._seconds = data, seconds
+
+    def __len__(self) -> int:
+        return len(self._data)
+
+    def __getitem__(self, index: int) -> tuple[Tensor, ...]:
+        if self._seconds:
+            time.sleep(self._seconds)
+        sample: tuple[Tensor, ...] = self._data[index]
+        return sample
 
 
 class Ballast(nn.Module):
@@ -98,39 +140,48 @@ def test_loss(model: nn.Module, test: TensorDataset) -> float:
     return cross_entropy(model(x), y).item()
 
 
+@torch.no_grad()
+def validate(model: nn.Module, test: TensorDataset, given: argparse.Namespace) -> None:
+    """Evaluate --validation samples in batches of twice the usual size."""
+    rank, machines = (dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1)
+    model.eval()
+    for x, y in zip(*(each[: given.validation].split(2 * given.batch) for each in test.tensors), strict=True):  # type: ignore[no-untyped-call]
+        cross_entropy(model(x[rank::machines]), y[rank::machines]).item()
+    model.train()
+
+
 def train(model: nn.Module, data: TensorDataset, test: TensorDataset, given: argparse.Namespace) -> dict[str, Any]:
-    """Make all steps, and return the results. `processor` is the median processor time of a step."""
+    """Make all steps, and return the results."""
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
-    module = DistributedDataParallel(model, find_unused_parameters=given.idle) if dist.is_initialized() else model
-    machines = dist.get_world_size() if dist.is_initialized() else 1
-    sampler: DistributedSampler[Any] | None = DistributedSampler(data) if machines > 1 else None
-    loader = DataLoader(data, given.batch // machines, shuffle=sampler is None, sampler=sampler, drop_last=True)
-    schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, given.steps)
     sample_seconds = given.sample_ms / 1000 * given.slowness[given.machine % len(given.slowness)]
-    processor, began = [time.process_time()], time.monotonic()
-    first_at, reached = began, math.inf
-    while len(processor) <= given.steps:
+    device = Accelerated(model, sample_seconds, given.batch) if sample_seconds else model
+    module = DistributedDataParallel(device, find_unused_parameters=given.idle) if dist.is_initialized() else device
+    machines, samples = dist.get_world_size() if dist.is_initialized() else 1, Loaded(data, given.load_ms / 1000)
+    sampler: DistributedSampler[Any] | None = DistributedSampler(samples) if machines > 1 else None
+    loader = DataLoader(samples, given.batch // machines, shuffle=sampler is None, sampler=sampler, drop_last=True)
+    schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, given.steps)
+    called_at = began = first_at = last_at = time.monotonic()
+    steps, reached = 0, math.inf
+    while steps < given.steps:
         if sampler is not None:
-            sampler.set_epoch(len(processor))
-        for x, y in loader:
-            time.sleep(sample_seconds * len(x))
+            sampler.set_epoch(steps)
+        for x, y in islice(loader, given.steps - steps):
             optimizer.zero_grad()
             cross_entropy(module(x), y).backward()  # type: ignore[no-untyped-call]
             optimizer.step()
             schedule.step()
-            processor.append(time.process_time())
+            steps, last_at = steps + 1, time.monotonic()
+            first_at = last_at if steps == 1 else first_at
             if given.target_loss and reached == math.inf and test_loss(model, test) < given.target_loss:
                 reached = time.monotonic() - first_at
-            if len(processor) == given.warm_up + 1:
-                began = time.monotonic()
-                if given.pids is not None and not given.machine:
-                    (given.pids / "trains").write_text(str(os.getpid()))
-            if len(processor) > given.steps:
-                break
-    seconds = (time.monotonic() - began) * given.steps / (given.steps - given.warm_up)
-    per_step = statistics.median(after - before for before, after in pairwise(processor))
-    loss = test_loss(model, test)
-    return {"seconds": seconds, "steps": len(processor) - 1, "processor": per_step, "reached": reached, "loss": loss}
+            if given.pids is not None and not given.machine and steps in (given.warm_up, given.steps // 2):
+                (given.pids / ("trains" if steps == given.warm_up else "half")).write_text(str(os.getpid()))
+            began = time.monotonic() if steps == given.warm_up else began
+        if given.validation:
+            validate(device, test, given)
+    seconds = (time.monotonic() - began) * steps / (steps - given.warm_up)
+    times = {"seconds": seconds, "all": last_at - first_at, "reached": reached, "joined": first_shard_at - called_at}
+    return {**times, "steps": steps, "loss": test_loss(model, test)}
 
 
 def options() -> argparse.Namespace:
@@ -141,6 +192,8 @@ def options() -> argparse.Namespace:
     parser.add_argument("--target-loss", type=float, default=0.0)
     parser.add_argument("--batch", type=int, default=64)
     parser.add_argument("--sample-ms", type=float, default=0.0)
+    parser.add_argument("--load-ms", type=float, default=0.0)
+    parser.add_argument("--validation", type=int, default=0)
     parser.add_argument("--ballast", type=int, default=0, help="number of additional parameters")
     parser.add_argument("--idle", action="store_true", help="the additional parameters are only exchanged")
     parser.add_argument("--seed", type=int, default=0)
@@ -157,7 +210,7 @@ def main() -> None:
     if given.pids is not None:
         (given.pids / str(given.machine)).write_text(str(os.getpid()))
     torch.manual_seed(given.seed)
-    model, training, test = make(given.task, given.batch * min(given.steps, 100))
+    model, training, test = make(given.task, given.batch * min(given.steps, EPOCH_STEPS if given.validation else 100))
     if given.ballast:
         model = Ballast(model, given.ballast, given.idle)
     results = train(model, training, test, given)

@@ -25,7 +25,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer, Trainer, TrainerCa
 
 MODEL = "distilbert/distilgpt2"
 LENGTH = 32
-WARM_UP = 5
+WARM_UP = 4
 
 
 class Blocks(Dataset[dict[str, Tensor]]):
@@ -66,8 +66,8 @@ def text() -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--steps", type=int, default=20)
-    parser.add_argument("--batch", type=int, default=8)
+    parser.add_argument("--steps", type=int, default=12)
+    parser.add_argument("--batch", type=int, default=8, help="micro-batches of one sample in a step")
     parser.add_argument("--seed", type=int, default=0)
     given = parser.parse_args()
     torch.manual_seed(given.seed)
@@ -80,7 +80,8 @@ def main() -> None:
             args=TrainingArguments(
                 output_dir=folder,
                 max_steps=given.steps,
-                per_device_train_batch_size=given.batch // int(os.environ.get("WORLD_SIZE", 1)),
+                per_device_train_batch_size=1,
+                gradient_accumulation_steps=given.batch // int(os.environ.get("WORLD_SIZE", 1)),
                 learning_rate=2e-3,
                 save_strategy="no",
                 report_to=[],
@@ -89,8 +90,8 @@ def main() -> None:
                 ddp_backend="gloo" if "RANK" in os.environ else None,
                 seed=given.seed,
             ),
-            train_dataset=Blocks(tokens[:-1600]),
-            eval_dataset=Blocks(tokens[-1600:]),
+            train_dataset=Blocks(tokens[:-512]),
+            eval_dataset=Blocks(tokens[-512:]),
             callbacks=[clock],
         )
         trainer.train()
