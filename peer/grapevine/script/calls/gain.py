@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Iterator
 from typing import Final, Literal, TypeAlias
 
@@ -24,6 +24,10 @@ MAX_KINDS: Final = 64
 COSTS_SECONDS: Final = 0.2
 #: Fewer bytes in a call are not what makes an exchange slow.
 MANY_BYTES: Final = 1 << 20
+#: The fixed cost of an exchange matters for calls that are shorter than this.
+SHORT_SECONDS: Final = 0.05
+#: So many calls of a kind are whole until the machines have measured them and agreed on a plan.
+FIRST_CALLS: Final = 4
 
 CURES: Final = {
     "loading": (
@@ -39,6 +43,8 @@ CURES: Final = {
     ),
     "rows": "the batches of {label} are too small to divide; use larger ones",
     "norm": "BatchNorm needs {min_rows} samples on each machine; use larger batches, or lower --min-batch-norm",
+    "waiting": "each call waits {waiting:.0f} ms for the other machines; they may share cores, or be far apart. Larger batches help",
+    "trials": "the training is so short that the first calls, which are tried and measured, take {part} of it",
     "slower": "some machines are much slower than the fastest one",
     "whole": "{label} can't be divided: {obstacle}; try --split loader",
     "late": "other machines were late, lost or behind for a part of the time",
@@ -56,8 +62,8 @@ class Gain:
         self.min_batch_norm = 1
         self._slot = slot
         self._view = View()
-        self._sums: Counter[str] = Counter()  # seconds of each activity, and rows
-        self._at_step: Counter[str] = Counter()  # the same up to the last step
+        self._sums = defaultdict[str, float](float)  # seconds of each activity, and rows
+        self._at_step = self._sums.copy()  # the same up to the last step
         self._totals = Totals()
         self._began_at: float | None = None
         self._logged_at = self._reported_at = time.monotonic()
@@ -74,7 +80,7 @@ class Gain:
             kind.whole_seconds = 0.0
 
     def add(self, name: str, amount: float) -> None:
-        self._sums[name] += amount  # type: ignore[assignment]
+        self._sums[name] += amount
 
     def add_wait(self, what: str, seconds: float) -> None:
         self.add(f"waiting for {what}", seconds)
@@ -106,7 +112,7 @@ class Gain:
     def step(self) -> None:
         """Record the end of a step."""
         if self._began_at is not None:
-            self._sums["all"] = time.monotonic() - self._began_at  # type: ignore[assignment]
+            self._sums["all"] = time.monotonic() - self._began_at
             self._at_step = self._sums.copy()
 
     def see(self, view: View) -> None:
@@ -122,7 +128,9 @@ class Gain:
 
     def report(self) -> tuple[dict[int, Cost] | None, Totals]:
         """Return the fields `costs` and `totals` of a request."""
-        is_new = any(1 < kind.costs.num_calls < 4 for kind in self.kinds)
+        is_new = any(
+            1 < kind.costs.num_calls < FIRST_CALLS and kind.whole_seconds > COSTS_SECONDS / 10 for kind in self.kinds
+        )
         if time.monotonic() < self._reported_at + COSTS_SECONDS and not is_new:
             return None, self._totals
         self._reported_at = time.monotonic()
@@ -158,48 +166,55 @@ class Gain:
         sums = self._at_step
         if self.num_machines == 1 or self.gain >= GOOD * self.num_machines or not sums["all"] or not self.kinds:
             return ""
-        largest = max(self.kinds, key=lambda kind: kind.costs.forward)
-        causes: Counter[tuple[str, Kind]] = Counter()
-        whole = 0.0
-        for kind in self.kinds:
-            seconds = kind.whole_seconds * (1 + BACKWARD * bool(kind.costs.trained_bytes))
-            causes[self._why_whole(kind), kind] += seconds  # type: ignore[assignment]
-            whole += seconds
-        outside = sums["all"] - sum(sums[name] for name in ("shards", "gradients", "trials", "requests")) - whole
-        count = max(largest.costs.num_shared, 1)
-        sizes = {"results": largest.costs.result_bytes / count, "gradients": largest.costs.gradient_bytes / count}
-        for name, size in sizes.items():
-            causes[name if size > MANY_BYTES else "short", largest] += sums[f"waiting for {name}"]
-        causes["short", largest] += (
-            sums["shards"] + sums["gradients"] - sums["computing"] - sum(sums[f"waiting for {name}"] for name in sizes)
-        )
-        if team := self._view.plan.teams.get(largest.number):
-            lacking = 1 - sum(team.values()) / max(team.values()) / self.num_machines
-            is_limited = largest.costs.rows < self.num_machines * self.min_rows(largest)
-            name = self._too_few(largest) if is_limited else "late" if len(team) < self.num_machines - 1 else "slower"
-            causes[name, largest] += lacking * sums["computing"]  # type: ignore[assignment]
-        if not any(
-            self._view.plan.obstacles.get(kind.number) == "short" for kind in self.kinds
-        ) or outside > 0.02 * max(self.steps, 1):
-            causes["loading", largest] += outside  # type: ignore[assignment]
-        (name, kind), _ = causes.most_common(1)[0]
-        cost = kind.costs.report(1, self.steps - kind.first_step)
+        causes = self._causes()
+        name, kind = max(causes, key=causes.__getitem__)
+        cost, recipe = kind.costs.report(1, self.steps - kind.first_step), kind.recipe
+        waiting = sums["shards"] + sums["gradients"] - sums["computing"]
         return CURES[name].format(
-            part=f"{outside / sums['all']:.0%}",
+            part=f"{min(causes[name, kind] / sums['all'], 1):.0%}",
             label=kind.label,
-            milliseconds=1000 * cost.work * cost.factor / (cost.whole_rate or math.inf),
+            milliseconds=1000 * kind.costs.seconds,
+            waiting=1000 * waiting / max(sum(each.costs.num_shared for each in self.kinds), 1),
             results=cost.result_bytes / 1e6,
             gradients=kind.costs.trained_bytes / 1e6,
             min_rows=self.min_batch_norm,
-            obstacle="its gradient is computed with torch.autograd.grad"
+            obstacle="the script differentiates it with torch.autograd.grad"
             if kind.is_whole
-            else kind.recipe and kind.recipe.obstacle,
+            else recipe and recipe.obstacle,
         )
+
+    def _causes(self) -> dict[tuple[str, Kind], float]:
+        """Return how many seconds each key of CURES has cost, and with which kind of call."""
+        sums, causes = self._at_step, defaultdict[tuple[str, Kind], float](float)
+        for kind in self.kinds:  # the backward pass of a whole call is not measured
+            causes[self._why_whole(kind), kind] += kind.whole_seconds * (1 + BACKWARD * bool(kind.costs.trained_bytes))
+        outside = (
+            sums["all"]
+            - sum(sums[name] for name in ("shards", "gradients", "trials", "requests"))
+            - sum(causes.values())
+        )
+        main = max(self.kinds, key=lambda kind: (kind.costs.forward, kind.whole_seconds))
+        costs, count = main.costs, max(main.costs.num_shared, 1)
+        delay = "short" if costs.seconds < SHORT_SECONDS else "waiting"
+        causes["trials", main] += sums["trials"]
+        causes[delay, main] += sums["shards"] + sums["gradients"] - sums["computing"]
+        for name, num_bytes in (("results", costs.result_bytes), ("gradients", costs.gradient_bytes)):
+            if num_bytes / count > MANY_BYTES:
+                causes[name, main] += sums[f"waiting for {name}"]
+                causes[delay, main] -= sums[f"waiting for {name}"]
+        if team := self._view.plan.teams.get(main.number):
+            is_limited = costs.rows < self.num_machines * self.min_rows(main)
+            name = self._too_few(main) if is_limited else "late" if len(team) < self.num_machines - 1 else "slower"
+            causes[name, main] += sums["computing"] * (1 - sum(team.values()) / max(team.values()) / self.num_machines)
+        # Short steps would not gain without loading either.
+        causes["loading" if outside > SHORT_SECONDS / 4 * self.steps else "short", main] += outside
+        return causes
 
     def _why_whole(self, kind: Kind) -> str:
         if kind.recipe is None or kind.recipe.obstacle or kind.is_whole:
             return "whole"
-        obstacle = self._view.plan.obstacles.get(kind.number, "late")
+        is_first = kind.costs.num_calls - kind.costs.num_shared <= FIRST_CALLS
+        obstacle = self._view.plan.obstacles.get(kind.number, "trials" if is_first else "late")
         return self._too_few(kind) if obstacle == "rows" else obstacle
 
     def _too_few(self, kind: Kind) -> str:

@@ -69,6 +69,12 @@ class Costs:
         """The time of both passes, in forward passes."""
         return 1 + (self.backward / self.forward if self.backward and self.forward else self._usual_backward)
 
+    @property
+    def seconds(self) -> float:
+        """The time of both passes of a whole call; 0: unknown."""
+        rate = max(self.whole_rate, self.shard_rate)
+        return self.work * self.factor / rate if rate else 0.0
+
     def report(self, min_rows: int, steps: int) -> Cost:
         """steps: how many the optimizers have made since the first call. Until it is measured, each one counts as one all-reduce."""
         if count := self.num_shared:
