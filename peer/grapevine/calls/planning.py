@@ -6,7 +6,6 @@ computes the call whole."""
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from statistics import mean
 from typing import Final, NamedTuple
 
 from grapevine.calls.messages import Cost, Division, Obstacle, Plan, Status
@@ -70,7 +69,8 @@ class _Call:
         self._work = cost.work * cost.factor
         self.whole_rate = max(each.whole_rate for each in costs.values())
         known = {machine: rate for machine, each in costs.items() if (rate := each.shard_rate or each.whole_rate)}
-        self._rates = {machine: known.get(machine) or mean(known.values()) for machine in machines} if known else {}
+        mean = sum(known.values()) / max(len(known), 1)
+        self._rates = {machine: known.get(machine) or mean for machine in machines} if known else {}
         # The first calls are whole, and slower than later ones. A whole call is never less efficient than a shard.
         self.alone = self._work / max(self.whole_rate, *self._rates.values(), 1e-9)
 

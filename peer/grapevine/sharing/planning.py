@@ -16,9 +16,9 @@ import math
 from collections import Counter, deque
 from collections.abc import Collection, Iterable, Mapping
 from itertools import pairwise
-from statistics import median, median_low
 from typing import Final
 
+from grapevine.sharing.medians import median, median_low
 from grapevine.sharing.messages import WireName
 from grapevine.sharing.parts import Part
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from statistics import median
 from typing import TYPE_CHECKING, Final
 
 from grapevine.calls.messages import Cost
 
 if TYPE_CHECKING:
     from grapevine.script.calls.recipe import Recipe
+from grapevine.sharing.medians import median
 
 #: Rates are those of so many last calls.
 NUM_RATES: Final = 7

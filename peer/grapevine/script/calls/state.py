@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
+from torch.utils._pytree import tree_leaves
 
 from grapevine.script.calls.digests import number_of
 from grapevine.script.optimizer_state import (
@@ -70,7 +71,7 @@ def read_state(training: Training, *, is_final: bool) -> dict[str, Any]:
 
 def restore_state(training: Training, state: Mapping[str, Any]) -> bool:
     """Load a state. Return whether it has contained all weights of this process. Raises StateError."""
-    groups = _groups(training)
+    groups = _groups(training, [each for each in tree_leaves(state) if isinstance(each, Tensor)])
     for key, group in groups.items():
         if key.startswith("optimizer") and key not in state["groups"]:
             raise StateError(
@@ -117,15 +118,17 @@ def restore_random(state: Sequence[Any]) -> None:
         numpy.random.set_state(("MT19937", *of_numpy))
 
 
-def _groups(training: Training) -> dict[str, dict[str, Tensor]]:
-    """Return the tensors that may depend on the training, each once. Their owners have the same keys on all machines."""
+def _groups(training: Training, loaded: Iterable[Tensor] = ()) -> dict[str, dict[str, Tensor]]:
+    """Return the tensors that may depend on the training, each once. Their owners have the same keys on all machines.
+
+    loaded: the tensors of another machine's state, which would otherwise count as mirrors."""
     gc.collect()
     objects = gc.get_objects()
     of_optimizers = [parameters_of(each) if each is not None else [] for each in training.optimizers]
     trained = [each for each in of_optimizers if each] or [
         [each for each in module.parameters() if each.requires_grad] for module in training.modules
     ]
-    shapes, seen = {each.shape for group in trained for each in group}, set[int]()
+    shapes, seen = {each.shape for group in trained for each in group}, {each.data_ptr() for each in loaded}
 
     def new(tensors: Iterable[tuple[Any, Tensor]]) -> dict[str, Tensor]:
         found = {str(name): each for name, each in tensors if _can_travel(each) and each.data_ptr() not in seen}
@@ -162,7 +165,9 @@ def _groups(training: Training) -> dict[str, dict[str, Tensor]]:
         if type(value) is Tensor
     }
     wanted = [Counter(each.shape for each in group) for group in trained if group]
-    mirrors = {id(each): each for each in objects if isinstance(each, dict | list) and _is_mirror(each, wanted, seen)}
+    mirrors = {
+        id(each): each for each in objects if issubclass(type(each), dict | list) and _is_mirror(each, wanted, seen)
+    }
     for key, mirror in _keys(mirrors, _values, training).items():
         groups[key] = new(enumerate(_values(mirror)))
     return {key: group for key, group in groups.items() if group}

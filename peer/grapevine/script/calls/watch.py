@@ -5,18 +5,19 @@ modules names. A global number that changes does not count as kept, because scri
 
 from __future__ import annotations
 
+import os
 import random
 import sys
-import sysconfig
 from collections import deque
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
-from functools import cache
+from functools import cache, partial
 from operator import is_
-from types import CellType, CodeType, FunctionType, ModuleType
+from types import CellType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, Final
 
 import numpy
+import torch
 from torch import Tensor, nn
 
 from grapevine.script.calls.trees import PLAIN
@@ -24,8 +25,11 @@ from grapevine.script.calls.trees import PLAIN
 #: Containers are watched down to this depth. Of larger ones, only the length is watched.
 MAX_DEPTH: Final = 3
 MAX_ITEMS: Final = 2000
-LIBRARIES: Final = tuple({sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")})
+#: Tensors with at most so many elements are copied, so that a change can be undone.
+MAX_ELEMENTS: Final = 1 << 14
+LIBRARIES: Final = (os.path.dirname(os.__file__), os.path.dirname(torch.__path__[0]))
 _CONTAINERS: Final = (dict, list, set, deque)
+_SWITCHES: Final = frozenset({bool, int, float, str, type(None)})
 _MISSING: Final = object()
 #: What each module has, apart from its parameters, buffers and children.
 _HOOKS: Final = frozenset(vars(nn.Module())) - {"_parameters", "_buffers", "_modules"}
@@ -44,7 +48,8 @@ class Watch:
         self._copies: list[tuple[Any, Any]] = []
         self._lengths: list[tuple[Any, int]] = []
         self._variables: list[tuple[dict[str, Any] | CellType, str, Any]] = []
-        self._versions: list[tuple[Tensor, int]] = []
+        self._versions: list[tuple[Tensor, int, Tensor | None]] = []
+        self._functions: set[FunctionType] = set()
         self._seen = {id(each) for each in changing}
         self._random = random.getstate(), _numpy_state()
         for layer in layers:
@@ -56,8 +61,16 @@ class Watch:
                     self._add(value, 1)
         self._num_attributes = len(self._variables)
         for kind in {type(each) for each in (*layers, *objects)}:
-            for function in _own_functions(kind):
-                self._add_variables(function, 0)
+            self._add_class(kind, 0)
+
+    def _add_class(self, kind: type, depth: int) -> None:
+        """Watch the attributes and methods of a class that the script has written, except its constructor."""
+        for each in filter(_is_own_class, kind.__mro__):
+            for name, value in vars(each).items():
+                if isinstance(value, _CONTAINERS) and not name.startswith("__"):
+                    self._add(value, 1)
+                elif name != "__init__" and isinstance(method := getattr(value, "__wrapped__", value), FunctionType):
+                    self._add_variables(method, depth)
 
     def _add_attributes(self, owner: object, skipped: Collection[str], depth: int) -> None:
         attributes = vars(owner)
@@ -72,7 +85,15 @@ class Watch:
         self._seen.add(id(value))
         if isinstance(value, Tensor):
             if not value.is_inference():
-                self._versions.append((value, value._version))
+                is_small = value.numel() <= MAX_ELEMENTS and type(value) is Tensor
+                self._versions.append((value, value._version, value.detach().clone() if is_small else None))
+        elif isinstance(value, FunctionType):
+            self._add_variables(value, depth)
+        elif isinstance(value, MethodType | partial):
+            for each in (value.func, *value.args) if isinstance(value, partial) else (value.__func__,):
+                self._add(each, depth)
+        elif isinstance(value, type):
+            self._add_class(value, depth)
         elif isinstance(value, (*_CONTAINERS, tuple)):
             if len(value) > MAX_ITEMS:
                 self._lengths.append((value, len(value)))
@@ -81,18 +102,14 @@ class Watch:
                 self._copies.append((value, dict(value) if isinstance(value, dict) else list(value)))
             for item in list(value.values() if isinstance(value, dict) else value):
                 self._add(item, depth + 1)
-        elif (
-            depth == 1
-            and isinstance(getattr(value, "__dict__", None), dict)
-            and not isinstance(value, ModuleType | type | FunctionType)
-        ):
+        elif depth == 1 and isinstance(getattr(value, "__dict__", None), dict) and not isinstance(value, ModuleType):
             self._add_attributes(value, (), depth)
 
     def _add_variables(self, function: FunctionType, depth: int) -> None:
         """Watch the variables outside that a function names, and those of the script's functions that it names."""
-        if id(function) in self._seen or depth > MAX_DEPTH:
+        if function in self._functions or depth > MAX_DEPTH or not _is_own(function.__code__.co_filename):
             return
-        self._seen.add(id(function))
+        self._functions.add(function)
         places: list[tuple[Any, str]] = [
             (function.__globals__, name) for name in _names(function.__code__) if name in function.__globals__
         ]
@@ -100,10 +117,16 @@ class Watch:
             value = _read(place, name)
             self._variables.append((place, name, value))
             if isinstance(value, FunctionType):
-                if _is_own(value.__code__.co_filename):
-                    self._add_variables(value, depth + 1)
+                self._add_variables(value, depth + 1)
             else:
                 self._add(value, 1)
+
+    def switches(self, arguments: Iterable[object]) -> int:
+        """Return a number for the options among the watched values and these arguments: truth values, texts, and which numbers are zero.
+        Code often takes another branch if one of them changes."""
+        attributes = (value for _, old in self._copies if isinstance(old, dict) for value in old.values())
+        values = (*arguments, *attributes, *(value for *_, value in self._variables))
+        return hash(tuple(each if type(each) is str else not each for each in values if type(each) in _SWITCHES))
 
     def has_changed(self) -> bool:
         for number, (place, name, old) in enumerate(self._variables):
@@ -116,12 +139,12 @@ class Watch:
         return (
             any(_differs(container, old) for container, old in self._copies)
             or any(len(container) != length for container, length in self._lengths)
-            or any(tensor._version != version for tensor, version in self._versions)
+            or any(tensor._version != version for tensor, version, _ in self._versions)
             or (random.getstate(), _numpy_state()) != self._random
         )
 
     def restore(self, *, only_modules: bool = False) -> None:
-        """Undo the changes, except those inside tensors."""
+        """Undo the changes, except those inside large tensors."""
         for container, old in self._copies:
             if not _differs(container, old):
                 continue
@@ -134,6 +157,9 @@ class Watch:
                 (container.update if isinstance(container, set) else container.extend)(old)
         if only_modules:
             return
+        for tensor, version, values in self._versions:
+            if tensor._version != version and values is not None and values.shape == tensor.shape:
+                tensor.data.copy_(values)
         for container, length in self._lengths:
             if isinstance(container, list):
                 del container[length:]
@@ -179,20 +205,8 @@ def _is_own(path: str) -> bool:
     return not path.startswith(LIBRARIES) and "site-packages" not in path
 
 
-def _own_functions(kind: type) -> list[FunctionType]:
-    """Return the methods of a class that the script has written, except its constructor."""
-    classes = [
-        each
-        for each in kind.__mro__
-        if _is_own(getattr(sys.modules.get(each.__module__), "__file__", None) or LIBRARIES[0])
-    ]
-    methods = (
-        getattr(value, "__wrapped__", value)
-        for each in classes
-        for name, value in vars(each).items()
-        if name != "__init__"
-    )
-    return [method for method in methods if isinstance(method, FunctionType)]
+def _is_own_class(kind: type) -> bool:
+    return _is_own(getattr(sys.modules.get(kind.__module__), "__file__", None) or LIBRARIES[0])
 
 
 @cache
