@@ -8,8 +8,21 @@ import json
 import math
 from collections.abc import Callable
 from functools import cache
+from operator import call
 from types import UnionType
-from typing import Annotated, Any, Generic, Literal, TypeAlias, TypeVar, Union, get_args, get_origin, get_type_hints
+from typing import (
+    Annotated,
+    Any,
+    Final,
+    Generic,
+    Literal,
+    TypeAlias,
+    TypeVar,
+    Union,
+    get_args,
+    get_origin,
+    get_type_hints,
+)
 
 
 def valid(value: Any, is_valid: object) -> Any:
@@ -25,6 +38,8 @@ Amount: TypeAlias = Annotated[float, lambda value: float(valid(value, 0 <= value
 #: A number of any length, in a field `present`. It travels as a hexadecimal text, because JSON limits the length of numbers.
 Bits: TypeAlias = Annotated[int, lambda text: int(valid(text, "-" not in text), 16)]
 
+_ENCODER: Final = json.JSONEncoder(separators=(",", ":"), check_circular=False, default=lambda _: None)
+
 M = TypeVar("M", bound=tuple[Any, ...])
 
 
@@ -36,9 +51,7 @@ class Encoding(Generic[M]):
 
     def encode(self, message: M) -> bytes:
         fields = [each._replace(present=hex(each.present)) if hasattr(each, "present") else each for each in message]
-        return json.dumps(
-            [self._kinds.index(type(message)), fields], separators=(",", ":"), default=lambda _: None
-        ).encode()
+        return _ENCODER.encode([self._kinds.index(type(message)), fields]).encode()
 
     def decode(self, data: bytes) -> M:
         """Raises ValueError if the bytes are no valid message."""
@@ -59,14 +72,16 @@ def _reader(kind: Any) -> Callable[[Any], Any]:
     if origin is Literal:
         return lambda value: valid(value, value in arguments)
     if origin in (Union, UnionType):  # with None
-        return lambda value: None if value is None else _reader(arguments[0])(value)
+        read = _reader(arguments[0])
+        return lambda value: None if value is None else read(value)
     if origin is dict:
-        return lambda value: {_reader(Number)(int(key)): _reader(arguments[1])(each) for key, each in value.items()}
+        read_key, read = _reader(Number), _reader(arguments[1])
+        return lambda value: {read_key(int(key)): read(each) for key, each in value.items()}
     if origin is list or arguments[1:] == (...,):
-        return lambda value: origin(map(_reader(arguments[0]), value))
+        read = _reader(arguments[0])
+        return lambda value: origin(map(read, value))
     if origin is tuple or issubclass(kind, tuple):
         readers = [*map(_reader, arguments or get_type_hints(kind, include_extras=True).values())]
-        return lambda value: getattr(kind, "_make", tuple)(
-            read(each) for read, each in zip(readers, value, strict=True)
-        )
+        made = origin or kind
+        return lambda value: tuple.__new__(made, map(call, readers, valid(value, len(value) == len(readers))))
     return float if kind is float else lambda value: valid(value, type(value) is kind)
