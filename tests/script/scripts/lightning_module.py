@@ -1,37 +1,43 @@
-"""Trains a LightningModule with the Trainer of Lightning."""
+"""Lightning with validation, accumulation and clipping."""
 
 import lightning as L
-import numpy as np
 import torch
 import torch.nn.functional as F
+from common import Slow, report
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset, random_split
 
+figures = {}
 
-class Digits(L.LightningModule):
+
+class Classifier(L.LightningModule):
     def __init__(self):
         super().__init__()
-        self.layers = nn.Sequential(nn.Linear(64, 512), nn.ReLU(), nn.Linear(512, 10))
+        self.layers = nn.Sequential(nn.Linear(4, 16), Slow(), nn.Tanh(), nn.Linear(16, 2))
+
+    def forward(self, x):
+        return self.layers(x)
 
     def training_step(self, batch, batch_idx):
-        x, y = batch
-        return F.cross_entropy(self.layers(x), y)
+        loss = F.cross_entropy(self(batch[0]), batch[1])
+        self.log("loss", loss, on_epoch=True)
+        return loss
 
     def validation_step(self, batch, batch_idx):
-        x, y = batch
-        self.log("val_loss", F.cross_entropy(self.layers(x), y))
+        self.log("accuracy", (self(batch[0]).argmax(1) == batch[1]).float().mean())
+
+    def on_train_epoch_end(self):
+        figures.update({f"{self.current_epoch} {name}": float(x) for name, x in self.trainer.callback_metrics.items()})
 
     def configure_optimizers(self):
-        return torch.optim.Adam(self.parameters(), lr=3e-4)
+        return torch.optim.Adam(self.parameters(), lr=1e-2)
 
 
 L.seed_everything(0)
-digits = np.load("digits.npz")
-images = torch.tensor(digits["images"], dtype=torch.float32) / 16
-labels = torch.tensor(digits["labels"], dtype=torch.long)
-train, test = random_split(TensorDataset(images, labels), [1400, len(labels) - 1400])
-trainer = L.Trainer(
-    max_epochs=4, logger=False, enable_checkpointing=False, enable_progress_bar=False, enable_model_summary=False
-)
-trainer.fit(Digits(), DataLoader(train, batch_size=32, shuffle=True), DataLoader(test, batch_size=397))
-print(f"validation loss {trainer.callback_metrics['val_loss'].item():.4f}")
+points = torch.randn(120, 4)
+train, test = random_split(TensorDataset(points, (points.sum(1) > 0).long()), [96, 24])
+quiet = dict.fromkeys(["logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"], False)
+trainer = L.Trainer(max_epochs=4, accelerator="cpu", accumulate_grad_batches=2, gradient_clip_val=0.5, **quiet)
+model = Classifier()
+trainer.fit(model, DataLoader(train, batch_size=12, shuffle=True), DataLoader(test, batch_size=12))
+report("lightning_module", model, figures)

@@ -6,7 +6,8 @@ penalty on the weights, stays exact."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+import sys
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Final, NamedTuple
 
@@ -50,6 +51,22 @@ def add_zeros(parameters: Sequence[Tensor]) -> None:
             _GRAD.__set__(each, torch.zeros_like(each))
 
 
+def _references(parameter: Tensor) -> tuple[int, int]:
+    """Return numbers that grow with the references to the gradient of a parameter, and to its memory."""
+    gradient = _GRAD.__get__(parameter)
+    if gradient is None or gradient.layout is not torch.strided:
+        return 0, 0
+    return sys.getrefcount(gradient), torch._C._storage_Use_Count(gradient.untyped_storage()._cdata)
+
+
+def _are_held(parameters: Iterable[Tensor]) -> bool:
+    """Return whether the script can see a gradient without reading `.grad`."""
+    probe = torch.zeros((), device="cpu")
+    probe.grad = torch.zeros((), device="cpu")
+    usual = _references(probe)
+    return any(found[0] > usual[0] or found[1] > usual[1] for found in map(_references, parameters))
+
+
 class Backward(NamedTuple):
     """The backward pass of a divided call. rows: how many each machine has computed. seeds: the gradients of its results.
     add: adds the gradients of a machine's rows, and computes them if necessary."""
@@ -63,10 +80,12 @@ class Backward(NamedTuple):
 
 
 class PendingGradients:
-    """The backward passes since the last all-reduce. own: the gradients of this machine's shards in them."""
+    """The backward passes since the last all-reduce. own: the gradients of this machine's shards in them.
+    is_eager: whether each backward pass ends with an all-reduce."""
 
     def __init__(self, exchanges: Exchanges) -> None:
         self.own: Gradients = {}
+        self.is_eager = False
         self._exchanges = exchanges
         self._passes: list[Backward] = []
         self._seconds = 0.0
@@ -91,6 +110,11 @@ class PendingGradients:
 
     def _add_up_if_seen(self) -> None:
         if not torch.compiler.is_compiling() and self._exchanges.is_outside():
+            self.add_up()
+
+    def after_backward(self) -> None:
+        """Add up at once if a read of the gradients could pass unnoticed."""
+        if self._passes and (self.is_eager or _are_held(self._passes[-1].parameters)):
             self.add_up()
 
     def limit(self) -> None:

@@ -24,6 +24,7 @@ from grapevine.script.calls.fast_forward import FastForward
 from grapevine.script.calls.gradients import PendingGradients
 from grapevine.script.calls.kinds import BACKWARD, Kind
 from grapevine.script.calls.later import Later
+from grapevine.script.calls.logged import log
 from grapevine.script.calls.module_call import ModuleCall
 from grapevine.script.calls.recipe import ARGUMENTS, Recipe
 from grapevine.script.calls.surroundings import is_transformed
@@ -71,6 +72,8 @@ class Hooks:
             patches.enter_context(patched(nn.Module, "__call__", self._calling))
             patches.enter_context(patched(torch.autograd, "backward", self._seeing_loss))
             patches.enter_context(patched(GradScaler, "scale", self._seeing_scaler))
+            if hasattr(nn.utils.clip_grad, "_get_total_norm"):
+                patches.enter_context(patched(nn.utils.clip_grad, "_get_total_norm", self._logging_norm))
             patches.enter_context(patched(DataLoader, "__init__", self._finding_trainer))
             patches.callback(register_optimizer_step_pre_hook(_outside_compiler(self._before_step)).remove)
             patches.callback(register_optimizer_step_post_hook(_outside_compiler(self._after_step)).remove)
@@ -165,6 +168,7 @@ class Hooks:
     def _carry_out(self, work: Work) -> Any:
         exchanges, pending, forward = self.parts
         self._begin(work)
+        self._watch_compiler()
         pending.limit()
         position = exchanges.next_position(is_training=work.is_training)
         if work.is_training and not forward.optimizers.all():
@@ -193,11 +197,38 @@ class Hooks:
 
     def _seeing_loss(self, backward: Method) -> Method:
         def new(tensors: Any, *args: Any, **options: Any) -> Any:
-            if not torch.compiler.is_compiling() and self._parts is not None and self._parts[0].is_outside():
-                if not self._is_scaled and type(tensors) is Tensor and not tensors.dim():
-                    self._loss = tensors.detach()
-                self._is_scaled = False
-            return backward(tensors, *args, **options)
+            if torch.compiler.is_compiling() or self._parts is None or not self._parts[0].is_outside():
+                return backward(tensors, *args, **options)
+            if not self._is_scaled and type(tensors) is Tensor and not tensors.dim():
+                self._loss = tensors.detach()
+            self._is_scaled = False
+            backward(tensors, *args, **options)
+            return self._parts[1].after_backward()
+
+        return new
+
+    def _watch_compiler(self) -> None:
+        """This is repeated for each call, because the compiler is imported late and `torch.compiler.reset` removes its callbacks."""
+        handler = getattr(sys.modules.get("torch._dynamo"), "callback_handler", None)
+        if handler is not None and self._before_compiling not in handler.start_callbacks:
+            handler.register_start_callback(self._before_compiling)
+            sys.modules["torch._dynamo"].config.nontraceable_tensor_subclasses.add(Later)
+
+    def _before_compiling(self, *_: object) -> None:
+        """Compiled code outside the calls, such as the step of an optimizer, can read `.grad` unnoticed."""
+        if self.is_active and self._parts is not None and self._parts[0].is_outside():
+            self._parts[1].is_eager = True
+            self._parts[1].add_up()
+
+    def _logging_norm(self, compute: Method) -> Method:
+        """Scripts record the result of `clip_grad_norm_`, and a machine that fast-forwards has no gradients for it."""
+
+        def new(*args: Any, **options: Any) -> Any:
+            norm = compute(*args, **options)
+            if torch.compiler.is_compiling() or not self.has_trained or not self._is_outside():
+                return norm
+            exchanges = self.parts[0]
+            return log(exchanges, exchanges.next_position(), "norm", norm, is_training=True)
 
         return new
 

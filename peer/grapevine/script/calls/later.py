@@ -59,6 +59,9 @@ RESHAPING: Final = {T.view, T.reshape, T.flatten, torch.flatten}
 SMALL_BYTES: Final = 1 << 17
 ZEROS: Final = "large results of the model are zeros during a fast-forward, so figures that the script computes from them are wrong"
 
+#: Keeps `torch.compile` out of a function, and imports the compiler only when the function is called.
+_untraced: Final[Callable[[Callable[..., Any]], Callable[..., Any]]] = torch._disable_dynamo  # type: ignore[attr-defined]
+
 
 class Later(Tensor):
     """A tensor whose rows are on several machines."""
@@ -216,6 +219,7 @@ class Later(Tensor):
         return None
 
     @classmethod
+    @_untraced
     def __torch_function__(cls, function: Any, types: Any, args: Any = (), options: Any = None) -> Any:
         options, first = options or {}, args[0] if args else None
         if function in FACTS:
@@ -240,7 +244,8 @@ class Later(Tensor):
             return function(*args, **options)
 
     @classmethod
-    def __torch_dispatch__(cls, operator: Any, types: Any, args: Any = (), options: Any = None) -> Any:  # type: ignore[override]
+    @_untraced
+    def __torch_dispatch__(cls, operator: Any, types: Any, args: Any = (), options: Any = None) -> Any:
         """Handle code that bypasses `__torch_function__`. Autograd has recorded the operation already."""
         args, options = tree_map_only(Later, Later.whole_values, (args, options or {}))
         return operator(*args, **options)

@@ -9,7 +9,8 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
-from grapevine.calls.messages import split
+from grapevine.calls.messages import Entry, Position, join, split
+from grapevine.script.calls.exchanges import Exchanges
 from grapevine.script.calls.packing import describe, pack, travelling, unpack
 
 
@@ -21,13 +22,22 @@ def _tensors(result: Any) -> list[Tensor]:
     ]
 
 
-def log_results(result: Any, *, is_training: bool) -> bytes:
+def log(exchanges: Exchanges, position: Position, name: str, result: Any, *, is_training: bool) -> Any:
+    """Log a result and return it. A machine that fast-forwards replaces its wrong values by the logged ones."""
+    if exchanges.is_exact:
+        exchanges.record(Entry(position, name, data=join([_pack(result, is_training=is_training)])))
+    elif (entry := exchanges.lookup(position)) is not None and entry.name == name:
+        _replace(result, entry.data)
+    return result
+
+
+def _pack(result: Any, *, is_training: bool) -> bytes:
     tensors = _tensors(result)
     chosen = travelling([each.nbytes for each in tensors], (), is_training=is_training)
     return pack([describe(each, travels=travels) for each, travels in zip(tensors, chosen, strict=True)])
 
 
-def replace_results(result: Any, data: bytes) -> None:
+def _replace(result: Any, data: bytes) -> None:
     """Write the logged values into the tensors of a result, as far as they fit."""
     with suppress(ValueError, IndexError):
         for tensor, logged in zip(_tensors(result), unpack(split(data)[0])[0], strict=False):

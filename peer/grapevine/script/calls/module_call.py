@@ -27,6 +27,8 @@ from grapevine.script.calls.work import MISSING, Contradicted, Work, rows_of, si
 
 #: The ways to count agree if no row differs by more.
 AGREEMENT: Final = 1e-9
+#: Options that have had so many combinations are data, and cause no further trials.
+MAX_SWITCHES: Final = 16
 
 
 def _call(module: nn.Module, arguments: Any) -> Any:
@@ -72,6 +74,7 @@ class ModuleCall(Work):
                 self.kind.recipe, first_rows
             )
         self.kind.learn(recipe)
+        self._shards = None
         self._find_rows()
 
     def _fingerprint(self) -> Fingerprint:
@@ -140,6 +143,12 @@ class ModuleCall(Work):
         leaves = self._arguments.leaves
         if self.rows in self._arguments.lengths:
             return False
+        if (shards := self._make_shards()) is None:
+            return False
+        if shards.switches not in self._recipe.switches and len(self._recipe.switches) < MAX_SWITCHES:
+            self.run_trial()
+            if self._recipe.obstacle:
+                return False
         for is_last in (False, True) if "mean" in self._recipe.joins else ():
             self._weights, disagreement = counts.weights_of(self._recipe.counts, leaves, self._recipe.cuts)
             if float(disagreement.max()) <= AGREEMENT:
@@ -150,7 +159,7 @@ class ModuleCall(Work):
             self.run_trial([order[-1], order[0], order[-2]])
             if self._recipe.obstacle:
                 return False
-        return self._make_shards() is not None
+        return self.rows == shards.size and self._make_shards() is not None
 
     def shard(self, rows: range) -> tuple[bytes, bool]:
         recipe = self._recipe
@@ -221,9 +230,14 @@ class ModuleCall(Work):
             values = _join(columns.pop()).split_with_sizes([each.numel() for each in shards.statistics])
             for statistic, value in zip(shards.statistics, values, strict=True):
                 statistic.data.copy_((value if statistic.is_floating_point() else value.round()).view(statistic.shape))
-        return form.build(
-            [self._result(call, token, number, column, all_rows) for number, column in enumerate(columns)]
-        )
+        result = form.build([self._result(call, token, *each, all_rows) for each in enumerate(columns)])
+        if not self._recipe.fills:
+            return result
+        filled = self._given[0][0]
+        for key in filled.keys() - result.keys():
+            del filled[key]
+        filled.update(result)
+        return filled
 
     def _result(
         self, call: DividedCall, token: Tensor | None, number: int, column: Sequence[Packed], all_rows: Sequence[range]

@@ -19,14 +19,18 @@ MEAN: Final = 1
 DROPOUT: Final = ("dropout_p", "dropout")
 
 
+class Keeps(Exception):
+    """A call has done more than to compute its results."""
+
+
 class Observer(TorchDispatchMode):
-    """statistics: the running statistics of normalization layers, which may change.
+    """statistics: the running statistics of normalization layers, which may change. inputs: the tensors with the rows.
 
     denominators: the numbers by which the call has divided, also inside a mean. compared: the whole numbers with which it has compared
     tensors. draws: whether it has drawn random numbers. normalizes: whether it has used BatchNorm on its batch. has_written: whether it has
     changed a tensor that it has not made. is_half: whether it has computed with 16 bits."""
 
-    def __init__(self, statistics: Sequence[Tensor]) -> None:
+    def __init__(self, statistics: Sequence[Tensor], inputs: Sequence[Tensor]) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self.denominators: list[float] = []
         self.compared: set[int] = set()
@@ -34,6 +38,7 @@ class Observer(TorchDispatchMode):
         self._statistics = {_memory(each) for each in statistics}
         self._saved = [(each, each.clone()) for each in statistics]
         self._made: set[int] = set()
+        self._of_rows = {_memory(each) for each in inputs}  # the tensors that depend on the inputs
 
     def has_made(self, tensor: Tensor) -> bool:
         return _memory(tensor) in self._made
@@ -56,6 +61,10 @@ class Observer(TorchDispatchMode):
     def __torch_dispatch__(self, operator: Any, types: Any, args: Any = (), options: Any = None) -> Any:
         declared, args, options = operator._schema.arguments, list(args), dict(options or {})
         named = {each.name: value for each, value in zip(declared, args, strict=False)} | options
+        given = {_memory(each) for each in tree_leaves((args, options)) if isinstance(each, Tensor)}
+        is_of_rows = not self._of_rows.isdisjoint(given)
+        if operator is torch.ops.aten._local_scalar_dense.default and is_of_rows and args[0].is_floating_point():
+            raise Keeps  # such a number usually goes to a log, and nothing could take it out again
         for each in declared:
             if each.alias_info is not None and each.alias_info.is_write:
                 self._before_write(named.get(each.name))
@@ -63,9 +72,9 @@ class Observer(TorchDispatchMode):
             result = self._without_chance(operator, args, options, named)
         else:
             result = operator(*args, **options)
-        given = {_memory(each) for each in tree_leaves((args, options)) if isinstance(each, Tensor)}
         for each in tree_leaves(result):
             if isinstance(each, Tensor):
+                (self._of_rows.add if is_of_rows else self._of_rows.discard)(_memory(each))
                 self.is_half |= each.is_floating_point() and each.itemsize < 4
                 if _memory(each) not in given or operator is torch.ops.aten.lift_fresh.default:
                     self._made.add(_memory(each))

@@ -23,7 +23,8 @@ Join: TypeAlias = int | Literal["same", "sum", "mean"]
 class Recipe(NamedTuple):
     """obstacle: why the call can't be divided; empty if it can. form: of its results; None unless it does nothing but compute them.
     draws: whether it draws random numbers. normalizes: whether it uses the statistics of its batch. cuts: the dimension of the rows of each
-    argument that has one. min_rows: of a shard."""
+    argument that has one. min_rows: of a shard. switches: the values of `Watch.switches` with which trials have found this recipe.
+    fills: whether it writes its results into the dict that is its first argument, and returns that."""
 
     obstacle: str
     form: Form | None = None
@@ -33,3 +34,5 @@ class Recipe(NamedTuple):
     joins: tuple[Join, ...] = ()
     counts: Counts = {}  # noqa: RUF012
     min_rows: int = 1
+    switches: frozenset[int] = frozenset()
+    fills: bool = False

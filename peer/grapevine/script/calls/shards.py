@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
@@ -12,9 +12,12 @@ from grapevine.script.calls.digests import number_of
 from grapevine.script.calls.recipe import KEEPS, RESULTS, Recipe
 from grapevine.script.calls.surroundings import Precision, own_random, statistics_of
 from grapevine.script.calls.trees import Form, Opaque, Tree, take_apart, tensors_of
-from grapevine.script.calls.trial import cut_rows, has_changed
+from grapevine.script.calls.trial import cut_rows, has_changed, is_filled
 from grapevine.script.calls.watch import Watch
 from grapevine.script.calls.work import Contradicted
+from grapevine.system.own_process import print_notice
+
+STALE: Final = "rows of a late or lost machine were computed after the script had changed the weights, so one result differs a little"
 
 
 class Shard:
@@ -50,6 +53,12 @@ class Shards:
         )
         self._precision = Precision(self.device)
         self._watch = Watch(self.layers, self.statistics)
+        self._versions = _versions(self.parameters)
+        self._were_trained = [each.requires_grad for each in self.parameters]
+
+    @property
+    def switches(self) -> int:
+        return self._watch.switches(self._arguments.leaves)
 
     @property
     def input_dims(self) -> list[int]:
@@ -78,11 +87,18 @@ class Shards:
 
     def compute(self, rows: range, aliases: Sequence[Tensor] | None = None) -> Shard:
         """Compute a shard after the call. aliases: tensors that stand for the differentiable arguments and the trained parameters."""
-        now = Watch(self.layers, self.statistics)
-        self._watch.restore(only_modules=True)  # the script may have called `eval` since then
+        if _versions(self.parameters) != self._versions:
+            self._versions = _versions(self.parameters)
+            print_notice(STALE)
+        # The script may have called `eval` or `requires_grad_` since then.
+        now, pairs = Watch(self.layers, self.statistics), zip(self.parameters, self._were_trained, strict=True)
+        toggled = [each for each, was_trained in pairs if each.requires_grad != was_trained]
+        self._watch.restore(only_modules=True)
         try:
+            _toggle(toggled)
             return self._run(rows, aliases, None)
         finally:
+            _toggle(toggled)
             now.restore(only_modules=True)
 
     def _run(self, rows: range, aliases: Sequence[Tensor] | None, watch: Watch | None) -> Shard:
@@ -106,7 +122,8 @@ class Shards:
         except Opaque:
             raise Contradicted(RESULTS) from None
         if watch is not None:
-            if watch.has_changed() or has_changed(self._arguments._replace(leaves=leaves), arguments):
+            given, fills = self._arguments._replace(leaves=leaves), self._recipe.fills
+            if watch.has_changed() or (not is_filled(arguments, result) if fills else has_changed(given, arguments)):
                 raise Contradicted(KEEPS)
             if self._recipe.form is None or not Form.of(tree).matches(self._recipe.form):
                 raise Contradicted(RESULTS)
@@ -121,3 +138,12 @@ class Shards:
             names[id(each)]: alias for each, alias in zip(self.trained, aliases[len(self._places) :], strict=True)
         }
         return torch.func.functional_call(self._module, replaced, args, options)
+
+
+def _versions(parameters: Sequence[Tensor]) -> int:
+    return sum(each._version for each in parameters if not each.is_inference())
+
+
+def _toggle(parameters: Sequence[Tensor]) -> None:
+    for each in parameters:
+        each.requires_grad_(not each.requires_grad)

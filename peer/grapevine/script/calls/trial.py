@@ -5,7 +5,7 @@ It computes a few rows at once and in two unequal pieces, and compares results a
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import torch
@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from grapevine.script.calls import counts
 from grapevine.script.calls.gradients import captured
-from grapevine.script.calls.observing import Observer
+from grapevine.script.calls.observing import Keeps, Observer
 from grapevine.script.calls.recipe import ARGUMENTS, HOOKS, KEEPS, MIXES, ONE_ROW, RESULTS, UNCLEAR, Join, Recipe
 from grapevine.script.calls.surroundings import Precision, has_hooks, own_random, statistics_of
 from grapevine.script.calls.trees import Form, Opaque, Tree, take_apart, tensors_of
@@ -26,15 +26,12 @@ TOLERANCES: Final = {False: (1e-4, 2e-3), True: (2e-2, 5e-2)}
 NUM_COMPARED: Final = 256
 
 
-class Keeps(Exception):
-    """A call has done more than to compute its results."""
-
-
 class _Run(NamedTuple):
     results: list[Tensor]
     form: Form
     seen: Observer
     gradients: list[Tensor]
+    fills: bool
 
 
 #: Returns the gradient of each result of a run.
@@ -77,7 +74,9 @@ class Trial:
             except Exception:  # the module does not accept these rows
                 continue
             if recipe.obstacle in ("", ONE_ROW):
-                return recipe
+                is_same = before is not None and (before.cuts, before.joins) == (recipe.cuts, recipe.joins)
+                switches = Watch(self._layers).switches(self._arguments.leaves)
+                return recipe._replace(switches=frozenset({switches, *(before.switches if before and is_same else ())}))
             found = recipe if found.obstacle == ARGUMENTS else found
         return found
 
@@ -108,6 +107,7 @@ class Trial:
     def _try(self, leaves: list[Any], cuts: dict[int, int], size: int, before: Recipe | None) -> Recipe:
         whole = self._run(leaves)
         recipe = Recipe(ONE_ROW if size < 2 else MIXES, whole.form, whole.seen.draws, whole.seen.normalizes, cuts)
+        recipe = recipe._replace(fills=whole.fills)
         for split in range(1, min(size // 2, 2) + 1):
             halves = range(split), range(split, size)
             try:
@@ -202,28 +202,34 @@ class Trial:
             for leaf in leaves
         ]
         statistics, trained = statistics_of(self._layers), [each for each in self._parameters if each.requires_grad]
-        watch, seen, gradients = Watch(self._layers, statistics), Observer(statistics), dict[Tensor, Tensor]()
+        watch, gradients = Watch(self._layers, statistics), dict[Tensor, Tensor]()
         arguments = self._arguments.build([leaf.clone() if isinstance(leaf, Tensor) else leaf for leaf in inputs])
-        given, first = take_apart(arguments), torch._C._autograd._get_sequence_nr()
+        given, unfilled = take_apart(arguments), take_apart(unfilled_of(arguments))
+        first = torch._C._autograd._get_sequence_nr()
+        seen = Observer(statistics, [each for each in tensors_of(given) if each.dim()])
         try:
             with captured(trained, gradients), own_random(self._parameters[0].device, 0), seen.active():
                 with self._precision.restored(autocast=self._autocast):
-                    tree = take_apart(self._compute(arguments), objects=True)
+                    result = self._compute(arguments)
+                tree, fills = take_apart(result, objects=True), is_filled(arguments, result)
                 results = tensors_of(tree)
-                if seen.has_written or watch.has_changed() or has_changed(given, arguments):
+                if seen.has_written or watch.has_changed():
+                    raise Keeps
+                if has_changed(unfilled, unfilled_of(arguments)) if fills else has_changed(given, arguments):
                     raise Keeps
                 if any(each.layout is not torch.strided or each.is_nested or each.is_quantized for each in results):
                     raise Opaque
                 if _uses_foreign(results, [*trained, *tensors_of(given)], first, seen):
                     raise Keeps
                 if seeds is not None:
-                    backward(results, seeds(results))
+                    with self._precision.restored(autocast=False):  # scripts go back outside of autocast too
+                        backward(results, seeds(results))
         finally:
             watch.restore()
         if (gradients and seeds is None) or any(each.is_sparse or each.is_complex() for each in gradients.values()):
             raise Keeps
         samples = [_sample(gradients.get(each), each) for each in trained] if seeds is not None else []
-        return _Run([each.detach().as_subclass(Tensor) for each in results], Form.of(tree), seen, samples)
+        return _Run([each.detach().as_subclass(Tensor) for each in results], Form.of(tree), seen, samples, fills)
 
 
 def cut_rows(leaves: Sequence[Any], cuts: Mapping[int, int], rows: range) -> list[Any]:
@@ -257,6 +263,16 @@ def backward(results: Sequence[Tensor], gradients: Sequence[Tensor | None]) -> N
             [result.as_subclass(Tensor) if type(result) is not Tensor else result for result, _ in pairs],
             [each for _, each in pairs],
         )
+
+
+def is_filled(arguments: Any, result: Any) -> bool:
+    """Return whether a call has returned the dict that is its first argument, as the modules of sentence-transformers do."""
+    return isinstance(result, MutableMapping) and bool(arguments[0]) and result is arguments[0][0]
+
+
+def unfilled_of(arguments: Any) -> Any:
+    """Return the arguments that even such a call must not change."""
+    return arguments[0][1:], arguments[1]
 
 
 def has_changed(given: Tree, arguments: Any) -> bool:

@@ -42,24 +42,23 @@ class Watch:
         self,
         layers: Sequence[nn.Module],
         changing: Iterable[Tensor] = (),
-        objects: Iterable[object] = (),
+        objects: Sequence[object] = (),
         ignored: Collection[str] = (),
     ) -> None:
         self._copies: list[tuple[Any, Any]] = []
         self._lengths: list[tuple[Any, int]] = []
-        self._variables: list[tuple[dict[str, Any] | CellType, str, Any]] = []
+        self._variables: list[tuple[dict[str, Any] | CellType, str, Any]] = [
+            (vars(each), name, value) for each in objects for name, value in vars(each).items() if name not in ignored
+        ]
+        self._num_attributes = len(self._variables)
         self._versions: list[tuple[Tensor, int, Tensor | None]] = []
         self._functions: set[FunctionType] = set()
         self._seen = {id(each) for each in changing}
         self._random = random.getstate(), _numpy_state()
         for layer in layers:
             self._add_attributes(layer, _HOOKS, 0)
-        for each in objects:
-            self._variables += [(vars(each), name, value) for name, value in vars(each).items() if name not in ignored]
-            for name, value in vars(each).items():
-                if name not in ignored:
-                    self._add(value, 1)
-        self._num_attributes = len(self._variables)
+        for _, _, value in self._variables[: self._num_attributes]:
+            self._add(value, 1)
         for kind in {type(each) for each in (*layers, *objects)}:
             self._add_class(kind, 0)
 

@@ -14,7 +14,7 @@ from grapevine.calls.messages import Division, Entry, Position, Shards, join
 from grapevine.calls.planning import divide_rows
 from grapevine.script.calls.exchanges import LAST, Exchanges
 from grapevine.script.calls.kinds import Kind
-from grapevine.script.calls.logged import log_results, replace_results
+from grapevine.script.calls.logged import log
 
 #: `Work.take` returns this if an entry is of no use.
 MISSING: Final = object()
@@ -181,12 +181,7 @@ def _take(work: Work, entry: Entry) -> Any:
 
 def _log(work: Work, position: Position, result: Any) -> Any:
     """Log the result of a call that every machine must run. A machine that fast-forwards replaces its wrong values by the logged ones."""
-    exchanges = work.exchanges
-    if exchanges.is_exact:
-        exchanges.record(Entry(position, work.name, data=join([log_results(result, is_training=work.is_training)])))
-    elif (entry := exchanges.lookup(position)) is not None and entry.name == work.name:
-        replace_results(result, entry.data)
-    return result
+    return log(work.exchanges, position, work.name, result, is_training=work.is_training)
 
 
 def size_of(tensors: list[Tensor]) -> int:
