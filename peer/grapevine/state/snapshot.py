@@ -100,10 +100,12 @@ def digest_tree(tree: Tree) -> bytes:
 
 
 def unpack_tree(data: bytes) -> Tree:
-    """Return the value that these bytes encode. They must come from `pack_tree`."""
-    metadata = read_metadata(data)
-    assert isinstance(metadata, dict)
-    return _with_tensors(json.loads(metadata["tree"]), load(data))
+    """Return the value that these bytes encode. Raises BadSnapshot unless they come from `pack_tree`."""
+    try:
+        metadata: Any = read_metadata(data)
+        return _with_tensors(json.loads(metadata["tree"]), load(data))
+    except (SafetensorError, ValueError, LookupError, TypeError, AttributeError, RecursionError):
+        raise BadSnapshot("is truncated or damaged") from None
 
 
 def unpack(data: bytes | bytearray) -> Snapshot:
