@@ -1,4 +1,4 @@
-"""When a machine that has fast-forwarded fetches the state of the training, and from whom."""
+"""The copy of the state at the end of a fast-forward: when a machine fetches it, from whom, and how long that one must stay."""
 
 from __future__ import annotations
 
@@ -15,6 +15,8 @@ COPY_COST: Final = 10.0
 HOLD_BYTES: Final = 1 << 26
 #: After the copy, they wait so many seconds more.
 HOLD_SECONDS: Final = 10.0
+#: Another machine is asked if the script of the first one has not moved for so many seconds, and the other one is ahead of it.
+STUCK_SECONDS: Final = 1.0
 
 
 class Copying:
@@ -33,6 +35,12 @@ class Copying:
         self._pause = 0.0
         self._was_in_vain = False  # the script has computed no shard since the last copy
         self._refusing: set[int] = set()
+        self._seen: tuple[Position, float] = (), 0.0  # where the script of the donor is, and since when
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a state is requested, on its way, or not loaded yet."""
+        return self.donor is not None or self.has_state
 
     def donors(self, others: Mapping[int, Status]) -> dict[int, Status]:
         """Return the machines that can send a state."""
@@ -42,16 +50,11 @@ class Copying:
         """Return the machine to ask for its state now, if any. Machines that have ended are asked at once, because they wait for that."""
         donors = self.donors(others)
         running = {slot: status for slot, status in donors.items() if not status.has_ended}
-        if (
-            self.donor is not None
-            or self.has_state
-            or not donors
-            or (running and not (is_at_head and now >= self._next_at))
-        ):
+        if self.is_busy or not donors or (running and not (is_at_head and now >= self._next_at)):
             return None
         donors = running or donors
         self.donor = max(donors, key=lambda slot: (donors[slot].stepped, donors[slot].is_copy, -slot))
-        self._began_at = now
+        self._began_at, self._seen = now, (donors[self.donor].position, now)
         return self.donor
 
     def accept(self, machine: int, offer: Offer, now: float) -> bool:
@@ -78,11 +81,32 @@ class Copying:
         self._pause = min(max(2 * self._pause, MIN_PAUSE_SECONDS), MAX_PAUSE_SECONDS)
         self._next_at = now + max(self._pause, COPY_COST * (now - self._began_at) if file else 0.0)
 
-    def forget(self, machine: int, now: float) -> None:
-        """Handle that a machine is silent or lost. A transfer that has begun ends by itself."""
-        self._refusing.discard(machine)
-        if machine == self.donor and self.offer is None:
+    def watch(self, others: Mapping[int, Status], now: float) -> None:
+        """Give up a request if the donor is silent, has fallen behind, or is stuck. A transfer that has begun ends by itself."""
+        if self.donor is None or self.offer is not None:
+            return
+        donors = self.donors(others)
+        if (status := donors.get(self.donor)) is not None and status.position != self._seen[0]:
+            self._seen = status.position, now
+        is_stuck = status is not None and not status.has_ended and now > self._seen[1] + STUCK_SECONDS
+        if status is None or (is_stuck and any(each.stepped > status.stepped for each in donors.values())):
             self.donor = None
+
+    def forget(self, machine: int) -> None:
+        """Handle the end of the link to a machine. Another one can get its number."""
+        self._refusing.discard(machine)
+
+    def released(self, own: Status, others: Mapping[int, Status]) -> tuple[int, ...]:
+        """Return the machines that have ended, and whose log and state this one does not need."""
+        donors = self.donors(others)
+        can_do_without = own.has_ended or any(not each.has_ended for each in donors.values())
+        needs_state = not (own.is_exact or self.has_state)
+        return tuple(
+            slot
+            for slot, other in others.items()
+            if other.has_ended
+            and (can_do_without or (own.frontier >= other.frontier and not (needs_state and slot in donors)))
+        )
 
     def take(self) -> tuple[Offer | None, str]:
         """Return the state for the script, once."""

@@ -134,8 +134,9 @@ class Exchange:
         assert reference is not None
         sources = {shard: self._assigned[shard] for shard in reference.division}
         used = [self.received[machine] for machine in sorted(set(sources.values()))]
-        if self._doubted not in (None, *sources.values()) and all(each.is_finite for each in used):
-            self.faulty = {self._doubted} - {None}  # type: ignore[assignment]
+        doubted = self._doubted
+        if doubted is not None and doubted not in sources.values() and all(each.is_finite for each in used):
+            self.faulty = {doubted}
         present, data = 0, b""
         for each in used:
             present |= each.present

@@ -41,8 +41,14 @@ FAST_RATE: Final = 300e6
 #: Gradients travel with 8 bits on a slow link if they would otherwise take this fraction of the time of their computation.
 SENDING: Final = 0.1
 ROUNDED: Final = "a link is slow, so gradients travel with 8 bits for each value; --full-precision forbids this"
+#: An unchanged plan is repeated after so many seconds, because machines may have followed another leader meanwhile.
+PLAN_SECONDS: Final = 0.5
 #: At most so many entries are open at a time.
 MAX_OPEN: Final = 64
+#: The number of an all-reduce ends with that of its leader, in this base. So the decisions of two leaders never mix their vectors.
+NUM_LEADERS: Final = 256
+#: A larger number of another machine counts as this one, so that the next numbers are still valid.
+MAX_SERIAL: Final = 1 << 52
 
 
 class Options(NamedTuple):
@@ -69,9 +75,10 @@ class _Standing:
 class Leader:
     """send: sends a message to a machine, which can be this one. All methods get the statuses of the live machines, this one included."""
 
-    def __init__(self, options: Options, send: Callable[[int, Message], object]) -> None:
+    def __init__(self, slot: int, options: Options, send: Callable[[int, Message], object]) -> None:
         self.options = options
         self.plan = Plan()
+        self._slot = slot
         self._send = send
         self._open: dict[Position, Exchange] = {}
         self._decided: deque[tuple[Position, float]] = deque(maxlen=MAX_OPEN)
@@ -80,11 +87,12 @@ class Leader:
         self._links = Links()
         self._probed: dict[int, bool] = {}  # whether the measurement of a link is complete
         self._serial = 0
+        self._planned_at = -math.inf
         self._announced: set[str] = set()
 
     def add(self, machine: int, shards: Shards, now: float) -> None:
         """Handle the shards of a machine. Call `proceed` afterwards."""
-        self._serial = max(self._serial, shards.serial)
+        self._serial = max(self._serial, min(shards.serial, MAX_SERIAL))
         if any(shards.position == position for position, _ in self._decided):
             return
         if shards.position not in self._open and len(self._open) < MAX_OPEN:
@@ -178,7 +186,7 @@ class Leader:
 
     def _close(self, entry: Entry, exchange: Exchange, statuses: Mapping[int, Status]) -> Close:
         """Return how the machines all-reduce a large vector."""
-        self._serial += 1
+        self._serial = (self._serial // NUM_LEADERS + 1) * NUM_LEADERS + self._slot % NUM_LEADERS
         weights = {machine: float(machine in entry.sources.values()) for machine in sorted(exchange.received)}
         wanting = (slot for slot, each in statuses.items() if (each.is_exact or each.is_copying) and not each.has_ended)
         used = [exchange.received[machine] for machine in entry.sources.values()]
@@ -201,7 +209,7 @@ class Leader:
     # the plan
 
     def make_plan(self, statuses: Mapping[int, Status], now: float) -> None:
-        """Send a new plan to all machines if the measurements or the machines have changed."""
+        """Calculate the plan, and send it to all machines if it has changed or is due."""
         running = {slot: status for slot, status in statuses.items() if not status.has_ended}
         largest = max(
             (max(cost.gradient_bytes, cost.result_bytes) for each in running.values() for cost in each.costs.values()),
@@ -220,7 +228,8 @@ class Leader:
         if plan != self.plan:
             for machine in {slot for team in self.plan.teams.values() for slot in team} if not plan.teams else ():
                 self._standing(machine).on_time = ()
-            self.plan = plan
+        if plan != self.plan or now >= self._planned_at + PLAN_SECONDS:
+            self.plan, self._planned_at = plan, now
             for machine in statuses:
                 self._send(machine, plan)
 

@@ -15,6 +15,9 @@ MAX_BYTES: Final = 1 << 28
 ENTRY_BYTES: Final = 1000
 #: Data of this size are kept as long as their entry.
 TINY_BYTES: Final = 1000
+#: The newest entries stay complete, because scripts are about to read them: so many, and those in this fraction of the memory.
+NUM_NEWEST: Final = 2
+NEWEST: Final = 0.125
 #: The others wait for a machine that is behind by so many seconds, or by so many entries.
 NEAR_SECONDS: Final = 2.0
 NEAR_ENTRIES: Final = 3
@@ -35,7 +38,7 @@ class Log:
     """Entries by their position.
 
     A full log first forgets old sums, which a state replaces. Then it forgets the values of old training results, then those of
-    evaluations, and last whole entries. forgotten: the last entry that it has forgotten."""
+    evaluations, and last whole entries. It spares the newest ones. forgotten: the last entry that it has forgotten."""
 
     def __init__(self, max_bytes: int = MAX_BYTES) -> None:
         self.forgotten: Position = ()
@@ -43,7 +46,9 @@ class Log:
         self._max_bytes = max_bytes
         self._entries: dict[Position, Entry] = {}
         self._positions: list[Position] = []
-        self._large: tuple[deque[Position], ...] = deque(), deque(), deque()
+        self._large: tuple[deque[Position], ...] = deque(), deque(), deque()  # in the order of forgetting
+        self._newest: deque[Entry] = deque()
+        self._newest_bytes = 0
 
     def get(self, position: Position) -> Entry | None:
         return self._entries.get(position)
@@ -54,10 +59,15 @@ class Log:
             return
         self._entries[entry.position] = entry
         insort(self._positions, entry.position)
-        self.num_bytes += ENTRY_BYTES + len(entry.data)
-        if len(entry.data) > TINY_BYTES:
-            self._large[0 if entry.is_sum else 1 if entry.position[1:2] == (0,) else 2].append(entry.position)
-        while self.num_bytes > self._max_bytes:
+        self.num_bytes += _size(entry)
+        self._newest.append(entry)
+        self._newest_bytes += _size(entry)
+        while len(self._newest) > NUM_NEWEST and self._newest_bytes > NEWEST * self._max_bytes:
+            old = self._newest.popleft()
+            self._newest_bytes -= _size(old)
+            if len(old.data) > TINY_BYTES:
+                self._large[0 if old.is_sum else 1 if old.position[1:2] == (0,) else 2].append(old.position)
+        while self.num_bytes > self._max_bytes and len(self._positions) > len(self._newest):
             self._shrink()
 
     def _shrink(self) -> None:
@@ -67,9 +77,9 @@ class Log:
                 self._entries[entry.position] = entry._replace(data=data)
                 self.num_bytes -= len(entry.data) - len(data)
             return
-        count = len(self._positions) // 8 + 1
+        count = (len(self._positions) - len(self._newest)) // 8 + 1
         for position in self._positions[:count]:
-            self.num_bytes -= ENTRY_BYTES + len(self._entries.pop(position).data)
+            self.num_bytes -= _size(self._entries.pop(position))
             self.forgotten = position
         del self._positions[:count]
 
@@ -86,6 +96,10 @@ class Log:
             if seconds > NEAR_SECONDS and count > NEAR_ENTRIES:
                 return Backlog(seconds, False, computing > SKIPPED * seconds)
         return Backlog(seconds, True, False)
+
+
+def _size(entry: Entry) -> int:
+    return ENTRY_BYTES + len(entry.data)
 
 
 def _without_values(data: bytes) -> bytes:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Iterator
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, Literal, NamedTuple, TypeAlias
 
 from grapevine.calls.copying import Copying
 from grapevine.calls.exchange import is_valid
+from grapevine.calls.facts import Facts
 from grapevine.calls.leader import Leader, Options
 from grapevine.calls.messages import (
     Ask,
@@ -36,6 +36,7 @@ from grapevine.calls.messages import (
 )
 from grapevine.calls.peers import Peers
 from grapevine.calls.replica import Replica
+from grapevine.calls.request import Request
 from grapevine.sharing.messages import Close
 from grapevine.sharing.planning import NUM_PROBES, PROBE_ELEMENTS
 
@@ -45,8 +46,6 @@ STATUS_SECONDS: Final = 0.1
 DONOR_SECONDS: Final = 60.0
 #: A further process of a machine rests after so many training calls if no call is worth sharing.
 REST_AFTER: Final = 8
-#: The memory for facts.
-MAX_FACT_BYTES: Final = 1 << 24
 
 
 class Reduce(NamedTuple):
@@ -87,22 +86,22 @@ class Member:
         self.status = Status(is_copy=is_copy)
         self.plan = Plan()
         self.peers = Peers(slot)
-        self.leader = Leader(options, self._send)
+        self.leader = Leader(slot, options, self._send)
         self.next_at = 0.0
         self._replica = replica or Replica()
         self._copying = Copying()
-        self._request = _Request(Ask(()), 0.0, is_open=False)
+        self._request = Request(Ask(()), 0.0, is_open=False)
         self._own: deque[Message] = deque()  # from this machine to itself
         self._reducing: set[Position] = set()
         self._askers: dict[int, Position] = {}  # machines that need the state, and from where on
-        self._facts: dict[int, bytes] = {}
+        self._facts = Facts()
         self._notices: deque[Notice] = deque(maxlen=32)
 
     # events
 
     def ask(self, ask: Ask, now: float) -> None:
         """Handle a request of the script."""
-        request = self._request = _Request(ask, now)
+        request = self._request = Request(ask, now)
         if any(
             cost.whole_rate and kind not in (*self.plan.teams, *self.plan.obstacles)
             for kind, cost in (ask.costs or {}).items()
@@ -128,11 +127,7 @@ class Member:
                 case Fact():
                     request.fact = message
                 case Offer():
-                    for machine in [
-                        slot for slot, after in self._askers.items() if after <= message.position or message.is_final
-                    ]:
-                        self._send(machine, message)
-                        del self._askers[machine]
+                    self._offer(message)
                 case Notice():
                     self.outbox += [(machine, message) for machine in self.peers.links]
         if ask.is_exact:
@@ -143,13 +138,14 @@ class Member:
 
     def link_up(self, peer: int, now: float) -> None:
         self.peers.links.add(peer)
-        self.outbox += [(peer, Fact(key, True, data)) for key, data in self._facts.items()]
+        self.outbox += [(peer, fact) for fact in self._facts]
         self.outbox.append((peer, self.status))
 
     def link_down(self, peer: int, now: float) -> None:
         self.peers.remove(peer)
         self.leader.forget(peer)
         self._askers.pop(peer, None)
+        self._copying.forget(peer)
         self._request.sent_to = None
         self._proceed(now)
 
@@ -195,8 +191,8 @@ class Member:
             case Shards() if is_valid(message):
                 self.peers.reach(peer, message.position)
                 self.leader.add(peer, message, now)
-            case Compute(position) if set(message.shards) <= message.division.keys():
-                if request.is_open and request.shards is not None and request.shards.position == position:
+            case Compute(position, division, shards) if set(shards) <= division.keys() and min(division.values()) > 0:
+                if request.waits_for(position):
                     request.compute = message
             case Result(close, data) if isinstance(entry := decode(data), Entry):
                 self._receive_result(entry, close)
@@ -214,7 +210,7 @@ class Member:
                     self.actions.append(Download(peer, message.num_bytes))
                     self._publish(now)
             case Fact():
-                self._learn(peer, message)
+                self._learn(message)
             case Measure():
                 data = bytes(4 * PROBE_ELEMENTS if peer not in self.peers.local else 0)
                 for num_left in reversed(range(NUM_PROBES)):
@@ -227,56 +223,42 @@ class Member:
                 raise ValueError("invalid message")
 
     def _receive_result(self, entry: Entry, close: Close | None) -> None:
-        is_new, request = self._replica.log.get(entry.position) is None, self._request
+        is_new = self._replica.log.get(entry.position) is None
         self._replica.log.add(entry)
         if close is None or self.slot not in (*close.weights, *close.receivers):
             return
-        own = {shard for shard, machine in entry.sources.items() if machine == self.slot}
-        has_own = (
-            request.is_open
-            and request.shards is not None
-            and (request.shards.position, {*request.shards.shards}) == (entry.position, own)
-        )
         self._replica.serial = max(self._replica.serial, close.step)
-        if can_take_part := is_new and (has_own or not own):
+        if can_take_part := is_new and self._request.has_shards_of(self.slot, entry):
             self._reducing.add(entry.position)
         self.actions.append(Reduce(entry.position, close, can_take_part))
 
-    def _learn(self, peer: int, fact: Fact) -> None:
-        if fact.key not in self._facts and sum(map(len, self._facts.values())) + len(fact.data) <= MAX_FACT_BYTES:
-            self._facts[fact.key] = fact.data
-        decided = Fact(fact.key, True, self._facts.get(fact.key, fact.data))
+    def _learn(self, fact: Fact) -> None:
+        decided = self._facts.decide(fact)
         if not fact.is_decided:
             self.outbox += [(machine, decided) for machine in self.peers.links]
         if self._request.fact is not None and self._request.fact.key == fact.key:
             self._request.fact = decided
 
+    def _offer(self, offer: Offer) -> None:
+        for machine, after in list(self._askers.items()):
+            if after <= offer.position or offer.is_final:
+                self._send(machine, offer)
+                del self._askers[machine]
+
     def _publish(self, now: float) -> None:
         """Send the status of this machine to all others."""
-        others, replica, status = self.peers.live(now), self._replica, self.status
+        others, replica, copying = self.peers.live(now), self._replica, self._copying
+        status = self.status._replace(frontier=replica.frontier)
         backlog = replica.log.backlog(status.position)
-        has_donor = any(not each.has_ended for each in self._copying.donors(others).values())
-        needs_state = not (status.is_exact or status.has_ended or self._copying.has_state)
+        # The backlog only shows the entries that have arrived.
+        has_log = replica.head(others)[:1] <= (max(replica.frontier, status.position, (0,))[0] + REST_AFTER,)
         self.status = status._replace(
-            frontier=() if status.is_copy else replica.frontier,
+            frontier=() if status.is_copy else replica.frontier,  # a copy does not log its whole calls
             lag=backlog.seconds,
-            is_near=backlog.is_near
-            and replica.head(others)[:1] <= (max(replica.frontier, status.position, (0,))[0] + REST_AFTER,),
-            is_copying=self._copying.donor is not None or self._copying.has_state,
-            holds=now < self._copying.holds_until,
-            released=tuple(
-                slot
-                for slot, other in others.items()
-                if other.has_ended
-                and (
-                    has_donor
-                    or status.has_ended
-                    or (
-                        replica.frontier >= other.frontier
-                        and not (needs_state and slot in self._copying.donors(others))
-                    )
-                )
-            ),
+            is_near=backlog.is_near and has_log,
+            is_copying=copying.is_busy,
+            holds=now < copying.holds_until,
+            released=copying.released(status, others),
             delay=self.peers.delay,
         )
         self.outbox += [(machine, self.status) for machine in self.peers.links]
@@ -299,7 +281,6 @@ class Member:
         self._copy(others, now)
         if self._request.is_open:
             self._forward(others, leader)
-        deadline = math.inf
         while True:
             while self._own:
                 self._receive(self.slot, self._own.popleft(), now)
@@ -314,8 +295,7 @@ class Member:
 
     def _copy(self, others: dict[int, Status], now: float) -> None:
         copying, ask = self._copying, self._request.ask
-        if copying.donor is not None and copying.donor not in others:
-            copying.forget(copying.donor, now)
+        copying.watch(others, now)
         if self.status.is_exact or self.status.has_ended:
             return
         is_at_head = self._request.is_open and not self._has_reached(ask, others)
@@ -330,7 +310,7 @@ class Member:
             return
         if request.fact is not None and not request.fact.is_decided:
             if request.fact.key in self._facts:
-                request.fact = Fact(request.fact.key, True, self._facts[request.fact.key])
+                request.fact = self._facts.decide(request.fact)
                 return
             request.sent_to = leader
             self._send(leader, request.fact)
@@ -348,44 +328,58 @@ class Member:
             return self.peers.stepped > ask.position
         return ask.until != "entry" or self._is_decided(ask.position, others)
 
+    # the reply
+
     def _is_answered(self, others: dict[int, Status], now: float) -> bool:
+        """Return whether the script may go on."""
         request, replica, ask = self._request, self._replica, self._request.ask
+        if request.shards is not None and ask.position in self._reducing:
+            return False  # the all-reduce reads the vector of the script
         if self._stop(others):
             return True
         if request.fact is not None:
             return request.fact.is_decided
         if ask.until == "end":
-            waiting = [each for each in others.values() if not each.is_copy and self.slot not in each.released]
-            is_copied = any(each.is_copying for each in waiting)
-            is_needless = not waiting or self.status.is_copy or (now > request.at + DONOR_SECONDS and not is_copied)
-            return bool(self._askers) or is_needless
-        if self._copying.donor is not None or (
-            self.status.is_copy and not self.plan.is_worth and ask.position > (REST_AFTER,)
-        ):
+            return bool(self._askers) or not self._is_awaited(others, now)
+        if self._copying.donor is not None or self._is_resting:
             return False
         if request.shards is not None:
-            return request.compute is not None or (replica.has(ask.position) and ask.position not in self._reducing)
+            return request.compute is not None or replica.has(ask.position)
         if ask.until == "entry" and not replica.has(ask.position) and replica.head(others) >= ask.position:
-            return False
+            return False  # the entry is on its way
         if ask.is_exact or self._copying.file or self._has_reached(ask, others):
             return True
-        if self._copying.donors(others):
-            request.at = now
-        return now > request.at + DONOR_SECONDS or (
-            bool(others) and all(each.has_ended for each in others.values()) and not self._copying.donors(others)
-        )
+        return self._has_no_donor(others, now)
 
-    def _stop(self, others: dict[int, Status]) -> str:
+    def _is_awaited(self, others: dict[int, Status], now: float) -> bool:
+        """Return whether another machine may still need this one, whose script has ended."""
+        waiting = [each for each in others.values() if not each.is_copy and self.slot not in each.released]
+        is_overdue = now > self._request.at + DONOR_SECONDS and not any(each.is_copying for each in waiting)
+        return bool(waiting) and not (self.status.is_copy or is_overdue)
+
+    def _has_no_donor(self, others: dict[int, Status], now: float) -> bool:
+        """Return whether a fast-forward must give up, because no machine has the right weights."""
+        if self._copying.donors(others):
+            self._request.at = now
+            return False
+        have_ended = bool(others) and all(each.has_ended for each in others.values())
+        return have_ended or now > self._request.at + DONOR_SECONDS
+
+    @property
+    def _is_resting(self) -> bool:
+        """Whether this is a further process that would only take processor time from the first one."""
+        return self.status.is_copy and not self.plan.is_worth and self.status.position > (REST_AFTER,)
+
+    def _stop(self, others: dict[int, Status]) -> Literal["", "forgotten", "needless"]:
+        """Return why the script can't stay in the cluster."""
+        status = self.status
         if self._replica.is_lost:
             return "forgotten"
-        is_behind = not (self.status.is_exact and self.status.is_near)
-        is_resting = not self.plan.is_worth and self.status.position > (REST_AFTER,)
-        has_ended = all(each.has_ended or each.is_copy for each in others.values()) and self.peers.has_met_first
-        return (
-            "needless"
-            if self.status.is_copy and has_ended and (is_behind or is_resting) and not self.status.has_ended
-            else ""
+        is_idle = (
+            status.is_copy and not status.has_ended and (self._is_resting or not (status.is_exact and status.is_near))
         )
+        have_ended = self.peers.has_met_first and all(each.has_ended or each.is_copy for each in others.values())
+        return "needless" if is_idle and have_ended else ""
 
     def _reply(self, others: dict[int, Status]) -> None:
         request, replica = self._request, self._replica
@@ -394,7 +388,8 @@ class Member:
         offer, file = self._copying.take()
         donors = [each for each in self._copying.donors(others).values() if not each.has_ended]
         compute = None if replica.has(request.ask.position) else request.compute
-        messages: list[Message | None] = [*entries, compute, request.fact, *self._take_notices()]
+        messages: list[Message | None] = [*entries, compute, request.fact, *self._notices]
+        self._notices.clear()
         view = View(
             self.plan,
             frontier,
@@ -408,25 +403,8 @@ class Member:
             offer=offer,
             state=file,
             number=request.ask.number,
-            stop=self._stop(others),  # type: ignore[arg-type]
+            stop=self._stop(others),
             data=join(encode(each) for each in messages if each is not None),
         )
         is_sum = request.shards is not None and request.shards.size > 0 and compute is None
         self.actions.append(Reply(view, request.ask.position if is_sum else None))
-
-    def _take_notices(self) -> Iterator[Notice]:
-        while self._notices:
-            yield self._notices.popleft()
-
-
-class _Request:
-    """A request of the script. at: since when it waits. sent_to: the leader that has its shards or its fact."""
-
-    def __init__(self, ask: Ask, at: float, *, is_open: bool = True) -> None:
-        self.ask = ask
-        self.at = at
-        self.is_open = is_open
-        self.shards: Shards | None = None
-        self.compute: Compute | None = None
-        self.fact: Fact | None = None
-        self.sent_to: int | None = None

@@ -4,14 +4,14 @@ A message is JSON, followed by the bytes of its field `data`."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Annotated, Any, Final, Literal, NamedTuple, TypeAlias
 
 from grapevine.calls.fingerprints import Fingerprint
 from grapevine.sharing.encoding import Amount, Bits, Encoding, Number
 from grapevine.sharing.messages import Close
 
-#: Where a script is: (training calls so far, other events since the last one), and then the numbers of the calls inside a call.
+#: Where a script is: (training calls so far, other calls and steps since the last one), then the numbers of inner calls and of sums.
 #: Positions are ordered like the events. An evaluation that only one machine makes does not shift the next training call.
 Position: TypeAlias = tuple[Number, ...]
 #: Before the first training call, the machines wait for each other and compare their fingerprints.
@@ -276,7 +276,13 @@ def decode(data: bytes) -> Message:
     """Return the message that these bytes encode. Raises ValueError if they are invalid."""
     end = 8 + int.from_bytes(data[4:8], "little")
     message = _HEADERS.decode(data[8:end])
+    if isinstance(message, Entry) and not (message.position and _is_divided(message.division, message.sources)):
+        raise ValueError("invalid message")
     return message._replace(data=data[end:]) if hasattr(message, "data") else message  # type: ignore[call-arg]
+
+
+def _is_divided(division: Division, sources: Mapping[int, int]) -> bool:
+    return division.keys() == sources.keys() and all(rows > 0 for rows in division.values())
 
 
 def join(parts: Iterable[bytes]) -> bytes:

@@ -71,10 +71,12 @@ class Replica:
         self.frontier = max(self.frontier, reply.frontier)
 
     def read(self, position: Position, cached: Position) -> tuple[list[Entry], Position]:
-        """Return (the next entries for the script, up to where they are complete). cached: as in `Ask`."""
+        """Return (the next entries for the script, up to where they are complete). cached: as in `Ask`.
+
+        The script never has more than one batch in advance."""
         self.is_lost |= () < position <= self.log.forgotten
-        entries, frontier = _batch(self.log.after(max(position, cached), inclusive=cached < position), self.frontier)
-        return entries, min(frontier, self.frontier)
+        entries, frontier = _batch(self.log.after(position, inclusive=True), self.frontier)
+        return [each for each in entries if each.position > cached], max(min(frontier, self.frontier), cached)
 
 
 def _batch(entries: Iterable[Entry], frontier: Position) -> tuple[list[Entry], Position]:

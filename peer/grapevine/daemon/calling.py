@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from collections import deque
 from collections.abc import Callable, Coroutine, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -28,6 +29,9 @@ log = logging.getLogger("grapevine.peer")
 INLINE_BYTES: Final = 1 << 15
 #: A state is kept for so many seconds, and then as long as a machine copies one.
 STATE_SECONDS: Final = 5.0
+#: The round trip to the leader is the shortest of so many last ones, because one that spans a pause says nothing about the link.
+NUM_DELAYS: Final = 3
+MAX_DELAY_SECONDS: Final = 2.0
 
 
 class Calling:
@@ -60,6 +64,7 @@ class Calling:
         self._tasks: set[asyncio.Task[None]] = set()
         self._files: list[Path] = []
         self._saved_at = 0.0
+        self._delays: deque[float] = deque(maxlen=NUM_DELAYS)
         neighbors[member.slot] = self
 
     def serve(self, script: Connection) -> None:
@@ -84,6 +89,7 @@ class Calling:
             self._timer.cancel()
         for task in self._tasks:
             task.cancel()
+        self.state = None
         for file in self._files:
             channel.remove(file)
 
@@ -142,7 +148,9 @@ class Calling:
         peers.local = set(self._neighbors)
         leader = peers.leader(now)
         delay = getattr(self._transport.traffic().get(leader), "round_trip_seconds", math.nan)
-        peers.delay = 0.0 if leader in peers.local else peers.delay if math.isnan(delay) else min(delay, 2.0)
+        if not math.isnan(delay) and delay not in self._delays:
+            self._delays.append(delay)
+        peers.delay = 0.0 if leader in peers.local or not self._delays else min(*self._delays, MAX_DELAY_SECONDS)
         if now > self._saved_at + STATE_SECONDS and not any(each.is_copying for each in peers.statuses.values()):
             self.state = None
         self.member.tick(now)
@@ -213,11 +221,15 @@ class Calling:
             file = str(await asyncio.to_thread(self._store, content))
         except (PeerUnreachable, OSError, KeyError) as error:
             log.warning("peer %d can't copy the state of peer %d: %s", self.member.slot, download.donor, error)
+        except Exception:  # the script, and perhaps all others, wait for the end of this copy
+            log.exception("peer %d can't copy the state of peer %d", self.member.slot, download.donor)
         self.member.downloaded(file, self._events.time())
         self._carry_out()
 
     def _store(self, content: memoryview) -> Path:
         path = channel.make_file(content.nbytes)
+        for old in self._files[:-1]:  # the script has not taken it if it has sent another request meanwhile
+            channel.remove(old)
         self._files = [*self._files[-1:], path]
         path.write_bytes(content)
         return path

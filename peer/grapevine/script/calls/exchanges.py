@@ -36,7 +36,7 @@ from grapevine.script.daemon_connection import ClusterError
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice
 
-#: The results of a call that has calls inside are logged after all of these.
+#: The results of a call that has calls inside are logged after all of these. Sums follow from the next number on.
 LAST: Final = 1 << 40
 #: A machine gives up after so many copies of the state that have not helped, unless so many training calls lie between two of them.
 MAX_STRIKES: Final = 3
@@ -44,7 +44,7 @@ HEALED_CALLS: Final = 100
 
 DIFFERENT: Final = {
     "settings": "other options of its optimizer, such as the learning rate",
-    "weights": "different weights; it may have a faulty device, other options, or a checkpoint that the others lack",
+    "weights": "different weights; it may have other labels or options, a faulty device, or a checkpoint that the others lack",
     "inputs": "different data in a call of the model; use the same script, options, data and seed on all machines, or --split loader",
     "labels": "a different loss or other labels; use the same script, options and data on all machines",
     "nan": "weights that are NaN or infinite; it may have a faulty device",
@@ -92,16 +92,24 @@ class Exchanges:
         self.depth = 0  # how many of Grapevine's own blocks are open, in which torch behaves as usual
         self._adopts = adopts
         self._scopes: list[Position] = []  # of the calls that are open, each with the number of its last event
+        self._num_sums = 0  # since the last event
         self._strikes: list[int] = []
 
     # where the script is
 
     def next_position(self, *, is_training: bool = False) -> Position:
+        """Return the position of the next call or optimizer step."""
+        self._num_sums = 0
         if self._scopes:
             self.position = self._scopes[-1] = (*self._scopes[-1][:-1], self._scopes[-1][-1] + 1)
         else:
             self.position = (self.position[0] + 1, 0) if is_training else (self.position[0], self.position[1] + 1)
         return self.position
+
+    def _next_sum(self) -> Position:
+        """Return the position of the next sum. It shifts no later event, because a machine that has computed a call whole has no sum."""
+        self._num_sums += 1
+        return *(self._scopes[-1] if self._scopes else self.position[:2]), LAST + self._num_sums
 
     @contextmanager
     def scope(self, position: Position) -> Iterator[None]:
@@ -199,7 +207,7 @@ class Exchanges:
     def add_up(self, total: Sum) -> tuple[Tensor, int] | None:
         """Return (the sum of the vectors of all machines, `Entry.present`). It is valid until the next sum. None: it is unknown, because
         this machine fast-forwards."""
-        position, is_small = self.next_position(), 4 * total.size <= SMALL_BYTES
+        position, is_small = self._next_sum(), 4 * total.size <= SMALL_BYTES
         entry = self.lookup(position)
         try:
             vector = (

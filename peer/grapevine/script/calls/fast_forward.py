@@ -25,6 +25,7 @@ from grapevine.system.own_process import print_notice
 
 #: The speed of a fast-forward is measured for so many seconds before a line says how long it will take.
 MEASURED_SECONDS: Final = 1.0
+UNFIT: Final = "the state of the other machine does not fit this script"
 
 T = TypeVar("T")
 
@@ -75,10 +76,7 @@ class FastForward:
     def see_reply(self) -> None:
         view, position = self._exchanges.link.view, self._exchanges.position
         if view.state:
-            try:
-                self._state = unpack_tree(Path(view.state).read_bytes())
-            finally:
-                channel.remove(Path(view.state))
+            self._state = _read(Path(view.state))
         if self._began is not None and (seconds := time.monotonic() - self._began[0]) > MEASURED_SECONDS and view.head:
             behind, gaining = (
                 view.head[0] - position[0],
@@ -154,7 +152,7 @@ class FastForward:
     # states
 
     def _has_no_state(self, position: Position) -> bool:
-        return self._state is None or tuple(self._state["position"]) < position
+        return self._state is None or self._state["position"] < position
 
     def _save_if_due(self, position: Position) -> None:
         exchanges = self._exchanges
@@ -177,15 +175,17 @@ class FastForward:
 
     def _load_if_due(self, position: Position) -> None:
         exchanges, state = self._exchanges, self._state
-        if state is None or tuple(state["position"]) > position:
+        if state is None or state["position"] > position:
             return
         self._state = None
-        if tuple(state["position"]) < position:
+        if state["position"] < position:
             return
         try:
             self.has_all_weights = restore_state(self._training, state)
         except StateError as error:
             raise ClusterError(str(error), ExitCode.REFUSED) from None
+        except (KeyError, TypeError, ValueError, AttributeError, RuntimeError) as error:
+            raise ClusterError(f"{UNFIT}: {error!r}", ExitCode.REFUSED) from None
         exchanges.is_exact, exchanges.status = True, exchanges.status._replace(loaded=position)
         self._final, self._began = state if state["is_final"] else None, None
         for kind in exchanges.gain.kinds:
@@ -195,6 +195,17 @@ class FastForward:
         print_notice(
             f"this machine has fast-forwarded to step {exchanges.gain.steps}, and has the weights of the others now"
         )
+
+
+def _read(path: Path) -> dict[str, Any] | None:
+    """Return the state in a file, and delete the file. None: it is invalid, so the daemon must fetch another one later."""
+    try:
+        state = unpack_tree(path.read_bytes())
+        return {**state, "position": tuple(map(int, state["position"])), "is_final": bool(state["is_final"])}
+    except (BadSnapshot, OSError, KeyError, TypeError, ValueError, OverflowError):
+        return None
+    finally:
+        channel.remove(path)
 
 
 def _versions(optimizers: Iterable[Optimizer]) -> int:

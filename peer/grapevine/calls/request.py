@@ -1,0 +1,35 @@
+"""The request of a script that its daemon works on."""
+
+from __future__ import annotations
+
+from grapevine.calls.messages import Ask, Compute, Entry, Fact, Position, Shards
+
+
+class Request:
+    """at: since when it waits. is_open: it has no reply yet. shards, fact: what the script has sent for the leader. compute: the leader's
+    request for further shards. sent_to: the leader that has the shards or the fact."""
+
+    def __init__(self, ask: Ask, at: float, *, is_open: bool = True) -> None:
+        self.ask = ask
+        self.at = at
+        self.is_open = is_open
+        self.shards: Shards | None = None
+        self.compute: Compute | None = None
+        self.fact: Fact | None = None
+        self.sent_to: int | None = None
+
+    def waits_for(self, position: Position) -> bool:
+        """Return whether the script has sent shards for this position, and has not gone on."""
+        return self.is_open and self.shards is not None and self.shards.position == position
+
+    def has_shards_of(self, slot: int, entry: Entry) -> bool:
+        """Return whether the vector of the script contains exactly the shards that an entry expects from this machine."""
+        own = {shard for shard, machine in entry.sources.items() if machine == slot}
+        if not own:
+            return True
+        shards = self.shards if self.waits_for(entry.position) else None
+        return shards is not None and (shards.name, shards.division, {*shards.shards}) == (
+            entry.name,
+            entry.division,
+            own,
+        )
