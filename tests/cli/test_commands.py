@@ -231,7 +231,7 @@ def test_a_run_with_whole_batches_names_the_default_algorithm(grapevine: Grapevi
     words = ["simulate", "--peers", "2", "--max-rounds", "2"]
     default, chosen = grapevine(*words), grapevine(*words, "--algorithm", "dpsgd")
     assert (default.code, default.err) == (0, "")
-    hint = "dpsgd gives each peer whole batches; the default algorithm shares them, except with --whole-batches"
+    hint = "dpsgd gives each peer whole batches; the default algorithm divides each batch among the peers"
     assert (chosen.code, chosen.err) == (0, f"grapevine: {hint}\n")
 
 

@@ -112,9 +112,9 @@ class ProgressView(Reporter):
 
 
 def reason_of(statuses: Sequence[StatusReply | None]) -> str:
-    """Return a sentence about why the peers are not much faster than one of them. Empty if they are."""
+    """Return a sentence about why the speed-up is far below the number of peers. Empty if it is not."""
     reason = _busiest(statuses).gain_reason
-    return reason and f"the peers are not much faster than one of them, because {reason}"
+    return reason and f"the speed-up is not higher because {reason}"
 
 
 def gain_of(statuses: Sequence[StatusReply | None]) -> float:
