@@ -11,10 +11,12 @@ from unittest.mock import Mock
 
 import pytest
 
+from grapevine.options.request import ClusterRequest
 from grapevine.script import script_process as script
+from grapevine.script.cluster import Cluster
 from grapevine.script.daemon_connection import ClusterError, DaemonConnection
 from grapevine.script.split.own_batches import num_samples
-from grapevine.script.split.shared_loop import Cluster
+from grapevine.script.split.shared_loop import SplitLoop
 from grapevine.sharing import channel
 from grapevine.sharing.channel import VARIABLE, Joined
 
@@ -104,14 +106,18 @@ def test_the_mean_of_an_epoch_without_data_is_no_error(
     """When the training is complete, a machine that was late gets no more data, and many scripts divide by the number of batches."""
     (tmp_path / "train.py").write_text(f"losses = []\nprint({line})\n")
     monkeypatch.setattr(DaemonConnection, "_join", lambda _: Joined(0, 0, 0, "", ""))
-    cluster = Cluster(Mock())
-    cluster._daemon.is_open, cluster.batches.num_empty_passes = False, num_empty_passes
-    monkeypatch.setattr(script, "connect", lambda variable, number: None)
+    monkeypatch.setattr("grapevine.script.cluster.connect", lambda variable, number: Mock())
+    request = ClusterRequest([], seed=0, splits_loader=True)
+    cluster = Cluster("", 0, request)
+    cluster._daemon.is_open = False
+    cluster.split_loader()
+    assert cluster._split is not None
+    cluster._split.batches.num_empty_passes = num_empty_passes
     monkeypatch.setattr(script, "Cluster", lambda *args, **options: cluster)
     monkeypatch.setattr(signal, "signal", lambda *args: None)
     monkeypatch.setenv(VARIABLE, "")
     monkeypatch.setattr(sys, "path", [*sys.path])
-    monkeypatch.setattr(sys, "argv", ["", "0", "1", "1", "parts", "path", str(tmp_path / "train.py")])
+    monkeypatch.setattr(sys, "argv", ["", "0", request.to_json(), "path", str(tmp_path / "train.py")])
     monkeypatch.setitem(sys.modules, "__main__", sys.modules["__main__"])
     with pytest.raises(SystemExit) as ended:
         script.main()
@@ -125,9 +131,9 @@ def test_a_loop_with_a_seed_needs_its_daemon_only_at_the_first_step(monkeypatch:
     """If the daemon has failed, a loop that catches the error gets the same one again."""
     receive = Mock(side_effect=[channel.DaemonFailed("no port", 2), EOFError])
     monkeypatch.setattr(channel, "receive", receive)
-    Cluster(Mock(), seed=7).close()
+    SplitLoop(DaemonConnection(Mock()), seed=7).close()
     receive.assert_not_called()
-    cluster = Cluster(Mock(), seed=7)
+    cluster = SplitLoop(DaemonConnection(Mock()), seed=7)
     for _ in range(2):
         with pytest.raises(ClusterError, match="no port"):
             cluster.allocate(1)

@@ -169,7 +169,7 @@ class LoopLink:
                 alone_seconds = ALONE_SECONDS if steps.may_train_alone() else 0.0
                 share = None if done.plan is None else done.plan.share_of(steps.slot)
                 summed = channel.Summed(done.sum, share, steps.num_behind, bool(done.donates_to), alone_seconds)
-                self._answer(done.vector, summed)
+                self._answer(done.vector, summed._replace(has_rounded=self.stepping.has_rounded))
             case Load(is_final):
                 self.send(channel.Restore(str(self._state), steps.share, is_final))
                 self._state = None

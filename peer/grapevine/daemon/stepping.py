@@ -64,6 +64,7 @@ class Stepping:
         self.pace = Pace()
         self.small_bytes = SMALL_BYTES
         self.num_new_steps = 0
+        self.has_rounded = False  # whether a vector has travelled with 8 bits
         self._asked: tuple[float, Gradient, int] | None = None  # when, with what, and after how many steps alone
         self._new_samples = self._new_losses = self._new_seconds = 0.0
         self._transport = transport
@@ -319,6 +320,7 @@ class Stepping:
                 shared = self._neighbors[close.owners[0]].mean_of_neighbors(close)
                 total: Tensor | None = await asyncio.shield(shared)
             else:
+                self.has_rounded |= close.wire != "fp32"
                 total, lost = await self._vectors.add_up(close, self._vector)
             self.steps.transferred(close, total, lost, self.now)
             self._handle()

@@ -45,6 +45,8 @@ def splits_loader(split: str | None, *, whole_batches: bool, local_steps: int, m
         raise ValueError(f"--split: use calls or loader, not {split!r}")
     if split == "calls" and needs_loader:
         raise ValueError(f"{needs_loader}: this option needs --split loader, not --split calls")
+    if local_steps < 1:
+        raise ValueError(f"--local-steps: use at least 1, not {local_steps}")
     if min_batch_norm < 1:
         raise ValueError(f"--min-batch-norm: use at least 1, not {min_batch_norm}")
     if (split == "loader" or needs_loader) and min_batch_norm != MIN_BATCH_NORM:

@@ -16,6 +16,9 @@ from grapevine.system.own_process import print_notice
 
 #: If no machine has answered after this many seconds, a line informs the user.
 SILENT_SECONDS: Final = 30.0
+ROUNDED: Final = (
+    "the machines exchange 8 bits for each value, to save time on slow links; --full-precision forbids this"
+)
 
 
 class ClusterError(Exception):
@@ -37,7 +40,7 @@ class DaemonConnection:
         self._connection = connection
         self.on_lost: Callable[[str], object] = lambda reason: None
         self._vectors: dict[int, int] = {}  # address of a vector -> its number
-        self._has_rested = False
+        self._has_rested = self._has_rounded = False
         self._is_far_behind = False  # it rests behind a slow link, and has not got a state since
         self._joined: Joined | ClusterError | None = None
 
@@ -143,6 +146,9 @@ class DaemonConnection:
                         print_notice(
                             "the machine that made the steps is lost; this one continues with its own, older model"
                         )
+                    if isinstance(message, Summed) and message.has_rounded and not self._has_rounded:
+                        self._has_rounded = True
+                        print_notice(ROUNDED)
                     self._is_far_behind = False
                     return message
         return None

@@ -122,12 +122,15 @@ def join(
         env={**os.environ, "OMP_NUM_THREADS": "1"},
     )
     assert daemon.stdout is not None
+    cluster = None
     try:
         with daemon.stdout:
             cluster = JoinedCluster(daemon.stdout.readline().strip(), 0, request, optimizers)
         cluster.daemon = daemon
         cluster.activate()
     except BaseException:
+        if cluster is not None:
+            cluster.close(is_complete=False)
         _wait_for(daemon)
         raise
     return cluster

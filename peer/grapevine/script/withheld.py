@@ -5,21 +5,25 @@ absent. If the script reads such a file later, it gets the temporary one, and it
 
 from __future__ import annotations
 
+import io
 import os
 import shutil
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import wraps
 from pathlib import Path
 from tempfile import mkdtemp
 from typing import Any, Final
+from zlib import crc32
 
 from grapevine.script.files import SAVING, OwnFiles, by_position, is_path, redirected, saving
-from grapevine.script.patching import Method
+from grapevine.script.patching import Method, patched
 from grapevine.system.own_process import print_notice
 
 #: The line at the end names so many files.
 MAX_NAMED: Final = 5
+#: A file is text if so many of its first bytes contain no zero.
+TEXT_BYTES: Final = 1 << 16
 
 
 class WithheldFiles(OwnFiles):
@@ -30,45 +34,84 @@ class WithheldFiles(OwnFiles):
         self._is_wrong = is_wrong
         self._on_read = on_read
         self._patches: ExitStack | None = None
+        self._buffers: set[tuple[int, int]] = set()  # the size and the checksum of wrong weights in memory
+        self._suspects: set[Path] = set()  # the files into which the script may have copied such a buffer
 
     @contextmanager
     def active(self) -> Iterator[None]:
         """Watch the functions that save weights inside a `with` block, because a script may import them before it fast-forwards."""
+        import safetensors.torch as safetensors
+
         try:
-            with saving(self):
+            # A program can import `save_file` and `load_file` before it joins. They call these two functions.
+            with (
+                saving(self),
+                patched(safetensors, "serialize_file", self.write),
+                patched(safetensors, "safe_open", self.load),
+            ):
                 yield
         finally:
             if self._patches is not None:
                 self._patches.close()
                 shutil.rmtree(self._folder, ignore_errors=True)
-            if names := sorted(os.path.relpath(path) for path in self._written):
-                more = f" and {len(names) - MAX_NAMED} more" if len(names) > MAX_NAMED else ""
-                files = ", ".join(names[:MAX_NAMED]) + more
-                print_notice(
-                    f"not written, because this machine was fast-forwarding: {files}; the other machines have them"
-                )
+                self._delete_copied_buffers()
+                self._report()
 
     def begin(self) -> None:
         """Watch all files from now on, because a fast-forward begins."""
         if self._patches is None:
             self._folder, self._patches = Path(mkdtemp(prefix="grapevine-")), ExitStack()
+            self._since = self._folder.stat().st_mtime
             self._patches.enter_context(redirected(self))
+
+    def _delete_copied_buffers(self) -> None:
+        sizes = {size for size, _ in self._buffers}
+        for path in self._suspects:
+            with suppress(OSError):
+                if path.stat().st_size in sizes and _mark(path.read_bytes()) in self._buffers:
+                    path.unlink()
+                    self._own(path)
+
+    def _report(self) -> None:
+        for state, exists in (("absent", False), ("still the older file", True)):
+            if names := [os.path.relpath(path) for path in self._written if path.exists() == exists]:
+                more = f" and {len(names) - MAX_NAMED} more" if len(names) > MAX_NAMED else ""
+                files = ", ".join(names[-MAX_NAMED:]) + more
+                print_notice(
+                    f"not written, because this machine was fast-forwarding, and so {state}: {files}; "
+                    "take them from another machine"
+                )
+
+    def _withholds(self) -> bool:
+        return self._is_wrong() and self._patches is not None
 
     def _target(self, path: Any) -> Any:
         """Return where a file with weights goes."""
-        if self._is_wrong() and self._patches is not None and is_path(path):
-            return self._own(path)
+        if self._withholds():
+            return path if Path(path).parent == self._folder else self._own(path)
         self._forget(path)
         return path
 
     def _forget(self, path: Any) -> None:
         if self._find(path) is not None:
-            del self._written[Path(os.path.abspath(path))]
+            self._written.pop(Path(os.path.abspath(path))).unlink(missing_ok=True)
 
     def write(self, save: Method) -> Method:
         @wraps(save)
         def new(content: Any, target: Any, *args: Any, **options: Any) -> Any:
-            return save(content, self._target(target), *args, **options)
+            if is_path(target):
+                return save(content, self._target(target), *args, **options)
+            if not self._withholds():
+                return save(content, target, *args, **options)
+            name: Any = getattr(target, "name", None)
+            if self._is_result(name) and "w" in str(getattr(target, "mode", "")) and not _is_temporary(target):
+                with suppress(OSError):  # the script has opened it before the fast-forward
+                    os.unlink(name)
+                target = self._own(name)
+            done = save(content, target, *args, **options)
+            if isinstance(target, io.BytesIO):
+                self._buffers.add(_mark(target.getvalue()))
+            return done
 
         return by_position(new, *SAVING)
 
@@ -77,7 +120,8 @@ class WithheldFiles(OwnFiles):
 
         @wraps(load)
         def new(source: Any, *args: Any, **options: Any) -> Any:
-            if self._find(source) is not None:
+            is_wrong = self._buffers and isinstance(source, io.BytesIO) and _mark(source.getvalue()) in self._buffers
+            if is_wrong or self._find(source) is not None:
                 self._on_read()
             return read(source, *args, **options)
 
@@ -86,7 +130,13 @@ class WithheldFiles(OwnFiles):
     def open(self, old: Method) -> Method:
         @wraps(old)
         def new(file: Any, mode: str = "r", *args: Any, **options: Any) -> Any:
-            if "b" in mode and {*mode} & {*"wx"} and self._is_result(file):
+            # With an opener, the path can be that of a folder, as in `tempfile`.
+            if {*mode} & {*"wx"} and options.get("opener") is None and self._is_result(file):
+                if "b" not in mode:
+                    self._forget(file)
+                    return old(file, mode, *args, **options)
+                if self._buffers:
+                    self._suspects.add(Path(os.path.abspath(file)))
                 return old(self._target(file), mode, *args, **options)
             if (own := self._find(file)) is not None and "r" in mode:
                 self._on_read()
@@ -98,27 +148,46 @@ class WithheldFiles(OwnFiles):
         redirect = super().change(old)
 
         @wraps(old)
-        def new(source: Any, *target: Any, **options: Any) -> None:
-            inside = Path(os.path.abspath(source)) if is_path(source) else None
-            if inside is not None and any(path.is_relative_to(inside) for path in self._written):
-                is_folder = os.path.isdir(source)
-                redirect(source, *target, **options)
-                if not is_folder:
-                    return
-            elif (
-                target
-                and self._is_wrong()
-                and not self._is_result(source)
-                and self._is_result(target[0])
-                and os.path.isfile(source)
-            ):
-                redirect(source, *target, **options)  # a temporary file becomes a checkpoint
+        def new(source: Any, *rest: Any, **options: Any) -> None:
+            if not is_path(source) or any(value is not None for name, value in options.items() if "dir_fd" in name):
+                old(source, *rest, **options)
                 return
-            elif target:
-                self._forget(target[0])
-            old(source, *target, **options)
+            inside, target = Path(os.path.abspath(source)), rest[0] if rest and is_path(rest[0]) else None
+            if any(path.is_relative_to(inside) for path in self._written):
+                redirect(source, *rest, **options)
+                if not os.path.lexists(source):
+                    return
+                if not os.path.isdir(source):
+                    if target is None or not os.path.getsize(source):  # `mkstemp` leaves an empty file
+                        os.unlink(source)
+                    return
+            elif target is not None and self._is_result(target):
+                if self._withholds() and self._may_have_weights(source):  # a temporary file becomes a checkpoint
+                    self._copy(source, target)
+                    os.unlink(source)
+                    return
+                if self._buffers:
+                    self._suspects.add(Path(os.path.abspath(target)))
+            old(source, *rest, **options)
+            self._forget(target)
 
         return by_position(new, "src", "dst", "path")
 
+    def _may_have_weights(self, path: Any) -> bool:
+        """Return whether this is a binary file that was written during a fast-forward."""
+        if not os.path.isfile(path) or os.path.islink(path) or os.stat(path).st_mtime < self._since:
+            return False
+        with open(path, "rb") as file:
+            return b"\0" in file.read(TEXT_BYTES)
+
     def link(self, old: Method) -> Method:
         return old
+
+
+def _mark(data: bytes) -> tuple[int, int]:
+    return len(data), crc32(data)
+
+
+def _is_temporary(file: Any) -> bool:
+    """Return whether a file object comes from `tempfile`. The script will rename such a file."""
+    return type(file).__module__ == "tempfile"

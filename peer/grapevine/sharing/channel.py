@@ -137,13 +137,14 @@ class Start(NamedTuple):
 class Summed(NamedTuple):
     """The gradient of the whole batch is in the vector now. num_behind: how many steps the loop is late. saves: whether it must send its
     state (`Saved`) after this step. alone_seconds: for how long the loop may go on without the daemon, because no other machine takes
-    part."""
+    part. has_rounded: whether a vector has travelled with 8 bits so far."""
 
     sum: Sum
     share: Share | None
     num_behind: int
     saves: bool
     alone_seconds: float = 0.0
+    has_rounded: bool = False
 
 
 class Restore(NamedTuple):

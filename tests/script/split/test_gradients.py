@@ -683,6 +683,7 @@ def train_compiled(machine: Machine) -> list[Tensor]:
 
 
 @pytest.mark.filterwarnings("ignore")
+@pytest.mark.slow
 def test_compiled_models_and_steps(share: Share) -> None:
     result = check(share, train_compiled)
     assert result.num_sums == result.num_steps == STEPS
@@ -738,6 +739,7 @@ def train_with_adafactor(machine: Machine) -> list[Tensor]:
     return train(machine, Adafactor, lr=None)
 
 
+@pytest.mark.slow
 def test_an_optimizer_without_a_learning_rate(share: Share) -> None:
     check(share, train_with_adafactor)
 
@@ -772,6 +774,7 @@ def train_with_lightning(machine: Machine) -> list[Tensor]:
 
 
 @pytest.mark.filterwarnings("ignore")
+@pytest.mark.slow
 def test_lightning(share: Share) -> None:
     result = check(share, train_with_lightning)
     assert result.num_sums == result.num_steps == STEPS // 2

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
-import sys
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+import re
+import time
 from pathlib import Path
 
 import pytest
@@ -19,6 +16,7 @@ from grapevine.security.keyring import new_keyring
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.wire.gossip_pb2 import Invitation, StatusReply
 from tests.ports import free_address
+from tests.script.machines import Machine, Start
 from tests.script.split.commands import JOIN
 
 #: A training loop without a DataLoader. The data of each machine determine only one of two weights, so the machines must train together.
@@ -48,48 +46,19 @@ with join(model, optimizer, address.split(","), min_peers=2 - number // 2, metri
 print("weights", *model.weight[0].tolist())
 """
 
-Start = Callable[..., subprocess.Popen[str]]
-
 
 @pytest.fixture
-def start(tmp_path: Path) -> Iterator[Start]:
+def start(machine: Start, tmp_path: Path) -> Start:
     """Return a function that starts the loop as a process."""
     (tmp_path / "loop.py").write_text(JOIN + LOOP)
-    environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[3]), "OMP_NUM_THREADS": "1"}
-    with ExitStack() as running:
-
-        def begin(address: str, number: int, steps: int, width: int = 3) -> subprocess.Popen[str]:
-            words = [sys.executable, "loop.py", address, *map(str, (number, steps, width))]
-            loop = running.enter_context(
-                subprocess.Popen(
-                    words, cwd=tmp_path, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
-                )
-            )
-            running.callback(loop.kill)
-            return loop
-
-        yield begin
+    return lambda address, number, steps, width=3: machine("loop.py", address, *map(str, (number, steps, width)))
 
 
-def weights(loop: subprocess.Popen[str]) -> list[float]:
+def weights(loop: Machine) -> list[float]:
     """Wait for the end of a loop, and return the weights that its last line contains."""
-    out, errors = loop.communicate(timeout=150)
-    assert loop.returncode == 0, errors
-    name, *found = out.splitlines()[-1].split()
+    name, *found = loop.finish().splitlines()[-1].split()
     assert name == "weights"
     return [float(weight) for weight in found]
-
-
-def wait_for(loop: subprocess.Popen[str], words: str, *, is_output: bool = False) -> None:
-    """Wait until the loop prints a line with these words to its standard output, or else to its standard error."""
-    lines = []
-    stream = loop.stdout if is_output else loop.stderr
-    assert stream is not None
-    for line in stream:
-        lines.append(line)
-        if words in line:
-            return
-    pytest.fail(f"the loop never printed {words!r}, but: {lines}")
 
 
 @pytest.mark.slow
@@ -102,16 +71,15 @@ def test_the_first_machine_is_killed_and_finds_the_cluster_again(start: Start) -
     port = free_address().rpartition(":")[2]
     addresses = f"127.0.0.2:{port},127.0.0.1:{port}"
     first = start(addresses, 0, 100_000)
-    wait_for(first, f"other processes of this machine can join at 127.0.0.2:{port}")
+    first.wait_for(f"other processes of this machine can join at 127.0.0.2:{port}")
     second = start(addresses, 1, 100_000)
-    wait_for(second, "step 60", is_output=True)
+    second.wait_for("step 60")
     first.kill()
     found = weights(start(addresses, 0, 120))
     assert found[:2] == pytest.approx([2, -3], abs=0.1)
-    for _ in range(2):  # after the kill, and after the end
-        wait_for(second, "connected to no other peer now")
-    with pytest.raises(subprocess.TimeoutExpired):
-        second.wait(1.0)
+    second.wait_for("(?s)(connected to no other peer now.*){2}")  # after the kill, and after the end
+    time.sleep(1.0)
+    assert second.is_running
 
 
 @pytest.mark.scripts
@@ -119,10 +87,9 @@ def test_the_first_machine_is_killed_and_finds_the_cluster_again(start: Start) -
 def test_a_machine_with_another_model_is_refused(start: Start) -> None:
     address = free_address()
     first = start(address, 0, 60)
-    wait_for(first, "can join at")
+    first.wait_for("can join at")
     second = start(address, 1, 60, width=4)
-    _, errors = second.communicate(timeout=100)
-    assert second.returncode == 1
+    errors = second.finish(1)
     assert "parameter 0 has the shape [1, 4] here, and [1, 3] on the other machine; run the same script" in errors
     assert weights(first)[0] == pytest.approx(2, abs=0.1)
 
@@ -173,7 +140,7 @@ with join(model, optimizer, sys.argv[1], min_peers=2, metrics_port=-1, whole_bat
 def test_a_loop_can_make_local_steps_with_whole_batches(start: Start, tmp_path: Path) -> None:
     (tmp_path / "loop.py").write_text(JOIN + OPTIONS)
     address = free_address()
-    outputs = [loop.communicate(timeout=150)[0].splitlines() for loop in [start(address, i, 0) for i in (0, 1)]]
+    outputs = [re.findall("weights .*", loop.finish()) for loop in [start(address, i, 0) for i in (0, 1)]]
     assert [line.split()[1] for lines in outputs for line in lines] == ["8"] * 16
     assert [step for step, (one, other) in enumerate(zip(*outputs, strict=True), 1) if one == other] == [5, 8]
 
@@ -204,9 +171,9 @@ def train(is_shared):
         for _ in range(2):
             for batch in loader:
                 if is_shared and not sizes:
-                    cluster = joined.enter_context(join(model, optimizer, sys.argv[1], min_peers=2, metrics_port=-1))
-                    assert cluster.batches.min_samples == 2
+                    cluster = joined.enter_context(grapevine.join(model, optimizer, sys.argv[1], min_peers=2, metrics_port=-1))
                 inputs, targets = grapevine.part(batch)
+                assert not is_shared or cluster._split.batches.min_samples == 2
                 sizes.append(len(inputs))
                 time.sleep(0.02 * len(inputs) * is_shared)
                 optimizer.zero_grad()
@@ -228,5 +195,5 @@ def test_the_hooks_can_start_at_the_first_part_of_a_batch(start: Start, tmp_path
     (tmp_path / "loop.py").write_text(JOIN + LATE_HOOKS)
     address = free_address()
     first = start(address, 0, 0)
-    wait_for(first, "can join at")
+    first.wait_for("can join at")
     assert weights(start(address, 1, 0)) == weights(first)

@@ -4,18 +4,19 @@ from __future__ import annotations
 
 import os
 import re
-import subprocess
-import sys
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+import signal
 from pathlib import Path
 
 import pytest
 import torch
 
 from tests.ports import free_address
+from tests.script.machines import Machine, Start
 from tests.script.split.commands import RUN
 
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
+
+QUIET = (*RUN, "--metrics-port", "-1")
 #: Stops early, and keeps the best model. Each evaluation takes a second.
 SCRIPT = """
 import copy
@@ -55,59 +56,15 @@ for epoch in range(100):
 print(f"end {best:.5f} {sum(p.sum().item() for p in kept.values()):.5f}")
 """
 
-Start = Callable[..., subprocess.Popen[str]]
-
-
-@pytest.fixture
-def start(tmp_path: Path) -> Iterator[Start]:
-    """Return a function that starts `grapevine run` with the script."""
-    (tmp_path / "train.py").write_text(SCRIPT)
-    environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[3]), "OMP_NUM_THREADS": "1"}
-    with ExitStack() as running:
-
-        def begin(*words: str, argument: str = "0.5") -> subprocess.Popen[str]:
-            command = [sys.executable, "-m", "grapevine", *RUN, "--metrics-port", "-1", *words, "train.py", argument]
-            process = running.enter_context(
-                subprocess.Popen(
-                    command, cwd=tmp_path, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
-                )
-            )
-            running.callback(process.kill)
-            return process
-
-        yield begin
-
-
-def wait_for(process: subprocess.Popen[str], pattern: str) -> str:
-    """Return the first line that matches the pattern."""
-    lines = []
-    assert process.stdout is not None
-    for line in process.stdout:
-        lines.append(line)
-        if re.search(pattern, line):
-            return line
-    pytest.fail(f"no line matches {pattern!r}: {''.join(lines)}")
-
-
-def end(process: subprocess.Popen[str]) -> list[str]:
-    """Return the words of the script's last line: the best loss, and a number that identifies its model."""
-    words = wait_for(process, "^end ").split()[1:]
-    process.communicate(timeout=60)
-    assert process.returncode == 0
-    return words
-
 
 @pytest.mark.scripts
-@pytest.mark.processes
-@pytest.mark.timeout(300)
-def test_a_machine_that_starts_late_reaches_its_last_line(start: Start) -> None:
-    address = free_address()
-    first = start("--join", address)
-    wait_for(first, "^epoch 1 ")
-    late = start("--join", address)
-    best, _ = end(first)
-    assert float(end(late)[0]) == pytest.approx(float(best), abs=0.02)  # its epochs end at other steps
-    assert first.returncode == late.returncode == 0
+def test_a_machine_that_starts_late_reaches_its_last_line(machine: Start, tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(SCRIPT)
+    words = [*QUIET, "--join", free_address(), "train.py", "0.5"]
+    first = machine(*words)
+    first.wait_for("^epoch 1 ")
+    late, best = (re.findall(r"^end (\S+)", each.finish(), re.MULTILINE)[0] for each in (machine(*words), first))
+    assert float(late) == pytest.approx(float(best), abs=0.02)  # its epochs end at other steps
 
 
 #: Counts its steps. Process 0 begins when the other one has made many of them alone.
@@ -141,11 +98,12 @@ torch.save(model.state_dict(), "model.pt")
 
 
 @pytest.mark.scripts
-@pytest.mark.processes
-def test_the_only_process_that_writes_reaches_its_last_line_although_it_has_missed_steps(tmp_path: Path) -> None:
+def test_the_only_process_that_writes_reaches_its_last_line_although_it_has_missed_steps(
+    machine: Start, tmp_path: Path
+) -> None:
     (tmp_path / "train.py").write_text(COUNTING)
-    words = ["--local", "2", "--min-peers", "1", "--metrics-port", "-1", "--log-dir", "logs", "train.py", "{peer}"]
-    subprocess.run([sys.executable, "-m", "grapevine", *RUN, *words], cwd=tmp_path, check=True, timeout=150)
+    words = ["--local", "2", "--min-peers", "1", "--log-dir", "logs", "train.py", "{peer}"]
+    machine(*QUIET, *words).finish()
     first = (tmp_path / "logs" / "peer-0.log").read_text()
     assert "counts too few epochs" in first
     assert f"bias {torch.load(tmp_path / 'model.pt')['bias'].item()}\n" in first
@@ -187,14 +145,12 @@ print("bias", model.bias.item())
 """
 
 
-@pytest.mark.slow
-@pytest.mark.processes
-def test_a_script_that_counts_too_few_batches_does_not_end_the_training_too_early(tmp_path: Path) -> None:
+def test_a_script_that_counts_too_few_batches_does_not_end_the_training_too_early(
+    machine: Start, tmp_path: Path
+) -> None:
     (tmp_path / "train.py").write_text(ACCUMULATING)
-    words = ["--local", "2", "--min-peers", "1", "--whole-batches", "--metrics-port", "-1", "train.py", "{peer}"]
-    command = [sys.executable, "-m", "grapevine", *RUN, *words]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True, timeout=150)
-    assert "has made the last step: True" in done.stdout, done.stderr
+    words = ["--local", "2", "--min-peers", "1", "--whole-batches", "train.py", "{peer}"]
+    assert "has made the last step: True" in machine(*QUIET, *words).finish()
 
 
 #: Two optimizers with one clipping, and a layer that is frozen at first. Process 1 begins late.
@@ -229,13 +185,11 @@ for epoch in range(8):
 """
 
 
-@pytest.mark.slow
-@pytest.mark.processes
 @pytest.mark.parametrize("local_steps", ["1", pytest.param("2", marks=pytest.mark.scripts)])
-def test_a_late_machine_with_two_optimizers_takes_part(local_steps: str, start: Start, tmp_path: Path) -> None:
+def test_a_late_machine_with_two_optimizers_takes_part(local_steps: str, machine: Start, tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(TWO_OPTIMIZERS)
-    words = ["--join", free_address(), "--local-steps", local_steps]
-    first, second = (each.communicate(timeout=150)[0] for each in [start(*words, argument=number) for number in "01"])
+    words = [*QUIET, "--join", free_address(), "--local-steps", local_steps, "train.py"]
+    first, second = (each.finish() for each in [machine(*words, number) for number in "01"])
     assert re.search(r"this one computed [5-9]\d% of the samples", first), first + second
     assert "counts too few epochs" in second
     assert "different orders" not in first + second
@@ -267,34 +221,29 @@ print("bias", model.bias.item())
 """
 
 
-def start_two(start: Start, folder: Path, *arguments: str) -> list[subprocess.Popen[str]]:
+def start_two(machine: Start, folder: Path, *arguments: str) -> list[Machine]:
     """Start the script PREEMPTED on two machines. The first one is the leader."""
     (folder / "train.py").write_text(PREEMPTED)
-    words = ["--join", free_address(), "--min-peers", "2"]
-    first = start(*words, argument=arguments[0])
-    wait_for(first, "started a cluster")
-    return [first, start(*words, argument=arguments[1])]
+    words = [*QUIET, "--join", free_address(), "--min-peers", "2", "train.py"]
+    first = machine(*words, arguments[0])
+    first.wait_for("started a cluster")
+    return [first, machine(*words, arguments[1])]
 
 
-@pytest.mark.slow
-@pytest.mark.processes
 @pytest.mark.parametrize(("gone", "how"), [(0, "exit"), (1, "signal")])
 def test_a_script_that_exits_does_not_end_the_training_of_the_other(
-    gone: int, how: str, start: Start, tmp_path: Path
+    gone: int, how: str, machine: Start, tmp_path: Path
 ) -> None:
-    machines = start_two(start, tmp_path, *(how if number == gone else "" for number in (0, 1)))
+    machines = start_two(machine, tmp_path, *(how if number == gone else "" for number in (0, 1)))
     if how == "signal":
-        wait_for(machines[gone], "^step 20")
-        machines[gone].terminate()
-    outputs = [machine.communicate(timeout=100)[0] for machine in machines]
-    assert [machine.returncode for machine in machines] == [0, 0], outputs
+        machines[gone].wait_for("^step 20")
+        os.kill(machines[gone].pid, signal.SIGTERM)
+    outputs = [each.finish() for each in machines]
     assert re.findall(r"^step (\d+)", outputs[1 - gone], re.MULTILINE) == [*map(str, range(60))], outputs
 
 
-@pytest.mark.slow
-@pytest.mark.processes
-def test_a_step_waits_for_a_costly_part(start: Start, tmp_path: Path) -> None:
-    outputs = [machine.communicate(timeout=100)[0] for machine in start_two(start, tmp_path, "", "costly")]
+def test_a_step_waits_for_a_costly_part(machine: Start, tmp_path: Path) -> None:
+    outputs = [each.finish() for each in start_two(machine, tmp_path, "", "costly")]
     first, second = (re.findall("bias .*", output) for output in outputs)
     assert first == second != [], outputs
     assert "left out" not in "".join(outputs)

@@ -20,6 +20,7 @@ from grapevine.launch.copies import LEAVE_SECONDS
 from grapevine.options.request import ClusterRequest
 from tests.launch.test_finding import find
 from tests.ports import free_address
+from tests.script.machines import Start
 from tests.script.split.commands import RUN
 from tests.transport.proxy import Proxy
 
@@ -136,11 +137,9 @@ def started(folder: Path, script: str, *words: str) -> Iterator[subprocess.Popen
                 os.killpg(process.pid, signal.SIGKILL)
 
 
-def run(folder: Path, *words: str, copies: int = 1, **variables: str) -> tuple[str, str]:
-    """Run the script, and return what it has printed, and the lines of Grapevine."""
-    (folder / "train.py").write_text(SCRIPT)
-    script = ["train.py", "model.pt", "0.004" if copies > 1 else "0"]
-    command = [sys.executable, "-c", PATIENT, *RUN, "--local", str(copies), *words, *script]
+def run(folder: Path, **variables: str) -> tuple[str, str]:
+    """Run two copies of the script, and return what it has printed, and the lines of Grapevine."""
+    command = [sys.executable, "-c", PATIENT, *RUN, "--local", "2", "train.py", "model.pt", "0.004"]
     environment = {**os.environ, "PYTHONPATH": str(HOME), **variables}
     done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=150)
     assert done.returncode == 0, done.stderr
@@ -152,10 +151,11 @@ def numbers(text: str) -> list[float]:
 
 
 @pytest.mark.slow
-def test_two_copies_share_the_batches_and_reach_the_same_loss(tmp_path: Path) -> None:
+def test_two_copies_share_the_batches_and_reach_the_same_loss(machine: Start, tmp_path: Path) -> None:
     """The two copies also show that nothing is needed that only Linux has."""
-    alone, _ = run(tmp_path)
-    shared, notices = run(tmp_path, copies=2, PYTHONPATH=f"{HOME / 'tests/system/other_system'}{os.pathsep}{HOME}")
+    (tmp_path / "train.py").write_text(SCRIPT)
+    alone = machine("train.py", "model.pt", "0").finish()
+    shared, notices = run(tmp_path, PYTHONPATH=f"{HOME / 'tests/system/other_system'}{os.pathsep}{HOME}")
     steps, loss, samples, _ = numbers(alone)
     shared_steps, shared_loss, shared_samples, _ = numbers(shared)
     assert shared_steps == steps == 48
@@ -164,13 +164,12 @@ def test_two_copies_share_the_batches_and_reach_the_same_loss(tmp_path: Path) ->
 
 
 @pytest.mark.slow
-def test_a_script_with_an_optimizer_that_is_refused_continues_alone(tmp_path: Path) -> None:
+def test_a_script_with_an_optimizer_that_is_refused_continues_alone(machine: Start, tmp_path: Path) -> None:
     script = "import torch; torch.optim.LBFGS(torch.nn.Linear(2, 1).double().parameters()); print('last line')"
     (tmp_path / "train.py").write_text(script)
-    command = [sys.executable, "-m", "grapevine", *RUN, "--metrics-port", "-1", "train.py"]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=150)
-    assert (done.returncode, done.stdout) == (0, "last line\n"), done.stderr
-    assert "the loop continues without the cluster" in done.stderr
+    output = machine(*RUN, "--metrics-port", "-1", "train.py").finish()
+    assert "the loop continues without the cluster" in output
+    assert "last line" in output.splitlines()
 
 
 @pytest.mark.scripts
@@ -191,7 +190,7 @@ def test_ctrl_c_reaches_each_copy_once(is_terminal: bool, tmp_path: Path) -> Non
         (os.killpg if is_terminal else os.kill)(process.pid, signal.SIGINT)
         output, _ = process.communicate(timeout=60)
     assert process.returncode == 130
-    assert [line for line in output.splitlines() if line != "step"][-2:] == ["saved", "grapevine: interrupted"]
+    assert re.search(r"^saved\ngrapevine: interrupted\ngrapevine: \d+ steps in", output, re.MULTILINE), output
     assert "Traceback" not in output
 
 

@@ -1,0 +1,153 @@
+"""Starts the machines of a test as forks of a process that has already imported torch. A normal start takes seconds for each process.
+
+A machine has the same child processes as usual. tests/script/split/test_run.py tests the normal start."""
+
+from __future__ import annotations
+
+import os
+import re
+import runpy
+import signal
+import subprocess
+import sys
+import time
+import traceback
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from importlib import import_module
+from pathlib import Path
+from typing import Any, Final, NoReturn
+
+from grapevine.launch.forkserver import OPTIMIZER_MODULE, context
+from grapevine.options.config import Config
+from grapevine.system.own_process import exit_at_once
+
+PATIENCE_SECONDS: Final = 100.0
+
+
+class Machine:
+    """A running command. words: `run` and the further words after `grapevine`, or a Python program and its arguments. folder: the current
+    folder of the command. log: the file for both of its output streams."""
+
+    def __init__(self, words: Sequence[str], folder: Path, log: Path, variables: Mapping[str, str]) -> None:
+        self._log = log
+        log.write_text("")
+        arguments = [*words], folder, log, {**os.environ, **variables}
+        self._process = context(Config(optimizer="adamw")).Process(target=_enter, args=arguments)
+        self._process.start()
+        assert self._process.pid is not None
+        self.pid = self._process.pid
+
+    @property
+    def output(self) -> str:
+        return self._log.read_text()
+
+    @property
+    def is_running(self) -> bool:
+        return self._process.is_alive()
+
+    def wait_for(self, pattern: str, seconds: float = PATIENCE_SECONDS) -> str:
+        """Wait until the output matches a pattern, and return the match."""
+        end = time.monotonic() + seconds
+        while True:
+            may_come = self.is_running and time.monotonic() < end
+            if found := re.search(pattern, self.output, re.MULTILINE):
+                return found[0]
+            assert may_come, f"no line matches {pattern!r}:\n{self.output}"
+            time.sleep(0.05)
+
+    def finish(self, code: int = 0) -> str:
+        """Wait until the command has ended with this exit code, and return its output."""
+        self._process.join(PATIENCE_SECONDS)
+        assert self._process.exitcode == code, f"exit code {self._process.exitcode}:\n{self.output}"
+        return self.output
+
+    def kill(self) -> None:
+        """End the command and its scripts."""
+        if self.is_running:
+            with suppress(ProcessLookupError):
+                os.killpg(self.pid, signal.SIGKILL)
+            self._process.kill()
+        self._process.join()
+
+
+Start = Callable[..., Machine]
+
+
+@contextmanager
+def machines(home: Path) -> Iterator[Start]:
+    """Yield a function that starts a machine, and kill all of them after the `with` block. home: their default folder."""
+    started: list[Machine] = []
+    with ExitStack() as running:
+
+        def start(*words: str, folder: Path = home, **variables: str) -> Machine:
+            started.append(Machine(words, folder, home / f"machine-{len(started)}.log", variables))
+            running.callback(started[-1].kill)
+            return started[-1]
+
+        yield start
+
+
+def _enter(words: list[str], folder: Path, log: Path, variables: Mapping[str, str]) -> None:
+    os.setsid()
+    os.chdir(folder)
+    with log.open("a") as file:
+        for number in (1, 2):
+            os.dup2(file.fileno(), number)
+    import_module(OPTIMIZER_MODULE)  # another test may have started the fork server without it
+    subprocess.Popen = _Forked  # type: ignore[misc, assignment]
+    if words[0] == "run":
+        _run(lambda: runpy.run_module("grapevine", run_name="__main__"), ["grapevine", *words], variables)
+    _run(lambda: runpy.run_path(words[0], run_name="__main__"), words, variables)
+
+
+def _run(main: Callable[[], object], words: Sequence[str], variables: Mapping[str, str]) -> NoReturn:
+    """Run a function as if it were the program of a new process."""
+    code = 1
+    try:
+        variables = dict(variables)
+        os.environ.clear()
+        os.environ.update(variables)
+        signal.set_wakeup_fd(-1)
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        for each in (signal.SIGTERM, signal.SIGHUP):
+            signal.signal(each, signal.SIG_DFL)
+        sys.argv = [*words]
+        sys.stdout, sys.stderr = (open(number, "w", buffering=1, closefd=False) for number in (1, 2))  # noqa: SIM115
+        for name in ("torch", "random", "numpy.random"):
+            import_module(name).seed()
+        main()
+        code = 0
+    except SystemExit as end:
+        code = int(end.code or 0)
+    except BaseException:
+        traceback.print_exc()
+    finally:
+        exit_at_once(code)
+    raise AssertionError
+
+
+class _Forked(subprocess.Popen[Any]):
+    """Runs the commands of `own_process.command` in a fork."""
+
+    def __init__(self, args: Any, **options: Any) -> None:
+        self._options = options
+        super().__init__(args, **options)
+
+    def _execute_child(self, args: Any, *rest: Any) -> None:
+        inherited: Any = super()
+        if list(args[:3]) != [sys.executable, "-P", "-c"]:
+            inherited._execute_child(args, *rest)
+            return
+        pipes, self.pid = rest[9:15], os.fork()
+        if self.pid:
+            self._child_created = True
+            inherited._close_pipe_fds(*pipes)
+            return
+        if self._options.get("start_new_session"):
+            os.setsid()
+        for number, end in enumerate((pipes[0], pipes[3], pipes[5])):
+            if end != -1:
+                os.dup2(end, number)
+        os.closerange(3, 1024)
+        _run(lambda: exec(args[3], {}), ["-c", *args[4:]], self._options["env"])

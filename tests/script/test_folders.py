@@ -1,0 +1,29 @@
+"""Tests the common order of the files in a folder."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+
+from grapevine.script.folders import common_order
+
+
+def test_the_first_order_of_the_same_names_counts(monkeypatch: pytest.MonkeyPatch) -> None:
+    agreed: dict[int, bytes] = {}
+    for own, common in (("cadb", "cadb"), ("bdca", "cadb"), ("abcd", "cadb"), ("ecab", "ecab")):
+        monkeypatch.setattr(os, "listdir", lambda path, own=own: [*own])
+        with common_order(agreed.setdefault):
+            assert os.listdir("data") == [*common]
+
+
+@pytest.mark.parametrize("answer", [b"", b"\xff" * 12])
+def test_the_order_of_another_folder_is_ignored(answer: bytes, tmp_path: Path) -> None:
+    for name in "bca":
+        (tmp_path / name).touch()
+    own = os.listdir(tmp_path)
+    with common_order(lambda key, value: answer):
+        assert os.listdir(tmp_path) == [entry.name for entry in os.scandir(tmp_path)] == own
+        shutil.rmtree(tmp_path)

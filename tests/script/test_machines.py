@@ -1,0 +1,278 @@
+"""Tests `grapevine run` and `grapevine.join` with shared calls and real processes: machines that differ, fail, or are interrupted."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import signal
+import time
+from itertools import pairwise
+from pathlib import Path
+from typing import Any, Final
+from urllib.request import urlopen
+
+import pytest
+import torch
+
+from tests.ports import free_address
+from tests.script.machines import Machine, Start
+
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
+
+#: `train` returns the weights. A call of the model takes some time for each sample, as on an accelerator.
+COMMON: Final = """
+import os, sys, time, warnings
+import torch
+from torch import nn
+
+class Slow(nn.Tanh):
+    def forward(self, x):
+        time.sleep(float(os.environ.get("PAUSE", 0.004)) * len(x))
+        return super().forward(x)
+
+def make(*layers, lr=0.1):
+    model = nn.Sequential(nn.Linear(4, 8), *layers, Slow(), nn.Linear(8, 1))
+    return model, torch.optim.SGD(model.parameters(), lr, momentum=0.5)
+
+def train(model, optimizer, steps=20, rows=16, scale=1, sign=1, after_backward=lambda step: None):
+    generator = torch.Generator().manual_seed(1)
+    for step in range(steps):
+        x = torch.randn(rows, 4, generator=generator)
+        optimizer.zero_grad()
+        (model(scale * x) - sign * x[:, :1] * x[:, 1:2]).square().mean().backward()
+        after_backward(step)
+        optimizer.step()
+        print("step", step, time.time())
+    print("weights", nn.utils.parameters_to_vector(model.parameters()).tolist())
+"""
+SEEDED: Final = COMMON + "torch.manual_seed(0)\n"
+QUIET: Final = ("run", "--metrics-port", "-1")
+
+
+def weights(output: str) -> list[Any]:
+    """Return the weights that each call of `train` has printed."""
+    found = [json.loads(each) for each in re.findall("^weights (.*)", output, re.MULTILINE)]
+    assert found, output
+    return found
+
+
+def assert_as_alone(machine: Start, output: str, *words: str) -> None:
+    alone = machine("train.py", *words, PAUSE="0").finish()
+    assert weights(output)[0] == pytest.approx(weights(alone)[0], abs=1e-5), output
+
+
+def start_cluster(machine: Start, *arguments: str, options: tuple[str, ...] = ()) -> list[Machine]:
+    """Start a machine for each argument of the script. The first one is the leader."""
+    words, started = [*QUIET, *options, "--join", free_address(), "--min-peers", str(len(arguments))], []
+    for argument in arguments:
+        started.append(machine(*words, "train.py", argument))
+        started[-1].wait_for("as peer")
+    return started
+
+
+DIFFERING: Final = """
+how = sys.argv[1]
+model, optimizer = make(lr=0.2 if how == "rate" else 0.1)
+if how == "checkpoint":
+    model.load_state_dict(torch.load("last.pt"))
+train(model, optimizer, scale=3 if how == "data" else 1,)
+torch.save(model.state_dict(), how + ".pt")
+"""
+
+
+@pytest.mark.parametrize(
+    ("how", "cause"),
+    [("data", "different data"), ("rate", "learning rate"), ("checkpoint", "a checkpoint")],
+)
+def test_a_machine_that_differs_is_named_everywhere_and_contributes_nothing(
+    how: str, cause: str, machine: Start, tmp_path: Path
+) -> None:
+    """It reaches the result of its own script, so a checkpoint that only it has is not lost."""
+    (tmp_path / "train.py").write_text(SEEDED + DIFFERING)
+    layers = torch.nn.Linear(4, 8), torch.nn.Tanh(), torch.nn.Linear(8, 1)
+    torch.save(torch.nn.Sequential(*layers).state_dict(), tmp_path / "last.pt")
+    outputs = [each.finish() for each in start_cluster(machine, "usual", how)]
+    for output, argument in zip(outputs, ("usual", how), strict=True):
+        assert re.search(f"machine 1 has .*{cause}", output), outputs
+        assert_as_alone(machine, output, argument)
+
+
+FAULTY: Final = """
+model, optimizer = make()
+
+def spoil(step):
+    if sys.argv[1] == "NaN" and step >= 8:
+        model[0].weight.grad[0, 0] = float("nan")
+
+train(model, optimizer, steps=40, sign=-1 if sys.argv[1] == "other labels" else 1, after_backward=spoil)
+"""
+
+
+@pytest.mark.parametrize(("number", "cause"), [(0, "NaN"), (1, "other labels")])
+def test_a_machine_whose_weights_go_astray_is_named_and_left_out(
+    number: int, cause: str, machine: Start, tmp_path: Path
+) -> None:
+    (tmp_path / "train.py").write_text(SEEDED + FAULTY)
+    started = start_cluster(machine, *(cause if each == number else "" for each in (0, 1)))
+    assert_as_alone(machine, started[1 - number].finish(), "")
+    for each in started:
+        each.wait_for(f"machine {number} has .*{cause}")
+
+
+def test_a_script_gets_no_rank_and_batch_norm_gets_whole_small_batches(machine: Start, tmp_path: Path) -> None:
+    lines = "assert not {'RANK', 'WORLD_SIZE'} & {*os.environ}\ntrain(*make(nn.BatchNorm1d(8)), steps=12, rows=4)"
+    (tmp_path / "train.py").write_text(SEEDED + lines)
+    output = machine(*QUIET, "--local", "2", "train.py", RANK="1", WORLD_SIZE="2", PAUSE="0.03").finish()
+    assert_as_alone(machine, output)
+    assert "does not get the variables RANK and WORLD_SIZE" in output
+    assert "BatchNorm needs 16 samples on each machine" in output
+
+
+TROUBLED: Final = """
+warnings.warn("all processes have this")
+if sys.argv[1] == "1":
+    warnings.warn("the disk is almost full")
+if sys.argv[1] == "2":
+    raise MemoryError("no room for the model")
+train(*make(), steps=10_000)
+"""
+
+
+@pytest.mark.parametrize("split", ["calls", "loader"])
+def test_the_terminal_shows_the_trouble_of_a_copy_and_a_summary_after_ctrl_c(
+    split: str, machine: Start, tmp_path: Path
+) -> None:
+    (tmp_path / "train.py").write_text(SEEDED + TROUBLED)
+    running = machine(*QUIET, "--split", split, "--local", "3", "train.py", "{peer}")
+    for line in ("process 1 warns: the disk is almost full", "MemoryError: no room for the model", "^step 15 "):
+        running.wait_for(line, 45)  # the first step would wait two minutes for a machine that may still come
+    os.killpg(running.pid, signal.SIGINT)
+    output = running.finish(130)
+    assert re.search(r"grapevine: interrupted\ngrapevine: \d+ steps in", output), output
+    assert "warns: all processes" not in output
+
+
+def test_the_page_and_the_metrics_show_the_progress(machine: Start, tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(SEEDED + "train(*make(), steps=10_000)")
+    page = free_address()
+    words = ["--join", free_address(), "--min-peers", "2", "train.py"]
+    first = machine("run", "--metrics-port", page.rpartition(":")[2], *words, PAUSE="0.01")
+    first.wait_for("as peer")
+    machine(*QUIET, *words, PAUSE="0.01")
+    first.wait_for("^step 40 ")
+    for _ in range(50):  # the figures of the other machine arrive with a delay
+        with urlopen(f"http://{page}/state", timeout=30) as state:
+            rows = json.load(state)["peers"]
+        if all(row.get(name) for row in rows for name in ("round", "samples", "train_loss", "gain", "part")):
+            break
+        time.sleep(0.3)
+    else:
+        pytest.fail(f"a figure is missing: {rows}")
+    assert [row["peer"] for row in rows] == [0, 1]
+    assert sum(row["part"] for row in rows) == pytest.approx(1, abs=0.01)
+    with urlopen(f"http://{page}/metrics", timeout=30) as metrics:
+        text = metrics.read().decode()
+    for name in ("round", "samples_total", "train_loss", "gain_ratio"):
+        assert any(float(value) > 0 for value in re.findall(rf"^grapevine_{name}{{.* (.*)", text, re.MULTILINE)), name
+
+
+def test_the_others_go_on_if_the_leader_freezes(machine: Start, tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(SEEDED + "train(*make(), steps=40, rows=24)")
+    leader, *others = start_cluster(machine, "", "", "", options=("--preset", "lan"))
+    leader.wait_for("^step 15 ")
+    os.killpg(leader.pid, signal.SIGSTOP)
+    for each in others:
+        each.wait_for("^weights")
+        times = [float(line.split()[2]) for line in each.output.splitlines() if line.startswith("step ")]
+        assert max(after - before for before, after in pairwise(times[14:])) < 3, each.output
+        assert_as_alone(machine, each.output)
+
+
+#: The second machine lists each folder in the opposite order.
+LISTING: Final = """
+import glob
+from pathlib import Path
+
+print("order", os.listdir("data"), [*map(str, Path("data").iterdir())], glob.glob("data/*"), [*os.walk("data")])
+train(*make(), steps=6)
+"""
+REVERSED: Final = """
+import contextlib, os, runpy, sys
+
+listdir, scandir = os.listdir, os.scandir
+os.listdir = lambda path=".": listdir(path)[::-1]
+os.scandir = lambda path=".": contextlib.nullcontext([*scandir(path)][::-1]) if str(path) == "data" else scandir(path)
+runpy.run_module("grapevine", run_name="__main__")
+"""
+
+
+@pytest.mark.parametrize("split", ["calls", "loader"])
+def test_all_machines_list_a_folder_in_the_order_of_the_first(split: str, machine: Start, tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(SEEDED + LISTING)
+    (tmp_path / "reversed.py").write_text(REVERSED)
+    (tmp_path / "data").mkdir()
+    for name in "cadbe":
+        (tmp_path / "data" / name).touch()
+    words = [*QUIET, "--split", split, "--join", free_address(), "--min-peers", "2", "train.py"]
+    first = machine(*words)
+    order = first.wait_for("^order .*\n")
+    assert order.startswith(f"order {os.listdir(tmp_path / 'data')}")
+    assert order in machine("reversed.py", *words).finish()
+    first.finish()
+
+
+JOINING: Final = """
+import builtins
+import grapevine
+
+def functions():
+    names = nn.Module.__call__, torch.autograd.backward, torch.save, torch.load, builtins.open, os.listdir, os.replace
+    return *names, nn.Parameter.grad, torch.utils.data.DataLoader.__init__
+
+before = functions()
+for address in sys.argv[1:]:
+    model, optimizer = make()
+    with grapevine.join(model, optimizer, address, min_peers=2, metrics_port=-1) as cluster:
+        train(model, optimizer, steps=30)
+        assert cluster.is_connected and cluster.steps == 30
+    print(*cluster.summary())
+    assert functions() == before
+"""
+
+
+def test_programs_with_unseeded_models_share_their_calls_and_can_join_again(machine: Start, tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(COMMON + JOINING)
+    words = ["train.py", free_address(), free_address()]
+    first = machine(*words, PAUSE="0.012")
+    first.wait_for("as peer")
+    outputs = [each.finish() for each in (machine(*words, PAUSE="0.012"), first)]
+    for one, other in zip(*map(weights, outputs), strict=True):
+        assert one == pytest.approx(other, abs=1e-5), outputs
+    shares = [int(each) for each in re.findall(r"this one computed (\d+)%", "".join(outputs))]
+    assert [share < 90 for share in shares] == [True] * 4, outputs
+
+
+#: Saves its model after each step. The second machine begins when the first one is far ahead.
+SAVING: Final = """
+model, optimizer = make()
+while sys.argv[1] == "late" and not os.path.exists("../first/50.pt"):
+    time.sleep(0.05)
+train(model, optimizer, steps=90, after_backward=lambda step: torch.save(model.state_dict(), f"{step}.pt"))
+"""
+
+
+def test_the_files_of_a_late_machine_are_right_or_absent(machine: Start, tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(SEEDED + SAVING)
+    words, started = [*QUIET, "--join", free_address(), "../train.py"], []
+    for name in ("first", "late"):
+        (tmp_path / name).mkdir()
+        started.append(machine(*words, name, folder=tmp_path / name))
+        started[-1].wait_for("as peer")
+    first, late = (each.finish() for each in started)
+    assert weights(late)[0] == pytest.approx(weights(first)[0], abs=1e-5)
+    assert re.search(r"not written, .* absent: \d+\.pt", late), late
+    files = [*(tmp_path / "late").iterdir()]
+    assert 0 < len(files) < 90
+    for file in files:
+        torch.testing.assert_close(torch.load(file), torch.load(tmp_path / "first" / file.name))

@@ -1,0 +1,177 @@
+"""Tests that no file gets the weights of a fast-forward."""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+import pickle
+import shutil
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+import safetensors.torch
+import torch
+from safetensors.torch import load_file, save_file
+
+from grapevine.script.withheld import WithheldFiles
+
+Weights = dict[str, torch.Tensor]
+OLDER, WRONG, NEWER = ({"weight": torch.full((4,), value)} for value in (1.0, 2.0, 3.0))
+
+
+class Script(ExitStack):
+    """A script whose files are watched until `close`. num_reads: how often it has read wrong weights."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.is_wrong, self.num_reads = False, 0
+        self._files = WithheldFiles(lambda: self.is_wrong, self._count)
+        self.enter_context(self._files.active())
+
+    def _count(self) -> None:
+        self.num_reads += 1
+
+    def fall_behind(self) -> None:
+        self.is_wrong = True
+        self._files.begin()
+
+
+@pytest.fixture
+def script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Script]:
+    monkeypatch.chdir(tmp_path)
+    with Script() as running:
+        yield running
+
+
+def to_file_object(weights: Weights, path: str) -> None:
+    with open(path, "wb") as file:
+        torch.save(weights, file)
+
+
+def to_buffer(weights: Weights) -> io.BytesIO:
+    torch.save(weights, buffer := io.BytesIO())
+    buffer.seek(0)
+    return buffer
+
+
+def renamed(weights: Weights, path: str) -> None:
+    torch.save(weights, path + ".tmp")
+    os.replace(path + ".tmp", path)
+
+
+def through_named_file(weights: Weights, path: str, folder: str | None = ".") -> None:
+    with tempfile.NamedTemporaryFile(dir=folder, delete=False) as file:
+        torch.save(weights, file)
+    shutil.move(file.name, path)
+
+
+def through_mkstemp(weights: Weights, path: str) -> None:
+    descriptor, name = tempfile.mkstemp(dir=".")
+    os.close(descriptor)
+    torch.save(weights, name)
+    Path(name).rename(path)
+
+
+def load(path: str) -> Any:
+    return torch.load(path)
+
+
+#: name -> (how a script saves weights, how it loads them)
+WAYS: Final[dict[str, tuple[Callable[[Weights, str], object], Callable[[str], Any]]]] = {
+    "path": (lambda weights, path: torch.save(weights, f=Path(path)), load),
+    "file object": (to_file_object, load),
+    "buffer": (lambda weights, path: Path(path).write_bytes(to_buffer(weights).getvalue()), load),
+    "safetensors": (
+        lambda weights, path: safetensors.torch.save_file(weights, path),
+        lambda path: safetensors.torch.load_file(path),
+    ),
+    "safetensors, imported early": (save_file, load_file),
+    "renamed": (renamed, load),
+    "named temporary file": (through_named_file, load),
+    "temporary folder": (lambda weights, path: through_named_file(weights, path, None), load),
+    "mkstemp": (through_mkstemp, load),
+    "pickle": (
+        lambda weights, path: Path(path).write_bytes(pickle.dumps(weights)),
+        lambda path: pickle.loads(Path(path).read_bytes()),
+    ),
+}
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_a_file_is_right_or_absent(way: str, script: Script, capsys: pytest.CaptureFixture[str]) -> None:
+    save, read = WAYS[way]
+    for name in ("older", "replaced"):
+        save(OLDER, name)
+    script.fall_behind()
+    for name in ("older", "replaced", "absent"):
+        save(WRONG, name)
+    script.is_wrong = False
+    save(NEWER, "replaced")
+    torch.testing.assert_close(read("replaced"), NEWER)
+    assert (os.path.exists("absent"), script.num_reads) == (True, 0)
+    torch.testing.assert_close(read("absent"), WRONG)
+    assert script.num_reads
+    script.close()
+    assert sorted(os.listdir()) == ["older", "replaced"]
+    torch.testing.assert_close([read("older"), read("replaced")], [OLDER, NEWER])
+    absent, older = capsys.readouterr().err.splitlines()
+    assert "and so absent: absent;" in absent
+    assert "and so still the older file: older;" in older
+
+
+def test_a_buffer_stays_wrong_after_the_fast_forward(script: Script, capsys: pytest.CaptureFixture[str]) -> None:
+    script.fall_behind()
+    best = to_buffer(WRONG)
+    script.is_wrong = False
+    Path("best.pt").write_bytes(best.getvalue())
+    Path("last.pt").write_bytes(to_buffer(NEWER).getvalue())
+    torch.load(best)
+    script.close()
+    assert (os.listdir(), script.num_reads) == (["last.pt"], 1)
+    assert "absent: best.pt;" in capsys.readouterr().err
+
+
+def test_a_file_that_was_opened_before_the_fast_forward_is_absent(script: Script) -> None:
+    with open("model.pt", "wb") as file:
+        script.fall_behind()
+        torch.save(WRONG, file)
+    script.close()
+    assert os.listdir() == []
+
+
+def test_text_and_older_checkpoints_are_written_moved_and_deleted_as_usual(
+    script: Script, capsys: pytest.CaptureFixture[str]
+) -> None:
+    for name in ("last.pt", "first.pt"):
+        torch.save(OLDER, name)
+        os.utime(name, (0, 0))
+    script.fall_behind()
+    os.rename("last.pt", "before.pt")
+    torch.save(WRONG, "first.pt")
+    os.remove("first.pt")
+    Path("state.tmp").write_text(json.dumps({"step": 3}))
+    os.replace("state.tmp", "state.json")
+    script.close()
+    assert sorted(os.listdir()) == ["before.pt", "state.json"]
+    assert capsys.readouterr().err == ""
+
+
+def test_a_folder_is_renamed_and_deleted_with_its_withheld_files(
+    script: Script, capsys: pytest.CaptureFixture[str]
+) -> None:
+    script.fall_behind()
+    torch.save(WRONG, "config")
+    for step in "12":
+        os.mkdir("new")
+        torch.save(WRONG, "new/model.pt")
+        Path("new/config").write_text("{}")
+        os.rename("new", step)
+    shutil.rmtree("1")
+    script.close()
+    assert sorted(map(str, Path().rglob("*"))) == ["2", os.path.join("2", "config")]
+    assert f"absent: config, {os.path.join('2', 'model.pt')};" in capsys.readouterr().err
