@@ -427,6 +427,27 @@ def dropout():
     return train(net(nn.Dropout(0.3)))
 
 
+def noisy_checkpoint(layer, is_reentrant):
+    model = Around(lambda self, x: checkpoint(self.last, self.net(x), use_reentrant=is_reentrant))
+    model.last = nn.Sequential(nn.Linear(3, 8), layer, nn.Linear(8, 3))
+    return train(model, data=batches(32))
+
+
+@habit(tolerance=None)
+def dropout_in_a_checkpoint():
+    return noisy_checkpoint(nn.Dropout(0.3), False)
+
+
+@habit(shares=False)
+def batch_norm_in_a_checkpoint():
+    return noisy_checkpoint(nn.BatchNorm1d(8), False)
+
+
+@habit(tolerance=None)
+def dropout_in_a_reentrant_checkpoint():
+    return noisy_checkpoint(nn.Dropout(0.3), True)
+
+
 @habit(tolerance=None)
 def batch_norm():
     return train(net(nn.BatchNorm1d(16)), data=batches(32))

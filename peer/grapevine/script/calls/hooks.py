@@ -171,7 +171,7 @@ class Hooks:
         self._watch_compiler()
         pending.limit()
         position = exchanges.next_position(is_training=work.is_training)
-        if work.is_training and not forward.optimizers.all():
+        if work.is_training and not forward.optimizers.all() and not exchanges.is_nested:
             exchanges.gain.steps += 1
             exchanges.gain.step()
         forward.before_call(position, is_between_passes=not pending)

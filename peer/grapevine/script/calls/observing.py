@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
-from typing import Any, Final
+from functools import cache
+from typing import Any, Final, NamedTuple
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves
 
 #: The value of the argument `reduction` that means "mean".
 MEAN: Final = 1
@@ -21,6 +21,36 @@ DROPOUT: Final = ("dropout_p", "dropout")
 
 class Keeps(Exception):
     """A call has done more than to compute its results."""
+
+
+class _Facts(NamedTuple):
+    """What the schema of an operator says. written: the arguments that it changes. draws: whether it uses a random generator."""
+
+    name: str
+    arguments: list[str]
+    defaults: dict[str, Any]
+    written: list[str]
+    draws: bool
+
+
+@cache
+def _facts_of(operator: Any) -> _Facts:
+    declared = operator._schema.arguments
+    return _Facts(
+        operator.overloadpacket.__name__.rstrip("_"),
+        [each.name for each in declared],
+        {each.name: each.default_value for each in declared if each.name in ("reduction", "ignore_index")},
+        [each.name for each in declared if each.alias_info is not None and each.alias_info.is_write],
+        torch.Tag.nondeterministic_seeded in operator.tags,
+    )
+
+
+def _tensors(values: Iterable[Any]) -> Iterator[Tensor]:
+    for value in values:
+        if isinstance(value, Tensor):
+            yield value
+        elif isinstance(value, list | tuple):
+            yield from _tensors(value)
 
 
 class Observer(TorchDispatchMode):
@@ -45,51 +75,47 @@ class Observer(TorchDispatchMode):
 
     @contextmanager
     def active(self) -> Iterator[None]:
-        """Observe inside a `with` block. Compiled code runs as Python there."""
+        """Undo the writes to other tensors after a `with` block. Compiled code runs as Python there."""
         stance: Any = getattr(torch.compiler, "set_stance", None)
         try:
-            with stance("force_eager") if stance else nullcontext(), _WithoutBatchNorm(self), self:
+            with stance("force_eager") if stance else nullcontext():
                 yield
         finally:
             for tensor, old in reversed(self._saved):
                 tensor.data.copy_(old)
+
+    @contextmanager
+    def observing(self) -> Iterator[None]:
+        """Observe each operator inside a `with` block, which makes it much slower."""
+        with _WithoutBatchNorm(self), self:
+            yield
 
     def normalize(self, running: Sequence[Tensor | None]) -> None:
         self.normalizes = True
         self.has_written |= any(each is not None and _memory(each) not in self._statistics for each in running)
 
     def __torch_dispatch__(self, operator: Any, types: Any, args: Any = (), options: Any = None) -> Any:
-        declared, args, options = operator._schema.arguments, list(args), dict(options or {})
-        named = {each.name: value for each, value in zip(declared, args, strict=False)} | options
-        given = {_memory(each) for each in tree_leaves((args, options)) if isinstance(each, Tensor)}
+        facts, args, options = _facts_of(operator), list(args), dict(options or {})
+        named = facts.defaults | dict(zip(facts.arguments, args, strict=False)) | options
+        given = set(map(_memory, _tensors(named.values())))
         is_of_rows = not self._of_rows.isdisjoint(given)
-        if operator is torch.ops.aten._local_scalar_dense.default and is_of_rows and args[0].is_floating_point():
+        if facts.name == "_local_scalar_dense" and is_of_rows and args[0].is_floating_point():
             raise Keeps  # such a number usually goes to a log, and nothing could take it out again
-        for each in declared:
-            if each.alias_info is not None and each.alias_info.is_write:
-                self._before_write(named.get(each.name))
-        if torch.Tag.nondeterministic_seeded in operator.tags:
-            result = self._without_chance(operator, args, options, named)
-        else:
-            result = operator(*args, **options)
-        for each in tree_leaves(result):
-            if isinstance(each, Tensor):
-                (self._of_rows.add if is_of_rows else self._of_rows.discard)(_memory(each))
-                self.is_half |= each.is_floating_point() and each.itemsize < 4
-                if _memory(each) not in given or operator is torch.ops.aten.lift_fresh.default:
-                    self._made.add(_memory(each))
-        defaults = {each.name: each.default_value for each in declared if each.name in ("reduction", "ignore_index")}
-        self._note_division(operator.overloadpacket.__name__.rstrip("_"), args, defaults | named, result)
+        for name in facts.written:
+            self._before_write(named.get(name))
+        result = self._without_chance(operator, args, options, named) if facts.draws else operator(*args, **options)
+        for each in _tensors([result]):
+            memory = _memory(each)
+            (self._of_rows.add if is_of_rows else self._of_rows.discard)(memory)
+            self.is_half |= each.is_floating_point() and each.itemsize < 4
+            if memory not in given or facts.name == "lift_fresh":
+                self._made.add(memory)
+        self._note_division(facts.name, args, named, result)
         return result
 
     def _before_write(self, written: Any) -> None:
-        for each in tree_leaves(written):
-            if (
-                isinstance(each, Tensor)
-                and each.numel()
-                and not self.has_made(each)
-                and _memory(each) not in self._statistics
-            ):
+        for each in _tensors([written]):
+            if each.numel() and not self.has_made(each) and _memory(each) not in self._statistics:
                 self.has_written = True
                 self._saved.append((each, each.clone()))
 

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
+from contextlib import nullcontext
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import torch
@@ -209,7 +210,7 @@ class Trial:
         seen = Observer(statistics, [each for each in tensors_of(given) if each.dim()])
         try:
             with captured(trained, gradients), own_random(self._parameters[0].device, 0), seen.active():
-                with self._precision.restored(autocast=self._autocast):
+                with self._precision.restored(autocast=self._autocast), seen.observing():
                     result = self._compute(arguments)
                 tree, fills = take_apart(result, objects=True), is_filled(arguments, result)
                 results = tensors_of(tree)
@@ -222,7 +223,9 @@ class Trial:
                 if _uses_foreign(results, [*trained, *tensors_of(given)], first, seen):
                     raise Keeps
                 if seeds is not None:
-                    with self._precision.restored(autocast=False):  # scripts go back outside of autocast too
+                    # Scripts go back outside of autocast too. Activation checkpointing repeats parts of the call there.
+                    repeating = seen.observing() if seen.draws or seen.normalizes else nullcontext()
+                    with self._precision.restored(autocast=False), repeating:
                         backward(results, seeds(results))
         finally:
             watch.restore()
