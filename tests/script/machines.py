@@ -33,7 +33,7 @@ class Machine:
         self._log = log
         log.write_text("")
         arguments = [*words], folder, log, {**os.environ, **variables}
-        self._process = context(Config(optimizer="adamw")).Process(target=_enter, args=arguments)
+        self._process = context(Config.model_validate({"optimizer": "adamw"})).Process(target=_enter, args=arguments)
         self._process.start()
         assert self._process.pid is not None
         self.pid = self._process.pid
