@@ -63,12 +63,12 @@ def results(log: Path) -> Results:
     return {each["name"]: each for each in found}
 
 
-def alone_and_shared(folder: Path, script: str) -> tuple[Results, list[Results]]:
-    """Return (the results of `python`, those of two processes)."""
+def alone_and_shared(folder: Path, script: str, pause: float) -> tuple[Results, list[Results]]:
+    """Return (the results of `python`, those of two processes). pause: the seconds for each sample."""
     path = str(SCRIPTS / f"{script}.py")
     with started(folder / "alone", path, PAUSE="0"):
         pass
-    with started(folder / "shared", *RUN, "--local", "2", "--log-dir", "logs", path):
+    with started(folder / "shared", *RUN, "--local", "2", "--log-dir", "logs", path, PAUSE=str(pause)):
         pass
     logs = [folder / "shared" / "logs" / f"peer-{number}.log" for number in range(2)]
     return results(folder / "alone" / "output.log"), [results(log) for log in logs]
@@ -82,7 +82,7 @@ def assert_same(found: dict[str, Any], expected: dict[str, Any], tolerance: floa
 
 @pytest.mark.parametrize("script", FRAMEWORKS)
 def test_two_processes_share_the_work_and_have_the_result_of_one(script: str, tmp_path: Path) -> None:
-    alone, (first, second) = alone_and_shared(tmp_path, script)
+    alone, (first, second) = alone_and_shared(tmp_path, script, 0.02)  # sharing must pay on a busy computer too
     assert_same(first[script], alone[script])
     if second:  # it is stopped when the first process has ended
         assert_same(second[script], alone[script])
@@ -90,7 +90,7 @@ def test_two_processes_share_the_work_and_have_the_result_of_one(script: str, tm
 
 
 def test_each_habit_has_the_result_of_one_process(tmp_path: Path) -> None:
-    alone, (first, second) = alone_and_shared(tmp_path, "habits")
+    alone, (first, second) = alone_and_shared(tmp_path, "habits", 0.008)
     assert first.keys() == habits.HABITS.keys()
     for name, habit in habits.HABITS.items():
         if habit.tolerance is not None:
