@@ -48,9 +48,10 @@ test-trackers: $(VENV)/test-ready
 test-docker: $(VENV)/test-ready
 	$(BIN)/pytest -n 0 -m docker tests/docker
 
-# the daemon under random faults in virtual time, until a schedule fails; it prints the command that repeats the failure
+# the daemon under random faults in virtual time, until a schedule fails; it prints the command that repeats the failure.
+# EXPLORE=--scripts simulates scripts that share calls instead of tasks
 explore: $(VENV)/test-ready
-	$(BIN)/python -m tests.virtual --first $$(date +%s)000
+	$(BIN)/python -m tests.virtual --first $$(date +%s)000 $(EXPLORE)
 
 # real processes that are killed, restarted, paused and cut off for ten minutes, one every 15 s
 soak: $(VENV)/run-ready

@@ -7,6 +7,7 @@ import itertools
 import sys
 import time
 
+from tests.calls import schedule as calls
 from tests.virtual.cluster import simulate
 from tests.virtual.schedule import ALGORITHMS, draw
 
@@ -21,7 +22,12 @@ def main() -> int:
     parser.add_argument("--seconds", type=float, default=float("inf"), help="start no schedule after this time")
     parser.add_argument("--keep-going", action="store_true", help="continue after a failure")
     parser.add_argument("--algorithm", choices=ALGORITHMS, help="use this algorithm instead of a random one")
+    parser.add_argument("--scripts", action="store_true", help="simulate scripts that share calls instead of tasks")
     given = parser.parse_args()
+    if given.seed is not None and given.scripts:
+        _print(str(calls.draw(given.seed)))
+        _print(f"checksum {calls.checksum(calls.simulate(calls.draw(given.seed), log=_print)):08x}")
+        return 0
     if given.seed is not None:
         schedule = draw(given.seed, given.algorithm)
         _print(str(schedule))
@@ -30,10 +36,10 @@ def main() -> int:
     failures, began = 0, time.monotonic()
     for number, seed in enumerate(itertools.count(given.first), 1):
         try:
-            simulate(draw(seed, given.algorithm))
+            calls.simulate(calls.draw(seed)) if given.scripts else simulate(draw(seed, given.algorithm))
         except Exception as error:
             failures += 1
-            which = f" --algorithm {given.algorithm}" if given.algorithm else ""
+            which = " --scripts" if given.scripts else f" --algorithm {given.algorithm}" if given.algorithm else ""
             _print(f"{type(error).__name__}: {error}\n  to repeat it: python -m tests.virtual --seed {seed}{which}")
             if not given.keep_going:
                 break

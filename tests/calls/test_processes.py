@@ -1,0 +1,122 @@
+"""Real processes with a gradient that is too large for the log: faults and late machines leave the result of `python`."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import signal
+import time
+from collections.abc import Iterator
+from itertools import pairwise
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from tests.ports import free_address
+from tests.script.machines import Machine, Start, machines
+
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
+
+#: The gradient has 1 MB. The model takes some time for each sample, as on an accelerator.
+SCRIPT: Final = """
+import copy, json, os, sys, time
+import torch
+from torch import nn
+
+class Slow(nn.Tanh):
+    def forward(self, x):
+        time.sleep(float(os.environ.get("PAUSE", 0.005)) * len(x))
+        return super().forward(x)
+
+torch.manual_seed(0)
+model = nn.Sequential(nn.Linear(16, 500), Slow(), nn.Linear(500, 500), nn.Tanh(), nn.Linear(500, 1))
+average = copy.deepcopy(model).requires_grad_(False)
+optimizer = torch.optim.AdamW(model.parameters(), 1e-3, eps=1e-4)
+scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 7, 0.8)
+test, history, best = torch.randn(24, 16), [], None
+for step in range(int(sys.argv[1])):
+    time.sleep(float(os.environ.get("LOADING", 0)))
+    x = torch.randn(24, 16)
+    optimizer.zero_grad()
+    (model(x) - x[:, :1].sin()).square().mean().backward()
+    optimizer.step()
+    scheduler.step()
+    with torch.no_grad():
+        for mean, weight in zip(average.parameters(), model.parameters()):
+            mean.lerp_(weight, 0.05)
+        if step % 5 == 4:
+            history.append((model(test) - test[:, :1].sin()).square().mean().item())
+            if step < 10 and history[-1] == min(history):
+                best = copy.deepcopy(model.state_dict())
+    print("step", step, time.time())
+samples = [each.flatten()[-3:].tolist() for state in (model.state_dict(), average.state_dict(), best) for each in state.values()]
+print("result", json.dumps(history + sum(samples, [])))
+"""
+RUN: Final = ("run", "--metrics-port", "-1", "--full-precision")
+
+
+@pytest.fixture
+def machine(tmp_path: Path) -> Iterator[Start]:
+    (tmp_path / "train.py").write_text(SCRIPT)
+    with machines(tmp_path) as start:
+        yield start
+
+
+def assert_as_python(machine: Start, steps: int, *outputs: str) -> None:
+    def result(output: str) -> list[float]:
+        return [*json.loads(re.findall("^result (.*)", output, re.MULTILINE)[0])]
+
+    expected = result(machine("train.py", str(steps), PAUSE="0").finish())
+    for output in outputs:
+        assert result(output) == pytest.approx(expected, abs=2e-5), output
+        assert not re.search("Traceback|has different", output), output
+
+
+def own_share(output: str) -> int:
+    """Return the percentage of the samples that the summary names."""
+    return int(re.findall(r"this one computed (\d+)%", output)[0])
+
+
+def longest_step(output: str) -> float:
+    times = [float(line.split()[2]) for line in output.splitlines() if line.startswith("step ")][10:]
+    return max(after - before for before, after in pairwise(times))
+
+
+def test_a_kill_and_a_pause_leave_the_result(machine: Start) -> None:
+    words, started = [*RUN, "--join", free_address(), "--min-peers", "4", "train.py", "120"], list[Machine]()
+    for _ in range(4):
+        started.append(machine(*words))
+        started[-1].wait_for("as peer")
+    killed, steady, paused, other = started
+    steady.wait_for("^step 20 ")
+    killed.kill()
+    steady.wait_for("^step 40 ")
+    os.killpg(paused.pid, signal.SIGSTOP)
+    time.sleep(4)
+    os.killpg(paused.pid, signal.SIGCONT)
+    outputs = [each.finish() for each in (steady, paused, other)]
+    assert_as_python(machine, 120, *outputs)
+    assert own_share(outputs[0]) < 70, outputs[0]
+    assert own_share(outputs[1]) > 5, outputs[1]
+    assert longest_step(outputs[0]) < 3.5, outputs[0]
+
+
+def test_late_machines_get_the_optimizer_the_average_and_the_best_model(machine: Start) -> None:
+    """One catches up and takes part. The other one loads so slowly that it is still behind when the others end."""
+    words = [*RUN, "--join", free_address(), "train.py", "120"]
+    first = machine(*words)
+    first.wait_for("^step 25 ")
+    late, slow = machine(*words), machine(*words, LOADING="0.14")
+    outputs = [each.finish() for each in (first, late, slow)]
+    assert_as_python(machine, 120, *outputs)
+    assert own_share(outputs[1]) > 10, outputs[1]
+    assert re.search("has fast-forwarded to step [3-9][0-9],", outputs[1]), outputs[1]
+    assert "has fast-forwarded to step 120," in outputs[2], outputs[2]
+
+
+def test_the_processes_of_one_machine_add_up_large_gradients(machine: Start) -> None:
+    output = machine(*RUN, "--local", "3", "train.py", "40").finish()
+    assert_as_python(machine, 40, output)
+    assert own_share(output) < 70, output
