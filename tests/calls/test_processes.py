@@ -85,7 +85,7 @@ def longest_step(output: str) -> float:
 
 
 def test_a_kill_and_a_pause_leave_the_result(machine: Start) -> None:
-    words, started = [*RUN, "--join", free_address(), "--min-peers", "4", "train.py", "120"], list[Machine]()
+    words, started = [*RUN, "--join", free_address(), "--min-peers", "4", "train.py", "200"], list[Machine]()
     for _ in range(4):
         started.append(machine(*words))
         started[-1].wait_for("as peer")
@@ -97,7 +97,7 @@ def test_a_kill_and_a_pause_leave_the_result(machine: Start) -> None:
     time.sleep(4)
     os.killpg(paused.pid, signal.SIGCONT)
     outputs = [each.finish() for each in (steady, paused, other)]
-    assert_as_python(machine, 120, *outputs)
+    assert_as_python(machine, 200, *outputs)
     assert own_share(outputs[0]) < 70, outputs[0]
     assert own_share(outputs[1]) > 5, outputs[1]
     assert longest_step(outputs[0]) < 3.5, outputs[0]

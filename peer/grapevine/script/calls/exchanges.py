@@ -314,6 +314,7 @@ class Exchanges:
         sentence = f"machine {self.slot} {why}. It has left the cluster{' and trains alone' if goes_on else ''}"
         self.link.ask(self.status._replace(position=self.position, is_exact=False), Notice(sentence))
         self.link.close()
+        self.gain.see(self.link.view)
         self.on_reply()
         if not goes_on:
             raise ClusterError(sentence, ExitCode.REFUSED)

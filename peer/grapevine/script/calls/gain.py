@@ -47,7 +47,7 @@ CURES: Final = {
     "trials": "the training is so short that the first calls, which are tried and measured, take {part} of it",
     "slower": "some machines are much slower than the fastest one",
     "whole": "{label} can't be divided: {obstacle}; try --split loader",
-    "late": "other machines were late, lost or behind for a part of the time",
+    "late": "some machines were late, lost or out of the cluster for a part of the time",
 }
 
 
@@ -68,12 +68,14 @@ class Gain:
         self._began_at: float | None = None
         self._logged_at = self._reported_at = time.monotonic()
         self._news_at = math.inf
+        self._first_step = 0  # the measurement begins again after a fast-forward
 
     # measurements
 
     def begin(self) -> None:
         """Measure from now on."""
         self._began_at = self._logged_at = time.monotonic()
+        self._first_step = self.steps
         self._sums.clear()
         self._at_step.clear()
         for kind in self.kinds:
@@ -112,7 +114,9 @@ class Gain:
     def step(self) -> None:
         """Record the end of a step."""
         if self._began_at is not None:
-            self._sums["all"] = time.monotonic() - self._began_at
+            seconds = time.monotonic() - self._began_at - self._sums["all"]
+            self.add("all", seconds)
+            self.add("incomplete", seconds * (self._view.num_machines < self.num_machines))
             self._at_step = self._sums.copy()
 
     def see(self, view: View) -> None:
@@ -166,6 +170,8 @@ class Gain:
         sums = self._at_step
         if self.num_machines == 1 or self.gain >= GOOD * self.num_machines or not sums["all"] or not self.kinds:
             return ""
+        if sums["incomplete"] > (1 - GOOD) * sums["all"]:
+            return CURES["late"]
         causes = self._causes()
         name, kind = max(causes, key=causes.__getitem__)
         cost, recipe = kind.costs.report(1, self.steps - kind.first_step), kind.recipe
@@ -207,7 +213,8 @@ class Gain:
             name = self._too_few(main) if is_limited else "late" if len(team) < self.num_machines - 1 else "slower"
             causes[name, main] += sums["computing"] * (1 - sum(team.values()) / max(team.values()) / self.num_machines)
         # Short steps would not gain without loading either.
-        causes["loading" if outside > SHORT_SECONDS / 4 * self.steps else "short", main] += outside
+        is_short = delay == "short" and outside < SHORT_SECONDS / 4 * (self.steps - self._first_step)
+        causes["short" if is_short else "loading", main] += outside
         return causes
 
     def _why_whole(self, kind: Kind) -> str:
@@ -227,11 +234,12 @@ class Gain:
         """Yield the sentences for the end of the script."""
         sums = self._at_step
         share = (
-            f"; this one computed {sums['own rows'] / sums['rows']:.0%} of the samples"
+            f"; this one computed {min(sums['own rows'] / sums['rows'], 1):.0%} of the samples"
             if self.num_machines > 1 and sums["rows"]
             else ""
         )
-        yield f"{self.steps} steps in {sums['all']:.1f} s{share}"
+        before = f"fast-forwarded to step {self._first_step}, then " if self._first_step else ""
+        yield f"{before}{self.steps - self._first_step} steps in {sums['all']:.1f} s{share}"
         if self.num_machines > 1 and sums["all"]:
             yield self._sentence()
             if reason := self.reason():

@@ -86,7 +86,7 @@ class Costs:
         else:
             exchanges, results, gradients = 1.0, self.result_bytes, 0.0
         if self.trained_bytes and not self.num_sums:
-            sums = min(max(steps, 1) / self.num_calls, 1.0)
+            sums = min(max(steps, 1) / max(self.num_calls, 1), 1.0)
             exchanges, gradients = exchanges + sums, sums * self.trained_bytes
         return Cost(
             self.rows,
