@@ -165,7 +165,9 @@ class Leader:
         self._decided.append((entry.position, now))
         for machine in exchange.received:
             self._standing(machine).on_time = entry.position
-        for machine in (exchange.late | exchange.faulty) & statuses.keys():
+        # A machine that has computed the call whole is ahead. It waits at its next one, so it must keep its rows.
+        behind = {slot for slot, status in statuses.items() if status.position <= entry.position}
+        for machine in (exchange.late | exchange.faulty) & behind:
             self._standing(machine).miss(now)
         for machine in exchange.faulty:
             self._announce(

@@ -11,6 +11,7 @@ from grapevine.calls.exchange import is_valid
 from grapevine.calls.facts import Facts
 from grapevine.calls.leader import Leader, Options
 from grapevine.calls.messages import (
+    START,
     Ask,
     Compute,
     Entries,
@@ -406,5 +407,13 @@ class Member:
             stop=self._stop(others),
             data=join(encode(each) for each in messages if each is not None),
         )
+        if (
+            request.ask.until == "entry"
+            and self.status.is_exact
+            and not self.plan.teams
+            and request.ask.position > START
+        ):
+            # The script computes this call whole, so a machine that gets a plan a moment later must not wait for it.
+            self.status = self.status._replace(position=(*request.ask.position, 0))
         is_sum = request.shards is not None and request.shards.size > 0 and compute is None
         self.actions.append(Reply(view, request.ask.position if is_sum else None))

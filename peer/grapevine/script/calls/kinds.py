@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from grapevine.calls.messages import Cost
-
-if TYPE_CHECKING:
-    from grapevine.script.calls.recipe import Recipe
+from grapevine.script.calls.recipe import ONE_ROW, Recipe
 from grapevine.sharing.medians import median
 
 #: Rates are those of so many last calls.
@@ -117,7 +115,10 @@ class Kind:
 
     def learn(self, recipe: Recipe) -> None:
         """Record the result of a trial. Later ones follow at growing intervals."""
-        self.recipe, self.due = recipe, self.costs.num_calls * (2 if recipe.obstacle else 4)
+        self.recipe, self.due = (
+            recipe,
+            self.costs.num_calls * (32 if recipe.obstacle == ONE_ROW else 2 if recipe.obstacle else 4),
+        )
 
     def refuse(self, obstacle: str) -> None:
         """Divide no call until the next trial, because a shard has contradicted the last one."""
