@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from typing import Final, Literal, TypeAlias
 
 from grapevine.calls.messages import Cost, Totals, View
-from grapevine.script.calls.kinds import BACKWARD, Kind
+from grapevine.script.calls.kinds import Kind
 from grapevine.system.own_process import print_notice
 
 #: What the process does besides the script's own code. "whole": a call that one machine would compute in the same way.
@@ -193,7 +193,7 @@ class Gain:
         """Return how many seconds each key of CURES has cost, and with which kind of call."""
         sums, causes = self._at_step, defaultdict[tuple[str, Kind], float](float)
         for kind in self.kinds:  # the backward pass of a whole call is not measured
-            causes[self._why_whole(kind), kind] += kind.whole_seconds * (1 + BACKWARD * bool(kind.costs.trained_bytes))
+            causes[self._why_whole(kind), kind] += kind.whole_seconds * kind.costs.factor
         outside = (
             sums["all"]
             - sum(sums[name] for name in ("shards", "gradients", "trials", "requests"))
