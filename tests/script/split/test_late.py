@@ -175,7 +175,7 @@ for epoch in range(8):
     if epoch == 2:
         os.makedirs("far", exist_ok=True)
     for batch in loader:
-        time.sleep(0.01 * len(batch))
+        time.sleep(0.03 * len(batch))
         model.zero_grad()
         (model(batch) - 1).square().mean().backward()
         torch.nn.utils.clip_grad_norm_(model.parameters(), 0.5)
