@@ -12,8 +12,13 @@ Difference: TypeAlias = Literal["", "settings", "weights", "inputs"]
 
 
 class Fingerprint(NamedTuple):
-    """settings: of the optimizer in its last step. weights: samples of the parameters. inputs: sums over the inputs of a call, or over the
-    gradients of its results, for each tensor. tolerance: for `inputs`; it depends on their precision."""
+    """A few numbers that show whether two machines make the same call.
+
+    settings: the optimizer's settings in its last step.
+    weights: samples of the parameters.
+    inputs: sums for each input of a call, or for each gradient of its results.
+    tolerance: how much `inputs` may differ; it depends on their precision.
+    """
 
     settings: tuple[float, ...] = ()
     weights: tuple[float, ...] = ()
