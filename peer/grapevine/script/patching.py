@@ -52,12 +52,12 @@ def before_clipping(prepare: Callable[[Sequence[Tensor]], object]) -> Iterator[N
     with ExitStack() as replaced:
         for name in CLIPPING:
             if isinstance(function := getattr(nn.utils, name, None), FunctionType):
-                replaced.enter_context(_replaced_code(function, replace))
+                replaced.enter_context(replaced_code(function, replace))
         yield
 
 
 @contextmanager
-def _replaced_code(function: FunctionType, replace: Callable[[Method], Method]) -> Iterator[None]:
+def replaced_code(function: FunctionType, replace: Callable[[Method], Method]) -> Iterator[None]:
     """Replace the code of one of torch's functions for clipping.
 
     Each of them is a wrapper that switches gradients off and calls the code, which is in its closure under the name `func`. The function

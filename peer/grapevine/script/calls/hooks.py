@@ -8,6 +8,7 @@ import threading
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from types import FunctionType
 from typing import Any
 
 import torch
@@ -31,7 +32,7 @@ from grapevine.script.calls.surroundings import is_transformed
 from grapevine.script.calls.trainer import TrainerStep, is_worth_dealing
 from grapevine.script.calls.trees import Opaque, Tree, take_apart
 from grapevine.script.calls.work import Work, carry_out
-from grapevine.script.patching import Method, patched
+from grapevine.script.patching import Method, patched, replaced_code
 
 #: A module has at most so many kinds of calls. Others are computed as if there were no cluster.
 MAX_KINDS = 64
@@ -72,8 +73,8 @@ class Hooks:
             patches.enter_context(patched(nn.Module, "__call__", self._calling))
             patches.enter_context(patched(torch.autograd, "backward", self._seeing_loss))
             patches.enter_context(patched(GradScaler, "scale", self._seeing_scaler))
-            if hasattr(nn.utils.clip_grad, "_get_total_norm"):
-                patches.enter_context(patched(nn.utils.clip_grad, "_get_total_norm", self._logging_norm))
+            if isinstance(norm := getattr(nn.utils, "get_total_norm", None), FunctionType):
+                patches.enter_context(replaced_code(norm, self._logging_norm))
             patches.enter_context(patched(DataLoader, "__init__", self._finding_trainer))
             patches.callback(register_optimizer_step_pre_hook(_outside_compiler(self._before_step)).remove)
             patches.callback(register_optimizer_step_post_hook(_outside_compiler(self._after_step)).remove)
