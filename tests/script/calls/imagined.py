@@ -47,7 +47,7 @@ class Imagined(Exchanges):
         """Of each kind of call, beginning with the first one."""
         return [kind.recipe and kind.recipe.obstacle for kind in self.gain.kinds]
 
-    def lookup(self, position: Position) -> Entry | None:
+    def lookup(self, position: Position, **_: Any) -> Entry | None:
         return None
 
     def begin(self, *_: Any) -> None:

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Final
+from itertools import chain
+from operator import add
+from typing import Any, Final
 from zlib import crc32
 
 import torch
 from torch import Tensor
 
 from grapevine.calls.fingerprints import TOLERANCE, Fingerprint
+from grapevine.script.calls.transfers import fetch
 
 #: An input is folded into so many sums. It is a prime, so that another order of the rows gives other sums.
 NUM_SUMS: Final = 13
@@ -26,15 +29,20 @@ def number_of(*values: object) -> int:
 
 
 def fingerprint(settings: tuple[float, ...], parameters: Sequence[Tensor], inputs: Sequence[Tensor]) -> Fingerprint:
+    """It waits once for each device."""
     with torch.no_grad(), torch._C.DisableTorchFunctionSubclass():
         inputs = _some([each for each in inputs if _is_dense(each)])
-        trained = [each for each in parameters if each.requires_grad] or list(parameters)
-        samples = [
-            _samples(each) for each in _some([each for each in trained if _is_dense(each) and each.is_contiguous()])
-        ]
-        weights = tuple(torch.cat([each.to(samples[0].device) for each in samples]).tolist()) if samples else ()
-        is_half = any(each.is_floating_point() and each.itemsize < 4 for each in inputs)
-        return Fingerprint(settings, weights, tuple(map(_sums, inputs)), HALF_TOLERANCE if is_half else TOLERANCE)
+        trained = _some([each for each in parameters if each.requires_grad] or list(parameters))
+        samples = [_samples(each) for each in trained if _is_dense(each)]
+        values = [each.tolist() for each in fetch([*samples, *chain.from_iterable(map(_sums, inputs))])]
+    weights, sums = values[: len(samples)], values[len(samples) :]
+    is_half = any(each.is_floating_point() and each.itemsize < 4 for each in inputs)
+    return Fingerprint(
+        settings,
+        tuple(map(float, chain.from_iterable(weights))),
+        tuple(map(_folded, sums[::3], sums[1::3], sums[2::3])),
+        HALF_TOLERANCE if is_half else TOLERANCE,
+    )
 
 
 def _is_dense(tensor: Tensor) -> bool:
@@ -50,16 +58,23 @@ def _some(tensors: list[Tensor]) -> list[Tensor]:
 
 
 def _samples(parameter: Tensor) -> Tensor:
-    return parameter.view(-1)[:: parameter.numel() // NUM_ELEMENTS + 1].float()
+    """Return elements along the longest dimension. They are the same in each memory format."""
+    if not parameter.dim() or not parameter.numel():
+        return parameter.reshape(-1)
+    dim = max(range(parameter.dim()), key=parameter.size)
+    step = parameter.size(dim) // NUM_ELEMENTS + 1
+    return parameter.as_strided((-(-parameter.size(dim) // step),), (step * parameter.stride(dim),))
 
 
-def _sums(tensor: Tensor) -> tuple[float, ...]:
-    """Return sums over the elements, and their norm, against which rounding errors of the sums are small."""
+def _sums(tensor: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+    """Return (sums over the elements, the last ones that fill no row, the norm). Against the norm, rounding errors of sums are small."""
     flat = tensor.reshape(-1).float()
-    end = len(flat) - len(flat) % NUM_SUMS
-    sums = flat[:end].view(-1, NUM_SUMS).sum(0)
-    sums[: len(flat) - end] += flat[end:]
-    return tuple(torch.cat([sums, flat.norm()[None]]).tolist())
+    rows, rest = flat.split_with_sizes([len(flat) - len(flat) % NUM_SUMS, len(flat) % NUM_SUMS])
+    return rows.view(-1, NUM_SUMS).sum(0), rest, torch.linalg.vector_norm(flat)
+
+
+def _folded(sums: Sequence[float], rest: Sequence[float], norm: Any) -> tuple[float, ...]:
+    return *map(add, sums, rest), *sums[len(rest) :], norm
 
 
 def settings_of(groups: Iterable[dict[str, object]]) -> tuple[float, ...]:

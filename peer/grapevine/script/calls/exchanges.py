@@ -158,11 +158,12 @@ class Exchanges:
         self.on_reply()
         return answers
 
-    def lookup(self, position: Position) -> Entry | None:
+    def lookup(self, position: Position, *, will_exchange: bool = False) -> Entry | None:
         """Return the entry at this position, or the first one inside the call there. None: there is none, or none yet."""
         link = self.link
         if link.is_open and (
-            link.is_due or (not self._knows(position) and (not self.is_exact or link.view.head >= position))
+            link.is_due(will_exchange=will_exchange and self.is_exact)
+            or (not self._knows(position) and (not self.is_exact or link.view.head >= position))
         ):
             with self.inside("requests"):
                 self.ask("entry", position)
@@ -208,7 +209,7 @@ class Exchanges:
         """Return (the sum of the vectors of all machines, `Entry.present`). It is valid until the next sum. None: it is unknown, because
         this machine fast-forwards."""
         position, is_small = self._next_sum(), 4 * total.size <= SMALL_BYTES
-        entry = self.lookup(position)
+        entry = self.lookup(position, will_exchange=True)
         try:
             vector = (
                 torch.empty(total.size, dtype=torch.float32, device="cpu")

@@ -153,7 +153,7 @@ class PendingGradients:
 
         with exchanges.inside("gradients"), torch.inference_mode(False), torch.no_grad():
             name = f"gradients {number_of([(one.kind.number, one.rows) for one in passes], sizes)}"
-            mark = fingerprint(exchanges.settings, parameters, [seed for one in passes for seed in one.seeds])
+            mark = fingerprint(exchanges.settings, (), [seed for one in passes for seed in one.seeds])
             total = exchanges.add_up(
                 Sum(
                     name,

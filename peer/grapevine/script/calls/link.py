@@ -15,8 +15,9 @@ from grapevine.calls.messages import Ask, Entry, Message, Notice, Position, View
 from grapevine.sharing import channel
 from grapevine.system.own_process import print_notice
 
-#: A script that shares nothing reports to its daemon after so many seconds.
+#: A script reports to its daemon after so many seconds: before a call that it computes whole, and before one that it shares.
 REPORT_SECONDS: Final = 0.05
+SHARING_REPORT_SECONDS: Final = 0.5
 
 
 class Link:
@@ -35,9 +36,9 @@ class Link:
         self._number = 0  # of the last request
         self._is_broken = False
 
-    @property
-    def is_due(self) -> bool:
-        return time.monotonic() > self._replied_at + REPORT_SECONDS
+    def is_due(self, *, will_exchange: bool) -> bool:
+        """Return whether the script should report to its daemon. An exchange does that too."""
+        return time.monotonic() > self._replied_at + (SHARING_REPORT_SECONDS if will_exchange else REPORT_SECONDS)
 
     def ask(self, ask: Ask, *messages: Message) -> list[Message]:
         """Send a request with these messages, and wait for the reply. Return the answers to them."""

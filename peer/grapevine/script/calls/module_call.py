@@ -17,10 +17,11 @@ from grapevine.script.calls.exchanges import Exchanges
 from grapevine.script.calls.gradients import PendingGradients
 from grapevine.script.calls.kinds import Kind
 from grapevine.script.calls.later import Later
-from grapevine.script.calls.packing import ADDED, SAME, Packed, describe, pack, travelling, unpack
+from grapevine.script.calls.packing import ADDED, SAME, Packed, describe, on_host, pack, travelling, unpack
 from grapevine.script.calls.recipe import HOOKS, ONE_ROW, RESULTS, UNCLEAR, Recipe
 from grapevine.script.calls.shards import Shard, Shards
 from grapevine.script.calls.surroundings import has_hooks, own_random
+from grapevine.script.calls.transfers import upload
 from grapevine.script.calls.trees import Form, Opaque, Tree, take_apart, tensors_of
 from grapevine.script.calls.trial import Trial, weight_of
 from grapevine.script.calls.work import MISSING, Contradicted, Work, rows_of, size_of
@@ -184,20 +185,12 @@ class ModuleCall(Work):
             dim = join if isinstance(join, int) else SAME if join == "same" else ADDED
             results.append(describe(result, travels=travels, dim=dim, weight=weight_of(join, share, fraction)))
         if shard.statistics:
-            results.append(
-                describe(
-                    torch.cat([each.flatten().double().cpu() for each in shard.statistics]),
-                    travels=True,
-                    dim=ADDED,
-                    weight=fraction,
-                )
-            )
-        checked = [
-            each.value.isnan().any().cpu()
-            for each in results
-            if each.value is not None and each.weight and each.dtype.is_floating_point
-        ]
-        return pack(results, True), not any(checked)
+            flat = [each.flatten().to(torch.promote_types(each.dtype, torch.float32)) for each in shard.statistics]
+            vector = torch.cat([each.to(self._shards.device) for each in flat])
+            results.append(describe(vector, travels=True, dim=ADDED, weight=fraction))
+        results = on_host(results)
+        checked = (each.value for each in results if each.weight and each.dtype.is_floating_point)
+        return pack(results, True), not any(each is not None and each.isnan().any() for each in checked)
 
     def take(self, entry: Entry) -> Any:
         form, is_exact = self._recipe.form, self.exchanges.is_exact
@@ -227,7 +220,8 @@ class ModuleCall(Work):
         call = DividedCall(self.exchanges, self._pending, self.kind, shards, sources)
         token = call.token([each for each in self._inputs if each.requires_grad])
         if count > len(form.places):
-            values = _join(columns.pop()).split_with_sizes([each.numel() for each in shards.statistics])
+            vector = upload(_join(columns.pop()), shards.device)
+            values = vector.split_with_sizes([each.numel() for each in shards.statistics])
             for statistic, value in zip(shards.statistics, values, strict=True):
                 statistic.data.copy_((value if statistic.is_floating_point() else value.round()).view(statistic.shape))
         result = form.build([self._result(call, token, *each, all_rows) for each in enumerate(columns)])
@@ -253,7 +247,7 @@ class ModuleCall(Work):
 
         output = Output(select, first.dim, {rows: each.weight for rows, each in zip(all_rows, column, strict=True)})
         if first.travels:
-            return call.attach(token, output, _join(column).to(device))
+            return call.attach(token, output, upload(_join(column), device))
         return Later.make(call, token, output, torch.empty(_shape(column), dtype=first.dtype, device="meta"), device)
 
 

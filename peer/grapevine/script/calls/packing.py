@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from grapevine.calls.messages import join, split
+from grapevine.script.calls.transfers import bytes_of, fetch
 
 #: A result travels with its call, and is logged, if it has at most so many bytes: in training, in an evaluation, and inside an object
 #: together with the other ones there. All results of a call have at most the last number.
@@ -64,21 +65,22 @@ def travelling(sizes: Sequence[int], in_objects: Collection[int], *, is_training
     return chosen
 
 
+def on_host(results: Sequence[Packed]) -> list[Packed]:
+    """Return the results with their values on the CPU."""
+    values = [each.value for each in results if each.value is not None]
+    if all(each.is_cpu for each in values):
+        return list(results)
+    fetched = iter(fetch(values))
+    return [each if each.value is None else each._replace(value=next(fetched)) for each in results]
+
+
 def pack(results: Sequence[Packed], extra: Any = None) -> bytes:
     """Return the bytes of results. extra: further values, as JSON can store them."""
     rows, values = [], ([], [])  # type: list[Any], tuple[list[bytes], list[bytes]]
-    for each in results:
+    for each in on_host(results):
         rows.append([str(each.dtype)[6:], *each[1:7]])
         if each.value is not None:
-            flat = (
-                each.value.detach()
-                .as_subclass(Tensor)
-                .cpu()
-                .resolve_conj()
-                .reshape(-1)
-                .clone(memory_format=torch.contiguous_format)
-            )
-            values[flat.numel() > FEW].append(flat.view(torch.uint8).numpy().tobytes())
+            values[each.value.numel() > FEW].append(bytes_of(each.value).numpy().tobytes())
     return join([json.dumps([rows, extra]).encode(), *map(b"".join, values)])
 
 

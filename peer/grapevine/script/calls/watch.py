@@ -11,7 +11,8 @@ import sys
 from collections import deque
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
-from functools import cache, partial
+from functools import cache, lru_cache, partial
+from itertools import chain, compress, filterfalse
 from operator import is_
 from types import CellType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, Final
@@ -27,12 +28,13 @@ MAX_DEPTH: Final = 3
 MAX_ITEMS: Final = 2000
 #: Tensors with at most so many elements are copied, so that a change can be undone.
 MAX_ELEMENTS: Final = 1 << 14
+MAX_CLASSES: Final = 1024
 LIBRARIES: Final = (os.path.dirname(os.__file__), os.path.dirname(torch.__path__[0]))
 _CONTAINERS: Final = (dict, list, set, deque)
 _SWITCHES: Final = frozenset({bool, int, float, str, type(None)})
 _MISSING: Final = object()
-#: What each module has, apart from its parameters, buffers and children.
-_HOOKS: Final = frozenset(vars(nn.Module())) - {"_parameters", "_buffers", "_modules"}
+#: The attributes that each module has.
+_USUAL: Final = frozenset(vars(nn.Module()))
 
 
 class Watch:
@@ -56,15 +58,25 @@ class Watch:
         self._seen = {id(each) for each in changing}
         self._random = random.getstate(), _numpy_state()
         for layer in layers:
-            self._add_attributes(layer, _HOOKS, 0)
+            self._add_layer(layer)
         for _, _, value in self._variables[: self._num_attributes]:
             self._add(value, 1)
         for kind in {type(each) for each in (*layers, *objects)}:
             self._add_class(kind, 0)
+        # Large models have thousands of containers, so the usual case is checked without a loop in Python.
+        self._views = [dict.values(each) if isinstance(each, dict) else each for each, _ in self._copies]
+        self._sizes, self._contents = [*map(len, self._views)], [*chain.from_iterable(self._views)]
+
+    def _add_layer(self, layer: nn.Module) -> None:
+        self._add_attributes(layer, _USUAL, 0)
+        self._copies += (layer._parameters, dict(layer._parameters)), (layer._modules, dict(layer._modules))
+        self._copies.append((layer._buffers, dict(layer._buffers)))
+        for buffer in layer._buffers.values():
+            self._add(buffer, 2)
 
     def _add_class(self, kind: type, depth: int) -> None:
         """Watch the attributes and methods of a class that the script has written, except its constructor."""
-        for each in filter(_is_own_class, kind.__mro__):
+        for each in _own_classes(kind):
             for name, value in vars(each).items():
                 if isinstance(value, _CONTAINERS) and not name.startswith("__"):
                     self._add(value, 1)
@@ -74,16 +86,16 @@ class Watch:
     def _add_attributes(self, owner: object, skipped: Collection[str], depth: int) -> None:
         attributes = vars(owner)
         self._copies.append((attributes, attributes.copy()))
-        for name, value in attributes.items():
-            if name not in skipped and not isinstance(value, PLAIN):
+        for name in filterfalse(skipped.__contains__, attributes):
+            if type(value := attributes[name]) not in _SWITCHES:
                 self._add(value, depth + 1)
 
     def _add(self, value: Any, depth: int) -> None:
-        if isinstance(value, (*PLAIN, nn.Module, nn.Parameter)) or id(value) in self._seen or depth > MAX_DEPTH:
+        if _is_skipped(type(value)) or id(value) in self._seen or depth > MAX_DEPTH:
             return
         self._seen.add(id(value))
         if isinstance(value, Tensor):
-            if not value.is_inference():
+            if not (value.is_inference() or isinstance(value, nn.Parameter)):
                 is_small = value.numel() <= MAX_ELEMENTS and type(value) is Tensor
                 self._versions.append((value, value._version, value.detach().clone() if is_small else None))
         elif isinstance(value, FunctionType):
@@ -123,9 +135,10 @@ class Watch:
     def switches(self, arguments: Iterable[object]) -> int:
         """Return a number for the options among the watched values and these arguments: truth values, texts, and which numbers are zero.
         Code often takes another branch if one of them changes."""
-        attributes = (value for _, old in self._copies if isinstance(old, dict) for value in old.values())
-        values = (*arguments, *attributes, *(value for *_, value in self._variables))
-        return hash(tuple(each if type(each) is str else not each for each in values if type(each) in _SWITCHES))
+        attributes = chain.from_iterable([old.values() for _, old in self._copies if type(old) is dict])
+        values = (*arguments, *attributes, *[variable[2] for variable in self._variables])
+        options = compress(values, map(_SWITCHES.__contains__, map(type, values)))
+        return hash(tuple([each if type(each) is str else not each for each in options]))
 
     def has_changed(self) -> bool:
         for number, (place, name, old) in enumerate(self._variables):
@@ -135,8 +148,10 @@ class Watch:
             )
             if not (is_counter or _is_same(old, new)):
                 return True
+        now = chain.from_iterable(self._views)
+        is_identical = [*map(len, self._views)] == self._sizes and all(map(is_, now, self._contents))
         return (
-            any(_differs(container, old) for container, old in self._copies)
+            (not is_identical and any(_differs(container, old) for container, old in self._copies))
             or any(len(container) != length for container, length in self._lengths)
             or any(tensor._version != version for tensor, version, _ in self._versions)
             or (random.getstate(), _numpy_state()) != self._random
@@ -204,8 +219,16 @@ def _is_own(path: str) -> bool:
     return not path.startswith(LIBRARIES) and "site-packages" not in path
 
 
-def _is_own_class(kind: type) -> bool:
-    return _is_own(getattr(sys.modules.get(kind.__module__), "__file__", None) or LIBRARIES[0])
+@lru_cache(MAX_CLASSES)
+def _is_skipped(kind: type) -> bool:
+    return issubclass(kind, (*PLAIN, nn.Module))
+
+
+@lru_cache(MAX_CLASSES)
+def _own_classes(kind: type) -> tuple[type, ...]:
+    """Return the class and its bases, as far as the script has written them."""
+    files = (getattr(sys.modules.get(each.__module__), "__file__", None) for each in kind.__mro__)
+    return tuple(each for each, file in zip(kind.__mro__, files, strict=True) if file and _is_own(file))
 
 
 @cache

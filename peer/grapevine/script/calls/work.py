@@ -92,7 +92,8 @@ def rows_of(division: Division) -> dict[int, range]:
 def carry_out(work: Work, position: Position) -> Any:
     """Return the result of a call."""
     exchanges, kind = work.exchanges, work.kind
-    work.position, entry = position, exchanges.lookup(position)
+    work.position = position
+    entry = exchanges.lookup(position, will_exchange=kind.number in exchanges.link.view.plan.teams)
     team = exchanges.link.view.plan.teams.get(kind.number)
     if entry is not None or team:
         with exchanges.inside("shards"):
