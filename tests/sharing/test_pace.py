@@ -80,3 +80,19 @@ def test_a_slow_machine_is_the_reason_only_if_it_explains_the_gain(waiting: floa
     for _ in range(5):
         pace.add(waiting, 6, 8, computing=0.06)
     assert pace.reason().startswith(reason)
+
+
+def test_the_summary_counts_whole_first_steps_evaluations_and_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Alone, 30 steps of 0.4 s and three evaluations of 1 s take 15 s. Together, ten steps are whole, and the other ones wait 2.4 s."""
+    now = 0.0
+    monkeypatch.setattr("grapevine.sharing.pace.time", SimpleNamespace(monotonic=lambda: now))
+    pace = Pace()
+    pace.add(0.0, 64, 64)
+    for step in range(1, 31):
+        if step == 11:
+            pace.use(Share(Part(0.0, 0.25), 0, 1.0, 4))
+        own, waiting = (64, 0.0) if step <= 10 else (16, 2.02 if step == 15 else 0.02)
+        now += 0.4 * own / 64 + waiting + (step % 10 == 0)
+        pace.add(waiting, own, 64)
+    assert pace.whole_gain == pytest.approx(15 / 11.4)
+    assert "4 machines: 1.3 times as fast as the fastest one alone" in pace.summary()

@@ -60,6 +60,8 @@ class Pace:
         self.whole_seconds: deque[float] = deque(maxlen=MAX_STEPS)
         self._first_at = self._last_at = self._changed_at = time.monotonic()
         self._has_news = False
+        # Of all steps so far: the seconds of waiting, and the computation of the fastest machine alone and of this one, in its batches.
+        self._waited = self._batches_alone = self._batches_own = 0.0
 
     def use(self, share: Share) -> None:
         """Record that the parts have changed."""
@@ -89,10 +91,15 @@ class Pace:
         # A late machine catches up with steps that are shorter than those of the cluster.
         if self._whole and self._share.speed and (own or not part):
             self._steps.append(_Step(computing, waiting, self._whole, 1.0 if self.is_whole else self._share.speed))
+            if own < total:
+                self._batches_alone += self._share.speed
+                self._batches_own += own / total
+        self._waited += waiting
 
     def add_wait(self, waiting: float, num_steps: int, num_bytes: int) -> None:
         """Record that this machine has also waited so many seconds for its last steps, for instance for the mean of the models."""
         self._last_at, self._num_bytes = self._last_at + waiting, max(self._num_bytes, num_bytes)
+        self._waited += waiting
         for i in range(-min(num_steps, len(self._steps)), 0):
             self._steps[i] = self._steps[i]._replace(waiting=self._steps[i].waiting + waiting / num_steps)
 
@@ -106,6 +113,16 @@ class Pace:
         computing, waiting, whole, speed = (np.array(column) for column in zip(*self._steps, strict=True))
         limit = median(self.whole_seconds) if self.whole_seconds and not self.is_whole else np.inf
         return float(median(np.minimum(whole, limit) * speed / np.maximum(computing + waiting, 1e-9)))
+
+    @property
+    def whole_gain(self) -> float:
+        """Like `gain`, but for the time from the first step to the last: with evaluations, pauses, and the steps of earlier teams."""
+        seconds = self._last_at - self._first_at
+        if self.is_whole or not self._steps or seconds <= 0:
+            return self.gain
+        whole = float(median([step.whole for step in self._steps]))
+        alone = min(whole, float(median(self.whole_seconds))) if self.whole_seconds else whole
+        return max(seconds - self._waited + self._batches_alone * alone - self._batches_own * whole, 0.0) / seconds
 
     @property
     def has_shared(self) -> bool:
@@ -128,18 +145,18 @@ class Pace:
                 f"{self.num_missing:.0f} samples ({missing:.1%}) were left out, because a machine was late; so the result differs from "
                 "that of one machine"
             )
-        yield from self._sentences()
+        yield from self._sentences(self.whole_gain)
 
     def news(self) -> Iterator[str]:
         """Yield sentences about the gain, once when its measurement has become reliable."""
         if self._has_news and self._last_at - self._changed_at > NEWS_SECONDS:
             self._has_news = False
-            yield from self._sentences()
+            yield from self._sentences(self.gain)
 
-    def _sentences(self) -> Iterator[str]:
+    def _sentences(self, gain: float) -> Iterator[str]:
         if self.num_machines > 1 and len(self._steps) >= MIN_STEPS:
-            gain = "times as many samples as" if self.is_whole else "times as fast as"
-            yield f"{self.num_machines} machines: {self.gain:.1f} {gain} the fastest one alone"
+            unit = "times as many samples as" if self.is_whole else "times as fast as"
+            yield f"{self.num_machines} machines: {gain:.1f} {unit} the fastest one alone"
             if reason := self.reason():
                 yield f"it is not more because {reason}"
 
