@@ -61,6 +61,7 @@ class Calling:
         self._script: Connection | None = None
         self._writer = ThreadPoolExecutor(1, "reply to the script")
         self._timer: asyncio.TimerHandle | None = None
+        self._due_at = 0.0  # uvloop's handles do not always have a time
         self._tasks: set[asyncio.Task[None]] = set()
         self._files: list[Path] = []
         self._saved_at = 0.0
@@ -169,10 +170,11 @@ class Calling:
                 self._transport.send(peer, encoded.get(id(message)) or encoded.setdefault(id(message), encode(message)))
         for action in actions:
             self._act(action)
-        if self._timer is None or member.next_at < self._timer.when():
+        if self._timer is None or member.next_at < self._due_at:
             if self._timer is not None:
                 self._timer.cancel()
-            self._timer = self._events.call_at(max(member.next_at, self._events.time() + 0.001), self._tick)
+            self._due_at = member.next_at
+            self._timer = self._events.call_later(max(member.next_at - self._events.time(), 0.001), self._tick)
 
     def _act(self, action: Action) -> None:
         match action:
