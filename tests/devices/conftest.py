@@ -1,0 +1,5 @@
+"""Fixtures for the tests on a device."""
+
+from tests.script.conftest import machine
+
+__all__ = ["machine"]
