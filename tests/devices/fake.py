@@ -412,6 +412,24 @@ def _to_copy(tensor: Tensor, *, non_blocking: bool = False, **options: Any) -> T
     return (_pin(target) if non_blocking and target.device == HOST else target).copy_(tensor, non_blocking)
 
 
+def _with_storages_of_device(to: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a version of `UntypedStorage.to` for `torch.load`. A backend in Python has no allocator for storages."""
+
+    def move(storage: torch.UntypedStorage, *, device: Any, **options: Any) -> Any:
+        is_own = torch.device(device).type == NAME
+        return _bytes_of(storage).to(device).untyped_storage() if is_own else to(storage, device=device, **options)
+
+    return move
+
+
+def _clone_storage(storage: torch.UntypedStorage) -> torch.UntypedStorage:
+    return _bytes_of(storage).clone().untyped_storage()
+
+
+def _bytes_of(storage: torch.UntypedStorage) -> Tensor:
+    return _empty(0, dtype=torch.uint8, device=storage.device).set_(storage)
+
+
 # kernels
 
 _CPU_KEY: Final = torch._C.DispatchKeySet(torch._C.DispatchKey.CPU)
@@ -499,6 +517,9 @@ class _Launch:
 def _kernel(operator: Any, *args: Any, **options: Any) -> Any:
     """Compute any operator with the kernel of the CPU."""
     schema = _schema_of(operator)
+    if schema.name == "set_" and len(args) == 2 and isinstance(args[1], torch.UntypedStorage):
+        operator, size = torch.ops.aten.set_.source_Storage_storage_offset, args[1].nbytes() // args[0].itemsize
+        args = *args, 0, (size,), (1,)
     if operator.is_view or schema.name == "set_":
         return _with_cpu_kernel(operator, *args, **options)
     launch = _Launch(schema)
@@ -634,5 +655,7 @@ def _replace_functions() -> None:
         setattr(torch, name, _with_pinning(getattr(torch, name)))
     for name, method in (("pin_memory", _pin_memory), ("is_pinned", _is_pinned), ("record_stream", _record_stream)):
         setattr(Tensor, name, method)
+    untyped.UntypedStorage.to = _with_storages_of_device(torch.UntypedStorage.to)
+    untyped.UntypedStorage.clone = _clone_storage
     for function in (synchronize, current_stream, set_stream, empty_cache):
         setattr(torch.accelerator, function.__name__, function)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import copy
 import gc
+import io
 import time
 
 import pytest
@@ -46,6 +48,15 @@ def check_a_training_has_the_result_of_the_cpu() -> None:
 
     for is_fused in (False, True):
         assert train(DEVICE, is_fused) == pytest.approx(train(fake.HOST, is_fused), rel=1e-4)
+
+
+def check_tensors_can_be_copied_saved_and_loaded() -> None:
+    file, original = io.BytesIO(), ones()
+    torch.save(original, file)
+    file.seek(0)
+    copies = [copy.deepcopy(original), torch.load(file)]
+    original.zero_()
+    assert [(each.device, each.sum().item()) for each in copies] == [(DEVICE, 4)] * 2
 
 
 def check_the_device_has_its_own_generator() -> None:

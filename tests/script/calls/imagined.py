@@ -61,7 +61,7 @@ class Imagined(Exchanges):
 
     def add_up(self, total: Sum) -> tuple[Tensor, int] | None:
         self.num_sums += 1
-        vectors, present = torch.zeros(2, total.size), 0
+        vectors, present = torch.zeros(2, total.size, device="cpu"), 0
         for machine in total.rows:
             present |= total.fill([machine], vectors[machine])
         return vectors.sum(0), present

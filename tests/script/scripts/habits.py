@@ -67,10 +67,18 @@ def train(model, loss_of=None, data=None, optimizer=None):
 # precision, memory and compilers
 
 
+def device_of(model):
+    return next(model.parameters()).device.type
+
+
+def with_autocast(model):
+    return torch.autocast(device_of(model), torch.bfloat16)(lambda x, y: F.cross_entropy(model(x), y))
+
+
 @habit(tolerance=2e-2)
 def autocast():
     model = net()
-    return train(model, torch.autocast("cpu", torch.bfloat16)(lambda x, y: F.cross_entropy(model(x), y)))
+    return train(model, with_autocast(model))
 
 
 @habit(tolerance=2e-2)
@@ -87,10 +95,10 @@ def float64_weights():
 
 @habit(tolerance=5e-3)
 def scaler_with_overflow():
-    model, scaler, figures = net(), torch.amp.GradScaler("cpu", init_scale=2.0**10), []
-    optimizer = sgd(model)
+    model, figures = net(), []
+    optimizer, scaler = sgd(model), torch.amp.GradScaler(device_of(model), init_scale=2.0**10)
     for step, (x, y) in enumerate(batches()):
-        with torch.autocast("cpu", torch.float16):
+        with torch.autocast(device_of(model), torch.float16):
             loss = F.cross_entropy(model(x), y) * (1e9 if step == 5 else 1)
         scaler.scale(loss).backward()
         scaler.unscale_(optimizer)
@@ -504,7 +512,7 @@ def large_results_changed_through_a_view():
 @habit()
 def large_results_in_other_functions():
     def loss_of(z, y):
-        figures = z.detach().numpy().std() + z.data.max() + len(z.tolist()) + copy.deepcopy(z.detach()).min()
+        figures = z.detach().numpy(force=True).std() + z.data.max() + len(z.tolist()) + copy.deepcopy(z.detach()).min()
         rest = z.sum(1, keepdim=True).mean() + z.mean(dim=(0, 1)) + z.transpose(0, 1)[0, 1] + z[..., 0].softmax(0)[0]
         return F.cross_entropy(z, y, label_smoothing=0.1) + 1e-4 * rest + torch.cat([z, z]).square().mean() + figures
 
@@ -593,7 +601,7 @@ def mixing_behind_a_layer_of_zeros():
 @habit(shares=False, tolerance=2e-2)
 def weak_mixing_with_autocast():
     model = Around(lambda self, x: self.net(x + 0.01 * x.mean(0)))
-    return train(model, torch.autocast("cpu", torch.bfloat16)(lambda x, y: F.cross_entropy(model(x), y)))
+    return train(model, with_autocast(model))
 
 
 @habit(shares=False)
