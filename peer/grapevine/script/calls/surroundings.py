@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from typing import Any, Final
+from typing import Final
 
 import torch
 from torch import Tensor, nn
 from torch.nn.modules import module as modules
 from torch.nn.modules.batchnorm import _NormBase
+
+from grapevine.training.devices import generator_state, is_accelerator, restore_generator, seed_accelerator
 
 #: The forward hooks of these packages only prepare a call. A trial still checks them.
 KNOWN_PACKAGES: Final = {"torch", "transformers", "peft", "accelerate"}
@@ -20,16 +22,15 @@ def own_random(device: torch.device, seed: int) -> Iterator[None]:
     """Draw random numbers from this seed inside a `with` block, and leave the generators of the script as they were."""
     before = torch.get_rng_state()
     torch.default_generator.manual_seed(seed)
-    backend: Any = None if device.type in ("cpu", "meta") else torch.get_device_module(device)
-    if backend is not None:
-        on_device = backend.get_rng_state(device)
-        backend.set_rng_state(torch.Generator(device).manual_seed(seed).get_state(), device)
+    on_device = generator_state(device) if is_accelerator(device) else None
+    if on_device is not None:
+        seed_accelerator(device, seed)
     try:
         yield
     finally:
         torch.set_rng_state(before)
-        if backend is not None:
-            backend.set_rng_state(on_device, device)
+        if on_device is not None:
+            restore_generator(device, on_device)
 
 
 class Precision:
