@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import zlib
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache, partial
 from typing import Final, NamedTuple
 
@@ -55,6 +55,7 @@ def draw(seed: int) -> Schedule:
         validate_every=chance.choice((1, 3, 7)),
         patience=chance.choice((5, 99)),
     )
+    job = replace(job, streams=job.size == LARGE and bool(seed % 3))
     count, seconds = chance.randint(1, 4), job.steps * job.accumulation * (2 * job.forward + job.loading)
     faults = []
     for _ in range(chance.randint(1, 5)):

@@ -31,7 +31,7 @@ NUM_VALIDATION_BATCHES: Final = 3
 @dataclass(frozen=True)
 class Job:
     """size: the number of weights. result_bytes: of the results of a shard, besides its loss. forward, loading: seconds for a batch.
-    patience: the script stops after so many validations without a new best one."""
+    patience: the script stops after so many validations without a new best one. streams: whether it tries a streamed sum first."""
 
     steps: int = 60
     size: int = USED
@@ -41,6 +41,7 @@ class Job:
     accumulation: int = 1
     validate_every: int = 7
     patience: int = 99
+    streams: bool = False
 
 
 class Optimizer:
@@ -180,7 +181,7 @@ class Script:
         if any(exchanges.slot in call.sources for call in divided):
             self.shared_at.append(step)
         if divided and (total := self._add_up(divided, own)) is not None:
-            weights.grad += total[0]
+            weights.grad += total
         optimizer: Any = self.optimizer
         self.forward.before_step(optimizer)
         optimizer.step()
@@ -188,25 +189,33 @@ class Script:
         exchanges.gain.step()
         self.forward.after_step(optimizer)
 
-    def _add_up(self, calls: list[Call], own: Tensor) -> tuple[Tensor, int] | None:
+    def _add_up(self, calls: list[Call], own: Tensor) -> Tensor | None:
         """Do what `PendingGradients` does."""
         slot, rows = self.exchanges.slot, dict[int, int]()
         for call in calls:
             rows |= {machine: rows.get(machine, 0) + len(each) for machine, each in call.sources.items()}
 
-        def fill(machines: Sequence[int], vector: Tensor) -> int:
+        def fill(machines: Sequence[int], vector: Tensor) -> None:
             vector.zero_()
             for machine in machines:
                 parts = (
                     [own] if machine == slot else [call.gradient(call.sources.get(machine, []), 3) for call in calls]
                 )
                 vector[:USED] += sum(parts)
-            return 1
 
         name = str([sorted((machine, len(each)) for machine, each in call.sources.items()) for call in calls])
         seconds = 2 * self.job.forward * self.slowness * rows.get(slot, 0) / ROWS
         self._kinds[0].costs.num_sums += 1
         self._kinds[0].costs.gradient_bytes += 4 * self.job.size
-        return self.exchanges.add_up(
-            Sum(name, 1, calls[-1].mark, dict(sorted(rows.items())), self.job.size, fill, seconds, are_gradients=True)
+        total = Sum(
+            name, 1, calls[-1].mark, dict(sorted(rows.items())), self.job.size, fill, seconds, are_gradients=True
         )
+        if self.job.streams and (opened := self.exchanges.open_stream(total, 0)) is not None:
+            (role, vector), link = opened, self.exchanges.link
+            if role:
+                self._sleep(seconds / 4)  # the rest of the backward pass
+                fill([slot], vector)
+                link.send_progress(total.size)
+            if not role or link.progress(waits=True) == total.size:
+                return vector
+        return self.exchanges.add_up(total)

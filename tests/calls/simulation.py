@@ -24,8 +24,9 @@ from torch import Tensor
 from grapevine.calls.leader import Options
 from grapevine.calls.log import MAX_BYTES, Log
 from grapevine.calls.member import Download, Member, Reduce, Reply
-from grapevine.calls.messages import Ask, Message, Position, Probe, Status, decode, encode
+from grapevine.calls.messages import FAILED, Ask, Message, Position, Probe, Progress, Status, decode, encode
 from grapevine.calls.replica import Replica
+from grapevine.calls.routes import role_of
 from grapevine.script.calls import fast_forward
 from grapevine.script.calls.exchanges import Exchanges, Needless
 from grapevine.script.daemon_connection import ClusterError
@@ -125,7 +126,11 @@ class Process:
         self.slot, self.machine, self.outcome = slot, machine, ""
         self.began_at = self.trained_at = simulation.now
         self.member = Member(
-            slot, Options(min_machines), is_copy=slot != machine, replica=Replica(Log(simulation.log_bytes))
+            slot,
+            Options(min_machines),
+            host=machine,
+            is_copy=slot != machine,
+            replica=Replica(Log(simulation.log_bytes)),
         )
         self.links: dict[int, _Link] = {}
         self.paused_until = {"script": 0.0, "daemon": 0.0}
@@ -143,6 +148,7 @@ class Process:
         self._vector = torch.zeros(0)
         self._sums: dict[Position, Tensor] = {}
         self._serial = 0
+        self._stream: int | None = None  # the number of the sum that the script streams
 
     def describe(self) -> str:
         status = self.member.status
@@ -266,6 +272,10 @@ class Process:
 
     def _ask(self, data: bytes) -> None:
         ask = decode(data)
+        if isinstance(ask, Progress):
+            if self._stream is not None:
+                self._simulation.posted.setdefault((self._stream, self.slot), self._vector.clone())
+            return
         assert isinstance(ask, Ask)
         if ask.vector:
             self._vector = channel.map_vector(Path(ask.vector), self._simulation.job.size)
@@ -304,7 +314,10 @@ class Process:
         total = None if reply.sum_at is None else self._sums.get(reply.sum_at)
         if has_vector := total is not None and total.numel() <= self._vector.numel():
             self._vector.copy_(total)
-        self._replies.append(encode(reply.view._replace(has_vector=has_vector)))
+        self._write(reply.view._replace(has_vector=has_vector))
+
+    def _write(self, message: Message) -> None:
+        self._replies.append(encode(message))
         if self._is_waiting:
             self._is_waiting = False
             self._simulation.at(self._simulation.now + 1e-4, self.resume)
@@ -314,7 +327,9 @@ class Process:
         simulation, close = self._simulation, reduce.close
         is_able = reduce.can_take_part and close.step > self._serial
         self._serial = max(self._serial, close.step)
-        if self.slot in close.owners:
+        streams = reduce.can_take_part and bool(role_of(self.slot, reduce.route, close))
+        self._stream = close.step if streams else self._stream
+        if self.slot in close.owners and not (streams and is_able):
             simulation.posted.setdefault((close.step, self.slot), self._vector.clone() if is_able else None)
         deadline = simulation.now + (REDUCE_SECONDS if is_able else 0.0)
 
@@ -327,6 +342,12 @@ class Process:
                 return
             if not has_failed:
                 self._sums[reduce.position] = torch.stack(vectors).sum(0)  # type: ignore[arg-type]
+            if streams:
+                self._stream = None
+                simulation.posted.setdefault((close.step, self.slot), None)
+                if not has_failed:
+                    self._vector.copy_(self._sums.pop(reduce.position))
+                self._write(Progress(FAILED if has_failed else close.size[0]))
             self.member.peers.num_transfers -= 1
             self.member.reduced(reduce.position, simulation.now)
 

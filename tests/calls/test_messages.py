@@ -23,10 +23,11 @@ SHARDS = m.Shards((2, 0), "call", MARK, 5, {0: 3, 1: 3}, (1,), seconds=0.1, data
 EXAMPLES: list[Message] = [
     ENTRY,
     SHARDS,
-    SHARDS._replace(size=2, present=1 << 70, data=bytes(8)),
+    SHARDS._replace(size=2, data=bytes(8)),
     SHARDS._replace(size=1 << 20, data=b""),
     m.Compute((2, 0), {0: 3, 1: 3}, (0, 1)),
-    m.Result(Close(1, 0, {0: 1.0, 1: 0.0}, (2,), (1 << 20, 0), "fp32"), encode(ENTRY)),
+    m.Result(Close(1, 0, {0: 1.0, 1: 0.0}, (2,), (1 << 20, 0), "fp32"), m.Route({0: 0, 1: 0, 2: 2}), encode(ENTRY)),
+    SHARDS._replace(size=1 << 20, is_streamed=True, num_exact=2, group_size=2, data=b""),
     m.Plan({5: {0: 1.0, 1: 2.0}}, {6: "short"}),
     m.Status((2, 0), (1, 1), (1, 1), costs=COSTS),
     m.Status((9, 0), (9, 0), (8, 1), has_ended=True, released=(1,)),
@@ -115,7 +116,7 @@ def is_valid(message: Message) -> bool:
 def fuzz(seed: int) -> None:
     """Only `decode` and `receive` may raise, and only ValueError. What a member sends afterwards must be valid."""
     chance, now = random.Random(seed), 0.0
-    member = Member(chance.randrange(2), Options())
+    member = Member(chance.randrange(2), Options(), host=0)
     peers = [slot for slot in range(3) if slot != member.slot]
     for peer in peers:
         member.link_up(peer, now)

@@ -40,6 +40,10 @@ class Exchange:
         """How long the longest shard has taken."""
         return max((each.seconds for each in self.received.values()), default=0.0)
 
+    @property
+    def is_streamed(self) -> bool:
+        return any(each.is_streamed for each in self.received.values())
+
     def add(self, machine: int, shards: Shards, now: float) -> None:
         self.received[machine] = shards
         self._due_at.pop(machine, None)
@@ -137,9 +141,7 @@ class Exchange:
         doubted = self._doubted
         if doubted is not None and doubted not in sources.values() and all(each.is_finite for each in used):
             self.faulty = {doubted}
-        present, data = 0, b""
-        for each in used:
-            present |= each.present
+        data = b""
         if not reference.size:
             results = {machine: split(self.received[machine].data) for machine in sources.values()}
             data = join(results[by][self.received[by].shards.index(shard)] for shard, by in sources.items())
@@ -147,16 +149,19 @@ class Exchange:
             with np.errstate(all="ignore"):
                 data = np.sum([np.frombuffer(each.data, np.float32) for each in used], axis=0).tobytes()
         position, name, fingerprint, _, division, *_ = reference
-        return Entry(position, name, fingerprint, division, sources, bool(reference.size), 0.0, gap, present, data)
+        return Entry(position, name, fingerprint, division, sources, bool(reference.size), 0.0, gap, data)
 
 
 def _agree(one: Shards, other: Shards) -> bool:
-    return (one.name, one.size) == (other.name, other.size) and not one.fingerprint.difference(other.fingerprint)
+    vectors = ((each.name, each.size, each.is_streamed, each.num_exact, each.is_half) for each in (one, other))
+    return len({*vectors}) == 1 and not one.fingerprint.difference(other.fingerprint)
 
 
 def is_valid(shards: Shards) -> bool:
     """Return whether the fields of a message fit each other."""
     if not (set(shards.shards) <= shards.division.keys() and all(rows > 0 for rows in shards.division.values())):
+        return False
+    if not 0 <= shards.num_exact <= shards.size or (shards.is_streamed and 4 * shards.size <= SMALL_BYTES):
         return False
     if shards.size:
         is_inline = shards.shards and 4 * shards.size <= SMALL_BYTES

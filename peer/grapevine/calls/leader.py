@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
-from grapevine.calls.exchange import Exchange
+from grapevine.calls.exchange import GRACE, Exchange
 from grapevine.calls.messages import (
     SMALL_BYTES,
     START,
@@ -26,6 +26,7 @@ from grapevine.calls.messages import (
     encode,
 )
 from grapevine.calls.planning import Network, make_plan
+from grapevine.calls.routes import make_route
 from grapevine.sharing.messages import Close
 from grapevine.sharing.planning import MIN_PROBED, MIN_ROUNDED, Links
 
@@ -38,6 +39,9 @@ JOIN_SECONDS: Final = 2.0
 MIN_PAUSE_SECONDS, MAX_PAUSE_SECONDS = 0.25, 30.0
 #: Bytes per second of an all-gather or all-reduce, unless a link is known to be slow.
 FAST_RATE: Final = 300e6
+#: The same for an all-reduce inside one host, until it is measured. Links on which the sums are slower than the last rate count as slow.
+HOST_RATE: Final = 5e9
+SLOW_RATE: Final = 140e6
 #: Gradients travel with 8 bits on a slow link if they would otherwise take this fraction of the time of their computation.
 SENDING: Final = 0.1
 ROUNDED: Final = "a link is slow, so gradients travel with 8 bits for each value; --full-precision forbids this"
@@ -87,6 +91,8 @@ class Leader:
         self._links = Links()
         self._probed: dict[int, bool] = {}  # whether the measurement of a link is complete
         self._serial = 0
+        self._owners: set[int] = set()  # of all large sums so far
+        self._measured_rate = 0.0  # as in `_slow_rate`, from these sums
         self._planned_at = -math.inf
         self._announced: set[str] = set()
 
@@ -112,6 +118,8 @@ class Leader:
         self._standings.pop(machine, None)
         self._probed.pop(machine, None)
         self._links.forget(machine)
+        self._owners.discard(machine)
+        self._measured_rate = 0.0
 
     def proceed(self, statuses: Mapping[int, Status], now: float) -> float:
         """Decide what can be decided. Return when this must be called again at the latest."""
@@ -142,6 +150,9 @@ class Leader:
         for machine in exchange.awaited():
             exchange.give_up(machine)
         requests = list(exchange.assign(statuses, now))
+        if exchange.is_streamed and (requests or not self._is_usual(exchange)):
+            self._decline(position, statuses, now)
+            return math.inf
         for machine, request in requests:
             self._send(machine, request)
         if requests:
@@ -150,6 +161,18 @@ class Leader:
         if exchange.received:
             self._decide(exchange, statuses, now)
         return math.inf
+
+    def _is_usual(self, exchange: Exchange) -> bool:
+        """Return whether these machines have made a sum before. Only then do they know how long to wait for each other."""
+        return {machine for machine, each in exchange.received.items() if each.shards} <= self._owners
+
+    def _decline(self, position: Position, statuses: Mapping[int, Status], now: float) -> None:
+        """Decide a streamed sum without a result. The machines then send their complete vectors, for which there are backup workers."""
+        del self._open[position]
+        self._decided.append((position, now))
+        result = Result(None, None, encode(Entry(position, "")))
+        for machine in statuses:
+            self._send(machine, result)
 
     def _extra(self, machine: int, status: Status) -> float:
         is_new = not self._standing(machine).on_time or (self._decided[-1][0] if self._decided else ()) <= START
@@ -182,7 +205,7 @@ class Leader:
                 close = self._close(entry, exchange, statuses)
         if exchange.late or exchange.faulty:
             self.make_plan(statuses, now)
-        result = Result(close, encode(entry))
+        result = Result(close, close and make_route(close, statuses, exchange.received), encode(entry))
         for machine in statuses:
             self._send(machine, result)
 
@@ -192,14 +215,21 @@ class Leader:
         weights = {machine: float(machine in entry.sources.values()) for machine in sorted(exchange.received)}
         wanting = (slot for slot, each in statuses.items() if (each.is_exact or each.is_copying) and not each.has_ended)
         used = [exchange.received[machine] for machine in entry.sources.values()]
-        size, rate = used[0].size, self._slow_rate(statuses)
-        is_slow = rate is not None and size >= MIN_ROUNDED and 4 * size / rate > SENDING * exchange.seconds
+        first, rate = used[0], self._slow_rate(statuses)
+        is_slow = rate is not None and first.size >= MIN_ROUNDED and 4 * first.size / rate > SENDING * exchange.seconds
         rounds = is_slow and self.options.may_round and all(each.may_round and each.is_finite for each in used)
         if rounds:
             self._announce(ROUNDED, statuses)
-        receivers, grace = tuple(sorted(set(wanting) - weights.keys())), 0.3 * exchange.seconds
+        self._owners.update(entry.sources.values())
         return Close(
-            self._serial, 0, weights, receivers, (size, 0), "int8" if rounds else "fp32", str(used[0].kind), grace
+            self._serial,
+            0,
+            weights,
+            tuple(sorted(set(wanting) - weights.keys())),
+            (first.size, first.num_exact),
+            "int8" if rounds else "bf16" if first.is_half else "fp32",
+            str(first.kind),
+            (GRACE if first.is_streamed else 0.3) * exchange.seconds,
         )
 
     def _announce(self, sentence: str, statuses: Mapping[int, Status]) -> None:
@@ -220,11 +250,16 @@ class Leader:
         for machine in running.keys() - self._probed.keys() if largest >= MIN_PROBED else ():
             self._probed[machine] = False
             self._send(machine, Measure())
+        # In an all-reduce among n hosts, each sends 2 (n - 1) / n vectors.
+        num_hosts = len({status.host for status in running.values()})
+        volume = max(2 - 2 / max(num_hosts, 1), 1.0)
+        measured = max((cost.sum_rate for each in running.values() for cost in each.costs.values()), default=0.0)
+        if num_hosts > 1 and measured * volume < SLOW_RATE and not self._measured_rate:
+            self._measured_rate = measured * volume
         rate = self._slow_rate(running) or FAST_RATE
         rounded = rate * (4 if rate < FAST_RATE and self.options.may_round and largest >= 4 * MIN_ROUNDED else 1)
-        # In an all-reduce among n machines, each sends 2 (n - 1) / n vectors.
-        volume = max(2 - 2 / max(len(running), 1), 1.0)
-        network = Network({slot: status.delay for slot, status in running.items()}, rate / volume, rounded / volume)
+        delays = {slot: status.delay for slot, status in running.items()}
+        network = Network(delays, rate / volume, rounded / volume if num_hosts > 1 else HOST_RATE)
         ready = [slot for slot, status in running.items() if self._is_ready(slot, status, now)]
         plan = make_plan(running, ready, network, self.plan)
         if plan != self.plan:
@@ -253,7 +288,7 @@ class Leader:
     def _slow_rate(self, statuses: Mapping[int, Status]) -> float | None:
         """Return the bytes per second of the slowest link, or None if no link is known to be slow."""
         seconds = max((self._links.seconds(machine, 1) for machine in statuses), default=0.0)
-        return 1 / seconds if seconds else None
+        return 1 / seconds if seconds else self._measured_rate or None
 
 
 def _essential(statuses: Mapping[int, Status]) -> set[int]:

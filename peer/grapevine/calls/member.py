@@ -6,6 +6,7 @@ import math
 from collections import deque
 from typing import Final, Literal, NamedTuple, TypeAlias
 
+from grapevine.calls import routes
 from grapevine.calls.copying import Copying
 from grapevine.calls.exchange import is_valid
 from grapevine.calls.facts import Facts
@@ -27,6 +28,7 @@ from grapevine.calls.messages import (
     Position,
     Probe,
     Result,
+    Route,
     Shards,
     Status,
     View,
@@ -55,6 +57,7 @@ class Reduce(NamedTuple):
 
     position: Position
     close: Close
+    route: Route
     can_take_part: bool
 
 
@@ -80,11 +83,13 @@ class Member:
 
     status: of this machine. next_at: when `tick` must be called."""
 
-    def __init__(self, slot: int, options: Options, *, is_copy: bool = False, replica: Replica | None = None) -> None:
+    def __init__(
+        self, slot: int, options: Options, *, host: int, is_copy: bool = False, replica: Replica | None = None
+    ) -> None:
         self.slot = slot
         self.outbox: list[tuple[int, Message]] = []
         self.actions: list[Action] = []
-        self.status = Status(is_copy=is_copy)
+        self.status = Status(is_copy=is_copy, host=host)
         self.plan = Plan()
         self.peers = Peers(slot)
         self.leader = Leader(slot, options, self._send)
@@ -195,8 +200,10 @@ class Member:
             case Compute(position, division, shards) if set(shards) <= division.keys() and min(division.values()) > 0:
                 if request.waits_for(position):
                     request.compute = message
-            case Result(close, data) if isinstance(entry := decode(data), Entry):
-                self._receive_result(entry, close)
+            case Result(None, None, data) if isinstance(entry := decode(data), Entry):
+                self._replica.log.add(entry)
+            case Result(Close() as close, Route() as route, data) if routes.is_valid(route, close):
+                self._receive_sum(decode(data), close, route)
             case Plan() if all(team and min(team.values()) > 0 for team in message.teams.values()):
                 if peer == self.peers.leader(now):
                     self.plan = message
@@ -223,15 +230,21 @@ class Member:
             case _:
                 raise ValueError("invalid message")
 
-    def _receive_result(self, entry: Entry, close: Close | None) -> None:
+    def _receive_sum(self, entry: Message, close: Close, route: Route) -> None:
+        if not isinstance(entry, Entry):
+            raise ValueError("invalid message")
         is_new = self._replica.log.get(entry.position) is None
         self._replica.log.add(entry)
-        if close is None or self.slot not in (*close.weights, *close.receivers):
+        if self.slot not in route.gates:
             return
         self._replica.serial = max(self._replica.serial, close.step)
-        if can_take_part := is_new and self._request.has_shards_of(self.slot, entry):
+        request, role = self._request, routes.role_of(self.slot, route, close)
+        can_take_part = is_new and request.has_shards_of(self.slot, entry)
+        if role and (can_take_part := can_take_part and request.waits_for(entry.position)):
+            request.role = role
+        elif can_take_part:
             self._reducing.add(entry.position)
-        self.actions.append(Reduce(entry.position, close, can_take_part))
+        self.actions.append(Reduce(entry.position, close, route, can_take_part))
 
     def _learn(self, fact: Fact) -> None:
         decided = self._facts.decide(fact)
@@ -334,6 +347,8 @@ class Member:
     def _is_answered(self, others: dict[int, Status], now: float) -> bool:
         """Return whether the script may go on."""
         request, replica, ask = self._request, self._replica, self._request.ask
+        if request.role:
+            return True
         if request.shards is not None and ask.position in self._reducing:
             return False  # the all-reduce reads the vector of the script
         if self._stop(others):
@@ -401,6 +416,7 @@ class Member:
             can_copy=bool(donors),
             is_needed=any(not (each.is_copy or (each.is_exact and each.is_near)) for each in others.values()),
             save_after=min(self._askers.values(), default=None),
+            role=request.role,
             offer=offer,
             state=file,
             number=request.ask.number,
@@ -415,5 +431,5 @@ class Member:
         ):
             # The script computes this call whole, so a machine that gets a plan a moment later must not wait for it.
             self.status = self.status._replace(position=(*request.ask.position, 0))
-        is_sum = request.shards is not None and request.shards.size > 0 and compute is None
+        is_sum = request.shards is not None and request.shards.size > 0 and compute is None and not request.role
         self.actions.append(Reply(view, request.ask.position if is_sum else None))

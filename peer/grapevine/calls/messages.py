@@ -5,10 +5,10 @@ A message is JSON, followed by the bytes of its field `data`."""
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Annotated, Any, Final, Literal, NamedTuple, TypeAlias
+from typing import Annotated, Final, Literal, NamedTuple, TypeAlias
 
 from grapevine.calls.fingerprints import Fingerprint
-from grapevine.sharing.encoding import Amount, Bits, Encoding, Number
+from grapevine.sharing.encoding import Amount, Encoding, Number
 from grapevine.sharing.messages import Close
 
 #: Where a script is: (training calls so far, other calls and steps since the last one), then the numbers of inner calls and of sums.
@@ -22,6 +22,8 @@ Data: TypeAlias = Annotated[bytes, lambda _: b""]
 
 #: Vectors of at most so many bytes travel to the leader, and are logged. Larger ones are all-reduced directly between the machines.
 SMALL_BYTES: Final = 1 << 17
+#: Gradients with more bytes are streamed: their all-reduce begins before the backward pass has ended.
+STREAMED_BYTES: Final = 1 << 19
 #: The first byte of these messages and a length of a header of `sharing` are never equal, so both can use one connection.
 PREFIX: Final = b"\xff\xff\xff\xff"
 
@@ -31,8 +33,7 @@ class Entry(NamedTuple):
 
     name: identifies the call and the shapes of its inputs. division: empty if one machine has computed the call whole. sources: the
     machine that has computed each shard. seconds: how long a whole call has taken. gap: the time since the entry before.
-    present: for a sum, one bit for each parameter that has a gradient. data: the results of the shards (`join`), or the sum as float32;
-    empty if that was too large for the log."""
+    data: the results of the shards (`join`), or the sum as float32; empty if that was too large for the log."""
 
     position: Position
     name: str
@@ -42,7 +43,6 @@ class Entry(NamedTuple):
     is_sum: bool = False
     seconds: Amount = 0.0
     gap: Amount = 0.0
-    present: Bits = 0
     data: Data = b""
 
 
@@ -50,7 +50,11 @@ class Shards(NamedTuple):
     """What one machine has computed for an entry. To the leader.
 
     kind: as in `Cost`. shards: those that `data` contains; they are added up if this is a sum. size: the number of elements of a sum; 0:
-    no sum. may_round: whether a sum may travel with 8 bits. seconds: how long the machine has computed. serial: as in `Close.step`."""
+    no sum. may_round: whether a sum may travel with 8 bits. seconds: how long the machine has computed. serial: as in `Close.step`.
+
+    is_streamed: the vector is not complete yet. If a machine is missing, nobody computes its shard, and the entry has no sum.
+    num_exact: as in `Close.size`. is_half: whether the vector has bfloat16. group_size: how many processes of its host the script can reach
+    with torch.distributed."""
 
     position: Position
     name: str
@@ -62,8 +66,11 @@ class Shards(NamedTuple):
     may_round: bool = False
     is_finite: bool = True
     seconds: Amount = 0.0
-    present: Bits = 0
     serial: Number = 0
+    is_streamed: bool = False
+    num_exact: Number = 0
+    is_half: bool = False
+    group_size: Number = 0
     data: Data = b""
 
 
@@ -75,10 +82,20 @@ class Compute(NamedTuple):
     shards: tuple[Number, ...]
 
 
+class Route(NamedTuple):
+    """gates: for each process in a large sum, the one that exchanges vectors with other hosts for it. grouped: the processes that add up
+    with torch.distributed on their hosts. is_streamed: as in `Shards`."""
+
+    gates: dict[Number, Number]
+    grouped: tuple[Number, ...] = ()
+    is_streamed: bool = False
+
+
 class Result(NamedTuple):
-    """A new entry, from the leader. close: how the machines all-reduce a large vector for it. data: the encoded `Entry`."""
+    """A new entry, from the leader. close, route: how the machines all-reduce a large vector for it. data: the encoded `Entry`."""
 
     close: Close | None
+    route: Route | None
     data: Data
 
 
@@ -87,7 +104,7 @@ class Cost(NamedTuple):
 
     rows, min_rows: of a call, and of a shard. work: the number of elements of its inputs. whole_rate, shard_rate: work per second in the
     forward pass; 0: unknown. factor: the time of both passes, in forward passes. num_exchanges, result_bytes, gradient_bytes: for each
-    call."""
+    call. sum_seconds: how long a call waits for its streamed all-reduce. sum_rate: the bytes per second of that. Both are 0 if unknown."""
 
     rows: Number
     min_rows: Number
@@ -98,6 +115,8 @@ class Cost(NamedTuple):
     num_exchanges: Amount
     result_bytes: Amount
     gradient_bytes: Amount
+    sum_seconds: Amount = 0.0
+    sum_rate: Amount = 0.0
 
 
 Obstacle: TypeAlias = Literal["short", "results", "gradients", "rows", "slower"]
@@ -122,7 +141,7 @@ class Status(NamedTuple):
     process of a machine, whose output nobody sees. has_ended: its script waits until nobody needs it. has_left: it is gone.
     lag: by how many seconds it is behind. is_near: whether the others can wait so long.
     is_copying: it fetches a state. holds: the others must wait until it has caught up after that. released: machines that have ended, and
-    that this one does not need any more. delay: the round trip to its leader."""
+    that this one does not need any more. delay: the round trip to its leader. host: the same number for the processes of one daemon."""
 
     position: Position = ()
     frontier: Position = ()
@@ -138,6 +157,7 @@ class Status(NamedTuple):
     holds: bool = False
     released: tuple[Number, ...] = ()
     delay: Amount = 0.0
+    host: Number = 0
     costs: dict[Number, Cost] = {}  # noqa: RUF012
 
 
@@ -216,8 +236,9 @@ class Ask(NamedTuple):
 
     until: what the reply waits for. "": nothing. "entry": the log has reached `position`, or no machine has. "step": another machine has
     made a later optimizer step. "end": no machine needs this script any more. The reply also waits for the answers to `Shards` and `Fact`.
-    cached: the last entry that the script has. vector: the file of the vector for a large sum. saved: the file of the state in `Offer`.
-    data: encoded messages (`join`): the `Entry` of each call that it has computed whole, and `Shards`, `Offer`, `Fact` or `Notice`."""
+    cached: the last entry that the script has. vector: the file of the vector for a large sum. is_half: whether that has bfloat16.
+    saved: the file of the state in `Offer`. data: encoded messages (`join`): the `Entry` of each call that it has computed whole, and
+    `Shards`, `Offer`, `Fact` or `Notice`."""
 
     position: Position
     until: Literal["", "entry", "step", "end"] = ""
@@ -228,9 +249,24 @@ class Ask(NamedTuple):
     costs: dict[Number, Cost] | None = None
     totals: Totals = Totals()
     vector: str = ""
+    is_half: bool = False
     saved: str = ""
     number: Number = 0
     data: Data = b""
+
+
+#: What a script does in a streamed sum. "vector": it fills its vector, and gets the sum there. "group": it adds up with the other processes
+#: of its host, and needs no daemon. "gate": it does both, and broadcasts the sum to the processes with the role "member". "": nothing.
+Role: TypeAlias = Literal["", "vector", "group", "gate", "member"]
+FAILED: Final = -1
+
+
+class Progress(NamedTuple):
+    """The elements of a streamed vector before `stop` are complete: from the script its gradients, and from the daemon their sum.
+
+    FAILED gives the sum up. The daemon ends each stream with that or with the size of the vector."""
+
+    stop: Number
 
 
 class View(NamedTuple):
@@ -239,8 +275,8 @@ class View(NamedTuple):
     frontier: the script has received all entries up to here. head: how far the foremost other machine is. stepped: the last optimizer
     step of another machine. may_skip: whether a fast-forward would pay. can_copy: whether a machine can send its state later.
     is_needed: whether a machine may need the state of this one. save_after: one needs it at this position or later.
-    has_vector: the sum is in the vector. offer, state: a state of another machine, and its file. stop: why this script can't stay in the
-    cluster. data: encoded messages: each next `Entry`, and `Compute`, `Fact` or `Notice`."""
+    has_vector: the sum is in the vector. role: in a sum that begins now. offer, state: a state of another machine, and its file. stop: why
+    this script can't stay in the cluster. data: encoded messages: each next `Entry`, and `Compute`, `Fact` or `Notice`."""
 
     plan: Plan = Plan()
     frontier: Position = ()
@@ -252,6 +288,7 @@ class View(NamedTuple):
     is_needed: bool = False
     save_after: Position | None = None
     has_vector: bool = False
+    role: Role = ""
     offer: Offer | None = None
     state: str = ""
     stop: Literal["", "forgotten", "needless"] = ""
@@ -261,14 +298,13 @@ class View(NamedTuple):
 
 _Exchanging: TypeAlias = Entry | Shards | Compute | Result | Plan | Status
 _Copying: TypeAlias = Fetch | Entries | NeedState | Offer
-Message: TypeAlias = _Exchanging | _Copying | Fact | Measure | Probe | Notice | Ask | View
+Message: TypeAlias = _Exchanging | _Copying | Fact | Measure | Probe | Notice | Ask | View | Progress
 _HEADERS: Final = Encoding[Message](Message)
 
 
 def encode(message: Message) -> bytes:
     data = getattr(message, "data", b"")
-    fields: Any = message
-    header = _HEADERS.encode(fields._replace(present=hex(fields.present)) if hasattr(fields, "present") else message)
+    header = _HEADERS.encode(message)
     return b"".join((PREFIX, len(header).to_bytes(4, "little"), header, data))
 
 

@@ -8,12 +8,14 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Final, NamedTuple
 
-from grapevine.calls.messages import Cost, Division, Obstacle, Plan, Status
+from grapevine.calls.messages import STREAMED_BYTES, Cost, Division, Obstacle, Plan, Status
 from grapevine.sharing.parts import divide
 
 #: An exchange costs so many seconds besides the round trip, and so many more for each machine.
 EXCHANGE_SECONDS: Final = 0.0015
 MACHINE_SECONDS: Final = 0.0002
+#: This fraction of a backward pass, or of a streamed all-reduce, overlaps with the other one.
+OVERLAP: Final = 0.8
 #: A call is shared if that takes less than the first fraction of the time alone. It stays shared up to the second one.
 BEGIN, CONTINUE = 0.9, 1.0
 #: The shards change if a call would otherwise take so much longer, as a fraction.
@@ -66,6 +68,8 @@ class _Call:
     def __init__(self, costs: Mapping[int, Cost], machines: Collection[int], network: Network) -> None:
         self._cost = cost = costs[min(costs, key=lambda machine: (not costs[machine].shard_rate, machine))]
         self._network = network
+        # The slowest machine waits only for the sum itself.
+        self._sum_seconds = min((each.sum_seconds for each in costs.values() if each.sum_seconds), default=0.0)
         self._work = cost.work * cost.factor
         self.whole_rate = max(each.whole_rate for each in costs.values())
         known = {machine: rate for machine, each in costs.items() if (rate := each.shard_rate or each.whole_rate)}
@@ -94,8 +98,14 @@ class _Call:
         return {
             "short": cost.num_exchanges * (EXCHANGE_SECONDS + MACHINE_SECONDS * len(team) + delay),
             "results": cost.result_bytes / network.result_rate,
-            "gradients": cost.gradient_bytes / network.gradient_rate,
+            "gradients": self._sum_seconds or self._waiting(cost.gradient_bytes / network.gradient_rate, len(team)),
         }
+
+    def _waiting(self, sending: float, num_machines: int) -> float:
+        """Return how much of the time for sending gradients the last backward pass of a step does not hide."""
+        cost = self._cost
+        backward = self.alone * (1 - 1 / max(cost.factor, 1)) / num_machines * min(max(cost.num_exchanges - 1, 0), 1)
+        return sending - min(OVERLAP * backward, OVERLAP * sending) * (cost.gradient_bytes > STREAMED_BYTES)
 
     def obstacle(self) -> Obstacle:
         """Return why it is not worth sharing."""

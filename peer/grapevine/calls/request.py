@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from grapevine.calls.messages import Ask, Compute, Entry, Fact, Position, Shards
+from grapevine.calls.messages import Ask, Compute, Entry, Fact, Position, Role, Shards
 
 
 class Request:
     """at: since when it waits. is_open: it has no reply yet. shards, fact: what the script has sent for the leader. compute: the leader's
-    request for further shards. sent_to: the leader that has the shards or the fact."""
+    request for further shards. sent_to: the leader that has the shards or the fact. role: as in `View`."""
 
     def __init__(self, ask: Ask, at: float, *, is_open: bool = True) -> None:
         self.ask = ask
@@ -17,6 +17,7 @@ class Request:
         self.compute: Compute | None = None
         self.fact: Fact | None = None
         self.sent_to: int | None = None
+        self.role: Role = ""
 
     def waits_for(self, position: Position) -> bool:
         """Return whether the script has sent shards for this position, and has not gone on."""

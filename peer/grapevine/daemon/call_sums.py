@@ -1,139 +1,216 @@
-"""The large sums of one script that shares calls: it all-reduces them, and keeps them until the script has got that far."""
+"""The large sums of one script that shares calls. The daemon adds up the vectors of its own scripts (host_sum.py), and the gate all-reduces
+the result with the other hosts (vector_sum.py).
+
+A script that streams its vector gets each range of the sum at once. Otherwise the sum is kept until the script has got that far."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
+from concurrent.futures import Executor, Future
 from typing import Final
 
 import torch
 from torch import Tensor
 
-from grapevine.calls.messages import Position
-from grapevine.daemon.vector_sum import VectorSum
+from grapevine.calls.messages import FAILED, Position, Progress, Route
+from grapevine.calls.routes import between_gates, role_of, senders_of
+from grapevine.daemon.host_sum import DECISION_SECONDS, HostSum, SumFailed
+from grapevine.daemon.vector_sum import MIN_LATE_SECONDS, VectorSum, time_limit
 from grapevine.sharing.messages import Close
 from grapevine.transport.base import ExchangeKey, Transport
 
 #: Sums that the script has not asked for yet take at most so many bytes, except for one. It copies a state if it misses one.
 MAX_KEPT_BYTES: Final = 1 << 29
-#: The scripts of one daemon get the decision for a sum within so many seconds of each other.
-DECISION_SECONDS: Final = 1.0
-
-
-class _LocalSum:
-    """A sum of vectors that are all in this process. It is computed once for all scripts.
-
-    vectors: of the owners that have got the decision. Only these are sure to leave their vectors alone. total: None if it has failed."""
-
-    def __init__(self, close: Close) -> None:
-        self.close = close
-        self.vectors: dict[int, Tensor] = {}
-        self.total: Tensor | None = None
-        self.has_ended = asyncio.Event()
-        self._timer = asyncio.get_running_loop().call_later(DECISION_SECONDS, self.has_ended.set)
-
-    def add(self, owner: int, vector: Tensor, memory: Callable[[int], Tensor]) -> None:
-        """Record the vector of an owner. The last one starts the computation. memory: returns a free vector of this size."""
-        self.vectors[owner] = vector
-        if sorted(self.vectors) == self.close.owners and not self.has_ended.is_set():
-            self._timer.cancel()
-            vectors = [self.vectors[owner] for owner in self.close.owners]
-            adding = asyncio.get_running_loop().run_in_executor(None, _add, vectors, memory(self.close.size[0]))
-            adding.add_done_callback(self._end)
-
-    def _end(self, adding: asyncio.Future[Tensor]) -> None:
-        if not adding.cancelled() and adding.exception() is None:
-            self.total = adding.result()
-        self.vectors.clear()
-        self.has_ended.set()
+#: A gate remembers so many sums, because the other scripts of its daemon can get their decisions later.
+MAX_SUMS: Final = 8
+#: Inside one host, the scripts get the sum in ranges of at most so many elements.
+MAX_RANGE: Final = 1 << 21
 
 
 class CallSums:
-    """vector: the memory that the script shares with the daemon. neighbors: returns the sums of all scripts of this daemon."""
+    """memory: the bytes that the script shares with the daemon. dtype: of the vector in there. neighbors: returns the sums of all scripts
+    of this daemon. writer: the one thread that writes into that memory. report: sends a message to the script, from this thread."""
 
-    def __init__(self, slot: int, transport: Transport, neighbors: Callable[[], Mapping[int, CallSums]]) -> None:
-        self.vector = torch.zeros(0)
-        self._slot = slot
-        self._transport = transport
-        self._neighbors = neighbors
+    def __init__(
+        self,
+        slot: int,
+        transport: Transport,
+        neighbors: Callable[[], Mapping[int, CallSums]],
+        writer: Executor,
+        report: Callable[[Progress], object],
+    ) -> None:
+        self.memory, self.dtype = torch.zeros(0, dtype=torch.uint8), torch.float32
+        self._slot, self._transport, self._neighbors = slot, transport, neighbors
+        self._writer, self._report = writer, report
         self._remote = VectorSum(slot, transport)
-        self._lock = asyncio.Lock()  # all remote sums use the same memory
-        self._owners: set[int] = set()  # of the last remote sum
+        self._lock = asyncio.Lock()  # all sums of this gate use the same memory
+        self._owners: set[int] = set()  # of the last one
+        self._sums: dict[int, HostSum] = {}  # of this gate, by their numbers
+        self._stream: HostSum | None = None  # in which the script takes part now
+        self._delivery: Future[None] | None = None  # the last one
         self._kept: dict[Position, tuple[Tensor, int]] = {}  # each with the factor that makes it the sum
-        self._local: _LocalSum | None = None  # the last one in which this script is the first owner
-        self._spare: Tensor | None = None  # the memory of the last local sum
-        self._last: Tensor | None = None  # that of the last remote one
+        self._total = torch.zeros(0)
 
-    async def add_up(self, position: Position, close: Close) -> None:
-        """All-reduce the vector. If that fails, there is no sum for this position."""
-        neighbors, size = self._neighbors(), close.size[0]
-        if not close.owners or (self._slot in close.owners and self.vector.numel() < size):
-            self.refuse(close)
-            return
-        if neighbors.keys() >= {*close.weights, *close.receivers}:
-            first = neighbors[close.owners[0]]
-            local = first._local_sum(close)
-            if self._slot in close.owners:
-                local.add(self._slot, self.vector[:size], first._free_memory)
-            await local.has_ended.wait()
-            if local.total is not None:
-                self._keep(position, local.total, 1)
-            return
+    @property
+    def _vector(self) -> Tensor:
+        return self.memory[: len(self.memory) // 4 * 4].view(self.dtype)
+
+    # the part of each script
+
+    def join(self, close: Close, route: Route) -> HostSum | None:
+        """Begin an all-reduce. Return the argument for `add_up`, or None if the daemon has nothing to do or can't take part."""
+        role, size = role_of(self._slot, route, close), close.size[0]
+        if role == "group":
+            return None
+        if self._stream is not None and self._stream.lacks(self._slot):  # the others have gone on without it
+            self._stream.fail()
+        host = self._host_sum(close, route)
+        if host is None or (self._slot in host.senders and len(self._vector) < size):
+            self.refuse(close, route)
+            if role:
+                self._writer.submit(self._report, Progress(FAILED))
+            return None
+        if role:
+            self._join_stream(host, size, has_vector=role != "member")
+        else:
+            host.fill(self._slot, self._vector, size)
+        return host
+
+    async def add_up(self, host: HostSum, position: Position, close: Close, route: Route) -> None:
+        """Wait for the end of an all-reduce. If it fails, there is no sum for this position."""
+        role, size = role_of(self._slot, route, close), close.size[0]
+        try:
+            if route.gates[self._slot] == self._slot:
+                await self._lead(host, close, route)
+            result = await asyncio.shield(host.result)
+        finally:
+            if role or self._slot in (*host.senders, route.gates[self._slot]):
+                host.fail()
+        kept_bytes = sum(kept.nbytes for kept, _ in self._kept.values())
+        if result is not None and not role and (not kept_bytes or kept_bytes + 4 * size <= MAX_KEPT_BYTES):
+            self._kept[position] = result
+
+    def _join_stream(self, host: HostSum, size: int, *, has_vector: bool) -> None:
+        self._stream, vector = host, self._vector
+
+        def deliver(total: Tensor, part: slice, factor: int) -> None:
+            _write(total[part], factor, vector[part])
+            if part.stop < size:
+                self._report(Progress(part.stop))
+
+        def listen(total: Tensor, part: slice, factor: int) -> None:
+            if self._stream is host:
+                self._delivery = self._writer.submit(deliver, total, part, factor)
+
+        def end(result: asyncio.Future[tuple[Tensor, int] | None]) -> None:
+            if self._stream is host:
+                self._stream = None
+                self._writer.submit(self._report, Progress(FAILED if result.result() is None else size))
+
+        host.listeners += [listen] if has_vector else []
+        host.result.add_done_callback(end)
+
+    def fill(self, progress: Progress) -> None:
+        """Handle a message of the script about its stream."""
+        if self._stream is not None and progress.stop == FAILED:
+            self._stream.fail()
+        elif self._stream is not None:
+            self._stream.fill(self._slot, self._vector, progress.stop)
+
+    def leave_stream(self) -> None:
+        """Handle that the script has gone on, or has ended."""
+        stream, self._stream = self._stream, None
+        if stream is not None:
+            stream.fail()
+
+    def refuse(self, close: Close, route: Route) -> None:
+        """Let the exchanges of the others with this script fail at once."""
+        self._transport.advance(ExchangeKey(close.step + 2, 0))
+        is_needed = self._slot in close.owners or route.gates[self._slot] == self._slot
+        if is_needed and (host := self._host_sum(close, route)) is not None:
+            host.fail()
+
+    def _host_sum(self, close: Close, route: Route) -> HostSum | None:
+        if (gate := self._neighbors().get(route.gates[self._slot])) is None:
+            return None
+        if close.step not in gate._sums:
+            grace = max(close.grace, MIN_LATE_SECONDS) if route.is_streamed else DECISION_SECONDS
+            gate._sums[close.step] = host = HostSum(senders_of(gate._slot, route, close), close.size[0], grace)
+            host.on_failure = lambda: gate._transport.advance(ExchangeKey(close.step + 2, 0))
+            if len(gate._sums) > MAX_SUMS:
+                del gate._sums[next(iter(gate._sums))]
+        return gate._sums[close.step]
+
+    # the part of the gate
+
+    async def _lead(self, host: HostSum, close: Close, route: Route) -> None:
+        size, between = close.size[0], between_gates(route, close)
+        host.begin(time_limit(4 * size) + 10 * close.grace)
         if self._lock.locked() and not self._owners <= {*close.owners}:
             # An earlier sum may wait for a machine that the others have given up, and its time limit can be long.
             self._transport.advance(ExchangeKey(close.step + 1, 0))
         async with self._lock:
             self._owners = {*close.owners}
-            # The next sum can reuse the memory of the last one.
-            self._kept = {at: (kept.clone() if kept is self._last else kept, n) for at, (kept, n) in self._kept.items()}
-            mean, _ = await self._remote.add_up(close, self.vector[:size] if self._slot in close.owners else None)
-            if mean is None:
-                self.refuse(close)
-            else:
-                self._last = mean
-                self._keep(position, mean, len(close.owners))
+            await self._free_memory()
+            try:
+                if len(between.weights) + len(between.receivers) > 1:
+                    await self._add_between_hosts(host, between)
+                    return
+                total, start = self._memory_for(size), 0
+                while start < size:
+                    _, stop = await host.add_up(start + 1, total, min(start + MAX_RANGE, size))
+                    host.publish(total, slice(start, stop), 1)
+                    start = stop
+                host.end((total, 1))
+            except SumFailed:
+                host.fail()
 
-    def refuse(self, close: Close) -> None:
-        """Let the exchanges of the others with this machine fail at once."""
-        self._transport.advance(ExchangeKey(close.step + 2, 0))
-        neighbors = self._neighbors()
-        if self._slot in close.owners and close.owners[0] in neighbors:
-            local = neighbors[close.owners[0]]._local_sum(close)
-            if self._slot not in local.vectors:
-                local.has_ended.set()
+    async def _add_between_hosts(self, host: HostSum, between: Close) -> None:
+        total = self._memory_for(between.size[0]) if len(host.senders) > 1 else None
+        factor = len(between.owners)
 
-    def _local_sum(self, close: Close) -> _LocalSum:
-        if self._local is None or self._local.close != close:
-            self._local = _LocalSum(close)
-        return self._local
+        async def own(stop: int) -> Tensor:
+            return (await host.add_up(stop, total))[0]
 
-    def _free_memory(self, size: int) -> Tensor:
-        """Return the memory of the last local sum if no script needs that any more, because new memory is slow at first."""
-        is_kept = any(kept is self._spare for each in self._neighbors().values() for kept, _ in each._kept.values())
-        if self._spare is None or is_kept or self._spare.numel() != size:
-            self._spare = torch.empty(size)
-        return self._spare
+        mean, _ = await self._remote.stream(between, own, lambda mean, part: host.publish(mean, part, factor))
+        if mean is None:
+            raise SumFailed
+        host.end((mean, factor))
 
-    def _keep(self, position: Position, vector: Tensor, factor: int) -> None:
-        if not self._kept or sum(kept.nbytes for kept, _ in self._kept.values()) + vector.nbytes <= MAX_KEPT_BYTES:
-            self._kept[position] = vector, factor
+    async def _free_memory(self) -> None:
+        """Make sure that no script needs the memory of the last sum. It is used again, because new memory is slow at first."""
+        await asyncio.sleep(0)  # the scripts that wait for the last sum keep it now
+        neighbors = list(self._neighbors().values())
+        for delivery in [each._delivery for each in neighbors]:
+            if delivery is not None and not delivery.done():
+                await asyncio.wait([asyncio.wrap_future(delivery)])
+        self._sums = {number: each for number, each in self._sums.items() if not each.result.done()}
+        if any(each._kept for each in neighbors):
+            self._total = torch.zeros(0)
+            self._remote.release()
+
+    def _memory_for(self, size: int) -> Tensor:
+        if len(self._total) < size:
+            self._total = torch.empty(size)
+        return self._total[:size]
+
+    # sums that are kept
 
     def has(self, position: Position) -> bool:
-        return position in self._kept and self._kept[position][0].numel() <= self.vector.numel()
+        return position in self._kept and len(self._kept[position][0]) <= len(self._vector)
 
     def deliver(self, position: Position) -> None:
-        """Write a sum into the vector of the script, which waits for it."""
-        vector, factor = self._kept[position]
-        torch.mul(vector, factor, out=self.vector[: vector.numel()])
+        """Begin to write a sum into the vector of the script, which waits for it."""
+        total, factor = self._kept[position]
+        self._delivery = self._writer.submit(_write, total, factor, self._vector[: len(total)])
 
     def forget_before(self, position: Position) -> None:
         self._kept = {at: kept for at, kept in self._kept.items() if at >= position}
 
 
-def _add(vectors: Sequence[Tensor], total: Tensor) -> Tensor:
-    if len(vectors) == 1:
-        return total.copy_(vectors[0])
-    torch.add(vectors[0], vectors[1], out=total)
-    for vector in vectors[2:]:
-        total.add_(vector)
-    return total
+def _write(total: Tensor, factor: int, vector: Tensor) -> None:
+    if factor == 1:
+        vector.copy_(total)
+    else:
+        torch.mul(total, factor, out=vector)

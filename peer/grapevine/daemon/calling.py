@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import threading
 from collections import deque
 from collections.abc import Callable, Coroutine, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -17,8 +18,9 @@ import torch
 from torch import Tensor
 
 from grapevine.calls.member import Action, Download, Member, Reduce, Reply
-from grapevine.calls.messages import Ask, Message, Totals, decode, encode
+from grapevine.calls.messages import Ask, Message, Progress, Totals, decode, encode
 from grapevine.daemon.call_sums import CallSums
+from grapevine.daemon.host_sum import HostSum
 from grapevine.sharing import channel
 from grapevine.transport.base import Transport
 from grapevine.transport.client import PeerUnreachable
@@ -52,7 +54,6 @@ class Calling:
         self.totals = Totals()
         self.state: Tensor | None = None
         self._is_closed = False
-        self.sums = CallSums(member.slot, transport, lambda: {slot: each.sums for slot, each in neighbors.items()})
         self._transport = transport
         self._neighbors = neighbors
         self._addresses = addresses
@@ -60,6 +61,14 @@ class Calling:
         self._events = asyncio.get_running_loop()
         self._script: Connection | None = None
         self._writer = ThreadPoolExecutor(1, "reply to the script")
+        self._writing = threading.Lock()
+        self.sums = CallSums(
+            member.slot,
+            transport,
+            lambda: {slot: each.sums for slot, each in neighbors.items()},
+            self._writer,
+            lambda progress: self._write(encode(progress)),
+        )
         self._timer: asyncio.TimerHandle | None = None
         self._due_at = 0.0  # uvloop's handles do not always have a time
         self._tasks: set[asyncio.Task[None]] = set()
@@ -78,6 +87,7 @@ class Calling:
         """Take part no longer."""
         if self._is_closed:
             return
+        self.sums.leave_stream()
         self.member.leave(self._events.time())
         self._carry_out()
         script, self._script, self._is_closed = self._script, None, True
@@ -132,11 +142,16 @@ class Calling:
         except (EOFError, OSError):
             self.close()
             return
+        if isinstance(ask, Progress):
+            self.sums.fill(ask)
+            return
         assert isinstance(ask, Ask)
+        self.sums.leave_stream()
+        self.sums.dtype = torch.bfloat16 if ask.is_half else torch.float32
         if ask.vector:
-            self.sums.vector = _take(Path(ask.vector), torch.float32)
+            self.sums.memory = _take(Path(ask.vector))
         if ask.saved:
-            self.state, self._saved_at = _take(Path(ask.saved), torch.uint8), self._events.time()
+            self.state, self._saved_at = _take(Path(ask.saved)), self._events.time()
         before, self.totals = self.totals, ask.totals
         self._on_totals(before, ask.totals)
         self.sums.forget_before(ask.position)
@@ -178,14 +193,14 @@ class Calling:
 
     def _act(self, action: Action) -> None:
         match action:
-            case Reduce(_, close, can_take_part=False):
-                self.sums.refuse(close)
-            case Reduce():
-                self._spawn(self._reduce(action), "all-reduce a vector")
+            case Reduce(_, close, route, can_take_part=False):
+                self.sums.refuse(close, route)
+            case Reduce(_, close, route):
+                self._spawn(self._reduce(action, self.sums.join(close, route)), "all-reduce a vector")
             case Download():
                 self._spawn(self._download(action), "fetch a state")
             case Reply(view, sum_at) if sum_at is not None and self.sums.has(sum_at):
-                self._writer.submit(self.sums.deliver, sum_at)
+                self.sums.deliver(sum_at)
                 self._writer.submit(self._write, encode(view._replace(has_vector=True)))
             case Reply(view) if len(view.data) > INLINE_BYTES:
                 self._writer.submit(self._write, encode(view))
@@ -194,7 +209,7 @@ class Calling:
 
     def _write(self, data: bytes) -> None:
         if (script := self._script) is not None:
-            with suppress(OSError, ValueError):  # the script has ended; `_read` notices it
+            with self._writing, suppress(OSError, ValueError):  # the script has ended; `_read` notices it
                 script.send_bytes(data)
 
     def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
@@ -202,10 +217,11 @@ class Calling:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _reduce(self, reduce: Reduce) -> None:
+    async def _reduce(self, reduce: Reduce, host: HostSum | None) -> None:
         self.member.peers.num_transfers += 1
         try:
-            await self.sums.add_up(reduce.position, reduce.close)
+            if host is not None:
+                await self.sums.add_up(host, reduce.position, reduce.close, reduce.route)
         except Exception:  # the script then computes the sum itself
             log.exception("peer %d can't all-reduce a vector", self.member.slot)
         self.member.peers.num_transfers -= 1
@@ -237,8 +253,8 @@ class Calling:
         return path
 
 
-def _take(path: Path, dtype: torch.dtype) -> Tensor:
-    """Return the vector in a file of the script, and delete the file."""
-    vector = channel.map_vector(path, path.stat().st_size // dtype.itemsize, dtype)
+def _take(path: Path) -> Tensor:
+    """Return the bytes in a file of the script, and delete the file."""
+    content = channel.map_vector(path, path.stat().st_size, torch.uint8)
     channel.remove(path)
-    return vector
+    return content

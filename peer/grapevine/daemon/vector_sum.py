@@ -3,24 +3,23 @@
 Each machine adds up one part of the vector: it receives this part from all others, and sends them the mean. So every machine sends and
 receives about two vectors, no matter how many machines there are, and needs only two exchanges with each of them.
 
-On slow links, both the gradients and the means are rounded. This takes about as long as the link needs. So the vector is cut into
-segments, and one of them travels while the next one is rounded.
+The vector is cut into segments. One of them travels while the next one is still computed or rounded, and the one before is added up.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from itertools import pairwise
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 import torch
 from torch import Tensor
 
 from grapevine.sharing.lead import weighted_mean
-from grapevine.sharing.messages import Close
-from grapevine.sharing.rounding import Rounded
+from grapevine.sharing.messages import Close, WireName
+from grapevine.sharing.rounding import Halved, Rounded
 from grapevine.transport.base import ExchangeHandle, ExchangeKey, LossReason, Transport
 
 #: An exchange fails after so many seconds, and one more for each of so many bytes.
@@ -32,23 +31,30 @@ NUM_LAST: Final = 10
 MIN_LATE_SECONDS: Final = 0.25
 #: Late machines get so many seconds to receive a sum, unless the next one would have to wait for longer than `Close.grace`.
 LATE_SECONDS: Final = 0.5
-#: A rounded vector has a segment for each of so many elements, but not more than the limit.
-SEGMENT_ELEMENTS: Final = 1 << 21
-MAX_SEGMENTS: Final = 8
+#: A vector has a segment for each of so many elements, but not more than the limit.
+SEGMENT_ELEMENTS: Final = 1 << 20
+MAX_SEGMENTS: Final = 64
 #: The errors of the rounding are kept for so many kinds of vectors, for instance those of several optimizers.
 MAX_KINDS: Final = 8
+
+#: Returns the vector of this machine when its elements before an index are complete. Raises ValueError if they never will be.
+Own: TypeAlias = Callable[[int], Awaitable[Tensor]]
+#: Gets the mean, and the range of it that has become complete. The sum no longer reads this range of the own vector.
+OnMean: TypeAlias = Callable[[Tensor, slice], object]
 
 
 class _Segment:
     """A range of the vector, with one part for each owner. exact_from: the elements from this index on are never rounded."""
 
-    def __init__(self, whole: slice, owners: list[int], exact_from: int, *, is_rounded: bool) -> None:
-        self.is_rounded = is_rounded
+    def __init__(self, whole: slice, owners: list[int], exact_from: int, wire: WireName) -> None:
+        self.whole = whole
         self.parts = dict(zip(owners, _split(whole, len(owners)), strict=True))
         self.rounded = {
-            owner: Rounded(part.stop - part.start, max(part.stop - max(exact_from, part.start), 0))
+            owner: Halved(part.stop - part.start)
+            if wire == "bf16"
+            else Rounded(part.stop - part.start, max(part.stop - max(exact_from, part.start), 0))
             for owner, part in self.parts.items()
-            if is_rounded
+            if wire != "fp32"
         }
 
     def encode(self, owner: int, vector: Tensor, *, reads_back: bool = False) -> Tensor:
@@ -82,9 +88,9 @@ class _Kind:
 
     def segments(self, close: Close) -> list[_Segment]:
         if close.owners != self._owners:
-            (size, num_exact), is_rounded, self._owners = close.size, close.wire != "fp32", close.owners
-            ranges = _split(slice(0, size), min(size // SEGMENT_ELEMENTS + 1, MAX_SEGMENTS) if is_rounded else 1)
-            self._segments = [_Segment(each, close.owners, size - num_exact, is_rounded=is_rounded) for each in ranges]
+            (size, num_exact), self._owners = close.size, close.owners
+            ranges = _split(slice(0, size), min(size // SEGMENT_ELEMENTS + 1, MAX_SEGMENTS))
+            self._segments = [_Segment(each, close.owners, size - num_exact, close.wire) for each in ranges]
         return self._segments
 
     def limit(self, close: Close, slot: int) -> float:
@@ -118,8 +124,22 @@ class VectorSum:
         """Return (the mean of the vectors of all machines, None), or (None, a machine with which an exchange failed).
 
         vector: that of this machine; None if it only receives the mean. The result is valid until the next call."""
-        is_other_size = self._slot in close.owners and (vector is None or vector.numel() != close.size[0])
-        if is_other_size or not close.owners or not 0 <= close.size[1] <= close.size[0]:
+        if self._slot in close.owners and (vector is None or vector.numel() != close.size[0]):
+            return None, self._slot
+
+        async def own(stop: int) -> Tensor:
+            assert vector is not None
+            return vector
+
+        return await self.stream(close, own, lambda total, part: None)
+
+    def release(self) -> None:
+        """Let the last result stay valid."""
+        self._total = torch.zeros(0)
+
+    async def stream(self, close: Close, own: Own, on_mean: OnMean) -> tuple[Tensor | None, int | None]:
+        """Like `add_up`, for a vector that is not complete yet."""
+        if not close.owners or not 0 <= close.size[1] <= close.size[0]:
             return None, self._slot
         await self._end_last_sum(close.grace)
         # The loop of a late machine may still copy the last sum.
@@ -128,7 +148,7 @@ class VectorSum:
         total = self._total[: close.size[0]]
         kind, waits = self._kind_of(close), [0.0]
         try:
-            await self._add_up(close, kind, vector, total, waits)
+            await self._add_up(close, kind, own, on_mean, total, waits)
         except _Lost as lost:
             return None, lost.args[0]
         except ValueError:  # a vector was invalid, or an exchange of a later step has begun
@@ -154,7 +174,7 @@ class VectorSum:
         self._opened.clear()
 
     async def _add_up(
-        self, close: Close, kind: _Kind, vector: Tensor | None, total: Tensor, waits: list[float]
+        self, close: Close, kind: _Kind, own: Own, on_mean: OnMean, total: Tensor, waits: list[float]
     ) -> None:
         """Write the mean into `total`, and add the duration of each wait to `waits`."""
         slot, segments, limit = self._slot, kind.segments(close), kind.limit(close, self._slot)
@@ -170,22 +190,29 @@ class VectorSum:
                 raise _Lost(lost)
             return exchanges.payloads
 
-        gradients, means = deque[_Exchanges](), deque[_Exchanges]()
-        for number, segment in enumerate(segments if is_owner else ()):
-            assert vector is not None
-            send = {j: await self._work(segment.encode, j, vector, is_long=segment.is_rounded) for j in others}
-            receive = {j: segment.payload_for(slot, torch.empty_like(total[segment.parts[slot]])) for j in others}
-            gradients.append(self._exchange(close, number, send, receive))
-        for number, segment in enumerate(segments):
-            send = {}
-            if is_owner:
-                mean = await self._work(self._mean, close, segment, await received(gradients.popleft()), vector, total)
-                send = {j: mean for j in (*close.weights, *close.receivers) if j != slot}
-            receive = {j: segment.payload_for(j, total[segment.parts[j]]) for j in others}
-            means.append(self._exchange(close, MAX_SEGMENTS + number, send, receive))
-        for segment in segments:
-            for j, payload in (await received(means.popleft())).items():
-                await self._work(segment.decode, j, payload, total[segment.parts[j]], is_long=segment.is_rounded)
+        gradients, means, is_rounded = deque[_Exchanges](), deque[_Exchanges](), close.wire != "fp32"
+        vector = total
+        # Each turn begins to scatter one segment, adds up the one before, and completes the one before that.
+        for turn in range(len(segments) + 2):
+            if is_owner and turn < len(segments):
+                segment = segments[turn]
+                vector = await own(segment.whole.stop)
+                send = {j: await self._work(segment.encode, j, vector, is_long=is_rounded) for j in others}
+                receive = {j: segment.payload_for(slot, torch.empty_like(total[segment.parts[slot]])) for j in others}
+                gradients.append(self._exchange(close, 2 * turn, send, receive))
+            if 0 < turn <= len(segments):
+                segment, send = segments[turn - 1], {}
+                if is_owner:
+                    payloads = await received(gradients.popleft())
+                    mean = await self._work(self._mean, close, segment, payloads, vector, total)
+                    send = {j: mean for j in (*close.weights, *close.receivers) if j != slot}
+                receive = {j: segment.payload_for(j, total[segment.parts[j]]) for j in others}
+                means.append(self._exchange(close, 2 * turn + 1, send, receive))
+            if turn > 1:
+                segment = segments[turn - 2]
+                for j, payload in (await received(means.popleft())).items():
+                    await self._work(segment.decode, j, payload, total[segment.parts[j]], is_long=is_rounded)
+                on_mean(total, segment.whole)
 
     def _mean(
         self, close: Close, segment: _Segment, payloads: Mapping[int, Tensor], vector: Tensor, total: Tensor
@@ -193,7 +220,7 @@ class VectorSum:
         """Write the mean of this machine's part of a segment into `total`, and return what the others get."""
         slot, part = self._slot, segment.parts[self._slot]
         vectors = {j: segment.decode(slot, payload, torch.empty_like(total[part])) for j, payload in payloads.items()}
-        weighted_mean({**vectors, slot: vector[part]}, {j: close.weights[j] for j in close.owners}, total[part])
+        weighted_mean({**vectors, slot: vector[part].float()}, {j: close.weights[j] for j in close.owners}, total[part])
         return segment.encode(slot, total, reads_back=True)
 
     def _kind_of(self, close: Close) -> _Kind:
@@ -210,7 +237,7 @@ class VectorSum:
     def _exchange(
         self, close: Close, phase: int, send: Mapping[int, Tensor], receive: Mapping[int, Tensor]
     ) -> _Exchanges:
-        key, handles = ExchangeKey(close.step + 1, 2 * MAX_SEGMENTS * close.attempt + phase), {}
+        key, handles = ExchangeKey(close.step + 1, 2 * (MAX_SEGMENTS + 1) * close.attempt + phase), {}
         for j in sorted({*send, *receive}):
             handles[j] = self._transport.exchange(j, key, send.get(j), receive.get(j), atomic=False)
             self._opened.append((handles[j], j in receive))

@@ -67,6 +67,7 @@ class Session:
         self._neighbors: dict[int, Stepping] = {}
         self._callings: dict[int, Calling] = {}
         self._min_peers = request.min_peers
+        self._number = secrets.randbits(52)  # of this host
         self._first_listens = asyncio.Event()
         self._arrived = [asyncio.Event() for _ in range(request.num_loops)]  # a loop has joined, or never will
 
@@ -178,7 +179,8 @@ class Session:
                 max(now.steps - before.steps, 0), samples, seconds, None if math.isnan(now.loss) else now.loss
             )
 
-        member = Member(host.peer, Options(self._min_peers, not self._request.full_precision), is_copy=number > 0)
+        options = Options(self._min_peers, not self._request.full_precision)
+        member = Member(host.peer, options, host=self._number, is_copy=number > 0)
         return Calling(member, host.transport, self._callings, host.control.neighbors.addresses, count)
 
 

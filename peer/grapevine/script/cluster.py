@@ -6,6 +6,7 @@ import os
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from pathlib import Path
 from typing import Final, TypeVar
 
 import torch
@@ -15,6 +16,7 @@ from grapevine.calls.member import REST_AFTER
 from grapevine.calls.messages import Fact
 from grapevine.options.request import ClusterRequest
 from grapevine.script.calls.exchanges import Exchanges, Needless
+from grapevine.script.calls.group import Group
 from grapevine.script.calls.hooks import Hooks
 from grapevine.script.calls.state import random_state, restore_random
 from grapevine.script.daemon_connection import DaemonConnection, connect
@@ -54,18 +56,23 @@ class Cluster:
     """The connection of a training loop to its cluster. If it is lost, the loop continues alone.
 
     variable: where the daemon is. number: that of this script among those of the daemon. optimizers: those of `grapevine.join`; None: the
-    whole process is the script. num_cores: how many threads this process may use while all others of the daemon rest; 0: their number
-    stays. on_first_step: called when the training begins. Raises ClusterError."""
+    whole process is the script. folder: one for all scripts of the daemon. num_cores: how many threads this process may use while all
+    others of the daemon rest; 0: their number stays. on_first_step: called when the training begins. Raises ClusterError."""
 
     def __init__(
-        self, variable: str, number: int, request: ClusterRequest, optimizers: list[Optimizer] | None = None
+        self,
+        variable: str,
+        number: int,
+        request: ClusterRequest,
+        optimizers: list[Optimizer] | None = None,
+        folder: Path | None = None,
     ) -> None:
         self.num_cores = 0
         self.on_first_step: Callable[[], object] = lambda: None
         self._request, self._number, self._optimizers = request, number, optimizers
         self._daemon = DaemonConnection(connect(variable, number))
         self._connection = connect(variable, number + channel.FOR_CALLS)
-        self._hooks = Hooks(self._connect)
+        self._hooks = Hooks(self._connect, Group(folder, number, request.num_loops))
         self._exchanges: Exchanges | None = None
         self._split: SplitLoop | None = None
         self._files = WithheldFiles(self._is_wrong, lambda: self._connect().fall_behind())

@@ -139,7 +139,9 @@ def main() -> NoReturn:
     cluster, code, written = None, 1, list[Path]()
     with ExitStack() as stack:
         try:
-            cluster = Cluster(variable, int(number), ClusterRequest.from_json(request))
+            cluster = Cluster(
+                variable, int(number), ClusterRequest.from_json(request), folder=Path(folder) if folder else None
+            )
             cluster.num_cores = int(os.environ.pop(CORES, 0))
             if int(number):
                 files = own_files(Path(mkdtemp(dir=folder)), partial(getattr, cluster, "has_trained"), started_at)

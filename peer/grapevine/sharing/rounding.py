@@ -1,4 +1,4 @@
-"""Sends vectors with 8 bits for each value. What the rounding loses is added to the next vector (error feedback)."""
+"""Sends vectors with 8 or 16 bits for each value. What 8 bits lose is added to the next vector (error feedback)."""
 
 from __future__ import annotations
 
@@ -34,8 +34,9 @@ class Rounded:
         for start, stop in pieces(self._num_rounded):  # a piece stays in the cache of the processor
             wanted, code = self._error[start:stop].add_(part[start:stop]), payload[INT8.num_bytes(start) :]
             sent = part[start:stop] if reads_back else scratch[: stop - start]
-            wanted.sub_(INT8.decode(INT8.encode(wanted, code), sent))
-        payload[self._code_bytes :] = part[self._num_rounded :].view(torch.uint8)
+            # An overflow in one vector must not reach the next ones.
+            wanted.sub_(INT8.decode(INT8.encode(wanted, code), sent)).nan_to_num_(0.0, 0.0, 0.0)
+        payload[self._code_bytes :] = part[self._num_rounded :].float().view(torch.uint8)
         return payload
 
     def decode(self, payload: Tensor, part: Tensor) -> Tensor:
@@ -45,3 +46,19 @@ class Rounded:
         INT8.decode(payload, part[: self._num_rounded])
         part[self._num_rounded :] = payload[self._code_bytes :].clone().view(torch.float32)
         return part
+
+
+class Halved:
+    """Like `Rounded`, for gradients that have bfloat16."""
+
+    def __init__(self, size: int) -> None:
+        self.num_bytes = 2 * size
+
+    def encode(self, part: Tensor, *, reads_back: bool = False) -> Tensor:
+        payload = part.bfloat16()
+        if reads_back:
+            part.copy_(payload)
+        return payload.view(torch.uint8)
+
+    def decode(self, payload: Tensor, part: Tensor) -> Tensor:
+        return part.copy_(payload.view(torch.bfloat16))

@@ -15,6 +15,7 @@ from torch import Tensor
 
 from grapevine.calls.messages import Division, Entry, Plan, Position, Shards, View, join
 from grapevine.script.calls.exchanges import Exchanges, Sum
+from grapevine.script.calls.group import Group
 from grapevine.script.calls.hooks import Hooks
 
 SCRIPTS = Path(__file__).parents[1] / "scripts"
@@ -59,19 +60,22 @@ class Imagined(Exchanges):
         sources = {shard: shard for shard in shards.division}
         return Entry(shards.position, shards.name, None, shards.division, sources, data=data)
 
-    def add_up(self, total: Sum) -> tuple[Tensor, int] | None:
+    def add_up(self, total: Sum) -> Tensor | None:
         self.num_sums += 1
-        vectors, present = torch.zeros(2, total.size, device="cpu"), 0
+        vectors = torch.zeros(2, total.size, dtype=total.dtype, device="cpu")
         for machine in total.rows:
-            present |= total.fill([machine], vectors[machine])
-        return vectors.sum(0), present
+            total.fill([machine], vectors[machine])
+        return vectors.sum(0)
+
+    def open_stream(self, *_: Any) -> None:
+        return None
 
 
 @contextmanager
 def imagined() -> Iterator[Imagined]:
     """Share the calls inside a `with` block."""
     exchanges = Imagined()
-    hooks = Hooks(lambda: exchanges)
+    hooks = Hooks(lambda: exchanges, Group())
     try:
         with hooks.active():
             yield exchanges

@@ -6,7 +6,6 @@ call keeps its whole arguments and its random seed."""
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -16,7 +15,8 @@ from torch import Tensor, nn
 from grapevine.calls.fingerprints import Fingerprint
 from grapevine.calls.messages import Division
 from grapevine.script.calls.exchanges import Exchanges, Sum
-from grapevine.script.calls.gradients import Backward, Gradients, PendingGradients, add_zeros, captured
+from grapevine.script.calls.gradient_layout import Gradients
+from grapevine.script.calls.gradients import Backward, PendingGradients, add_zeros, captured
 from grapevine.script.calls.kinds import Kind
 from grapevine.script.calls.shards import Shard, Shards
 from grapevine.script.calls.trial import backward, narrow
@@ -58,7 +58,7 @@ class DividedCall:
         like: their shapes, types and devices. dims: as in `Output`. values: returns the tensors of a shard."""
         sizes = [each.numel() for each in like]
 
-        def write(shards: Sequence[range], vector: Tensor) -> int:
+        def write(shards: Sequence[range], vector: Tensor) -> None:
             vector.zero_()
             for rows in shards:
                 for part, each, dim, value in zip(
@@ -69,7 +69,6 @@ class DividedCall:
                         (whole if dim < 0 else narrow(whole, dim, rows, self.shards.size)).add_(
                             value.detach().as_subclass(Tensor).to("cpu", torch.float32)
                         )
-            return 0
 
         with self.exchanges.inside("shards"), torch.no_grad():
             if self.sources:
@@ -87,15 +86,14 @@ class DividedCall:
                 self.kind.costs.num_exchanges += 1
                 self.kind.costs.result_bytes += 4 * sum(sizes)
             elif self.exchanges.is_exact:
-                vector = torch.empty(sum(sizes), dtype=torch.float32, device="cpu")
-                total = vector, write([range(self.shards.size)], vector)
+                write([range(self.shards.size)], total := torch.empty(sum(sizes), dtype=torch.float32, device="cpu"))
             else:
                 total = None
             if total is None:
                 return None
             parts = [
                 part if each.is_floating_point() else part.round()
-                for part, each in zip(total[0].split_with_sizes(sizes), like, strict=True)
+                for part, each in zip(total.split_with_sizes(sizes), like, strict=True)
             ]
             return [
                 part.view(each.shape).to(each.device, each.dtype, copy=True)
@@ -119,23 +117,21 @@ class DividedCall:
             if is_ordinary:
                 add_zeros(trained)
             return [*(0 * each for each in inputs), *(None if is_ordinary else 0 * each for each in trained)]
-        began, own = time.monotonic(), self._shards_of([exchanges.slot])
-        with exchanges.inside("shards"):
-            found = {rows: self._back(rows, seeds, self._pending.own) for rows in own}
-        seconds = time.monotonic() - began
+        own, found = self._shards_of([exchanges.slot]), dict[range, list[Tensor | None]]()
+
+        def compute() -> None:
+            found.update({rows: self._back(rows, seeds, self._pending.own) for rows in own})
+
+        def add(machine: int, gradients: Gradients) -> None:
+            for rows in self._shards_of([machine]):
+                self._back(rows, seeds, gradients)
+
+        num_bytes = self.shards.num_bytes + sum(seed.nbytes for _, seed in seeds)
+        whole = Backward(self.kind, trained, self._rows, [seed for _, seed in seeds], num_bytes, add)
+        seconds = self._pending.run(whole, compute, self.shards.device, may_stream=len(own) == 1 and not inputs)
         if own:
             self.kind.costs.backward += seconds
             exchanges.gain.add_shard(self.kind, sum(map(len, own)) / self.shards.size, seconds)
-        if trained:
-            num_bytes = self.shards.num_bytes + sum(seed.nbytes for _, seed in seeds)
-
-            def add(machine: int, gradients: Gradients) -> None:
-                for rows in self._shards_of([machine]):
-                    self._back(rows, seeds, gradients)
-
-            self._pending.add(
-                Backward(self.kind, trained, self._rows, [seed for _, seed in seeds], num_bytes, add), seconds
-            )
         gradients = (
             self.collect(inputs, self.shards.input_dims, lambda rows: found.get(rows) or self._back(rows, seeds, {}))
             if inputs

@@ -1,10 +1,11 @@
-"""The interface between a script and the protocol: where the script is, whether its weights are right, and three verbs. `lookup` reads the
-log, `gather` exchanges the results of shards, and `add_up` all-reduces a vector.
+"""The interface between a script and the protocol: where the script is, whether its weights are right, and four verbs. `lookup` reads the
+log, `gather` exchanges the results of shards, `add_up` all-reduces a vector, and `open_stream` begins that before the vector is complete.
 
 Each of them may answer that the cluster does not help. The script then computes the result itself."""
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -26,6 +27,7 @@ from grapevine.calls.messages import (
     Message,
     Notice,
     Position,
+    Role,
     Shards,
     encode,
     join,
@@ -60,16 +62,28 @@ class Needless(SystemExit):
 
 class Sum(NamedTuple):
     """A vector [size] to all-reduce. rows: how many each machine has. seconds: how long this one has computed for it already.
-    fill: writes the vector of the rows of some machines, and returns `Entry.present`."""
+    fill: writes the vector of the rows of some machines. num_exact: as in `Close.size`."""
 
     name: str
     kind: int
     fingerprint: Fingerprint
     rows: Division
     size: int
-    fill: Callable[[Sequence[int], Tensor], int]
+    fill: Callable[[Sequence[int], Tensor], object]
     seconds: float = 0.0
     are_gradients: bool = False
+    num_exact: int = 0
+    dtype: torch.dtype = torch.float32
+
+    def shards(self, position: Position) -> Shards:
+        """Return the message for the leader, without the shards of this machine."""
+        return Shards(position, self.name, self.fingerprint, self.kind, self.rows)._replace(
+            size=self.size,
+            may_round=self.are_gradients,
+            seconds=self.seconds,
+            num_exact=self.num_exact,
+            is_half=self.dtype is torch.bfloat16,
+        )
 
 
 class Exchanges:
@@ -205,61 +219,70 @@ class Exchanges:
 
         return self._exchange(shards, contribute, "results")
 
-    def add_up(self, total: Sum) -> tuple[Tensor, int] | None:
-        """Return (the sum of the vectors of all machines, `Entry.present`). It is valid until the next sum. None: it is unknown, because
-        this machine fast-forwards."""
+    def add_up(self, total: Sum) -> Tensor | None:
+        """Return the sum of the vectors of all machines. It is valid until the next sum. None: it is unknown, because this machine
+        fast-forwards."""
         position, is_small = self._next_sum(), 4 * total.size <= SMALL_BYTES
         entry = self.lookup(position, will_exchange=True)
-        try:
-            vector = (
-                torch.empty(total.size, dtype=torch.float32, device="cpu")
-                if is_small or not self.link.is_open
-                else self.link.vector(total.size)
-            )
-        except OSError as error:
-            self.leave(f"can't share memory with its daemon: {error.strerror}")
-            vector, entry = torch.empty(total.size, dtype=torch.float32, device="cpu"), None
+        vector = None if is_small else self._shared_vector(total)
+        if vector is None:
+            vector, entry = torch.empty(total.size, dtype=total.dtype, device="cpu"), entry if is_small else None
 
         def contribute(own: Shards) -> Shards:
             if not own.shards:
                 return own
-            present, check = total.fill(own.shards, vector), vector.sum()
-            is_finite = bool(check.isfinite() if total.are_gradients else ~check.isnan())
-            return own._replace(
-                present=present, is_finite=is_finite, data=vector.numpy().tobytes() if is_small else b""
-            )
+            total.fill(own.shards, vector)
+            check = float(vector.sum())
+            is_finite = math.isfinite(check) if total.are_gradients else not math.isnan(check)
+            return own._replace(is_finite=is_finite, data=vector.numpy().tobytes() if is_small else b"")
 
         has_vector = False
         if self.is_open(position) or (entry is not None and self.is_exact and not is_small):
-            shards = Shards(
-                position,
-                total.name,
-                total.fingerprint,
-                total.kind,
-                total.rows,
-                size=total.size,
-                may_round=total.are_gradients,
-                seconds=total.seconds,
-            )
-            entry = self._exchange(
-                shards if entry is None else shards._replace(division={}),
-                contribute,
-                "gradients" if total.are_gradients else "results",
-            )
+            shards = total.shards(position) if entry is None else total.shards(position)._replace(division={})
+            entry = self._exchange(shards, contribute, "gradients" if total.are_gradients else "results")
             has_vector = self.link.view.has_vector
-        if (
-            entry is not None
-            and entry.name == total.name
-            and self.accepts(entry, total.name, lambda: total.fingerprint, is_training=total.are_gradients)
-        ):
-            if len(entry.data) == 4 * total.size:
-                return torch.frombuffer(bytearray(entry.data), dtype=torch.float32), entry.present
+        if entry is not None and self._accepts_sum(entry, total, has_sum=has_vector or bool(entry.data)):
             if has_vector:
-                return vector, entry.present
-            view = self.link.view
-            if total.are_gradients and self.is_exact and view.can_copy and view.head[:1] > (position[0] + 1,):
-                self.fall_behind()
-        return (vector, total.fill(tuple(total.rows), vector)) if self.is_exact else None
+                return vector
+            if len(entry.data) == 4 * total.size:
+                return torch.frombuffer(bytearray(entry.data), dtype=torch.float32)
+        if self.is_exact:
+            total.fill(tuple(total.rows), vector)
+        return vector if self.is_exact else None
+
+    def open_stream(self, total: Sum, group_size: int) -> tuple[Role, Tensor] | None:
+        """Begin an all-reduce before the vector is complete. Return (the role of this machine, the vector). Without a role, the vector has
+        the sum already. None: the machines must use `add_up`. group_size: as in `Shards`."""
+        position = self._next_sum()
+        entry = self.lookup(position, will_exchange=True)
+        is_decided = entry is not None and entry.name == total.name and self.is_exact
+        if not (is_decided or self.is_open(position)) or (vector := self._shared_vector(total)) is None:
+            return None
+        own = (self.slot,) if self.slot in total.rows and not is_decided else ()
+        self.ask("", position, total.shards(position)._replace(shards=own, is_streamed=True, group_size=group_size))
+        self.gain.gap()
+        view, entry = self.link.view, self.link.entry(position)
+        if view.role or (entry is not None and self._accepts_sum(entry, total, has_sum=view.has_vector)):
+            return view.role, vector
+        return None
+
+    def _shared_vector(self, total: Sum) -> Tensor | None:
+        try:
+            return self.link.vector(total.size, total.dtype) if self.link.is_open else None
+        except OSError as error:
+            self.leave(f"can't share memory with its daemon: {error.strerror}")
+            return None
+
+    def _accepts_sum(self, entry: Entry, total: Sum, *, has_sum: bool) -> bool:
+        """Return whether this machine can use the sum of an entry. If that is lost and the others are far ahead, it fast-forwards."""
+        if entry.name != total.name:
+            return False
+        if not self.accepts(entry, total.name, lambda: total.fingerprint, is_training=total.are_gradients):
+            return False
+        view = self.link.view
+        if not has_sum and total.are_gradients and view.can_copy and view.head[:1] > (entry.position[0] + 1,):
+            self.fall_behind()
+        return has_sum
 
     def _exchange(
         self, shards: Shards, contribute: Callable[[Shards], Shards], waits_for: Literal["results", "gradients"]

@@ -2,58 +2,62 @@
 when the script first reads or sets the gradient of any parameter.
 
 So the script never sees a partial gradient, accumulated batches cost one all-reduce, and what every machine computes itself, such as a
-penalty on the weights, stays exact."""
+penalty on the weights, stays exact. If the last steps have shown that a backward pass is the last one of its step, the all-reduce of large
+gradients overlaps with it (buckets.py). A wrong guess costs one all-reduce."""
 
 from __future__ import annotations
 
+import math
 import sys
+import time
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
-from typing import Any, Final, NamedTuple
+from contextlib import contextmanager, nullcontext
+from typing import Final, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
-from grapevine.calls.messages import Division
+from grapevine.calls.messages import STREAMED_BYTES, Division
+from grapevine.script.calls.buckets import Buckets
 from grapevine.script.calls.digests import fingerprint, number_of
 from grapevine.script.calls.exchanges import Exchanges, Sum
+from grapevine.script.calls.gradient_layout import GRAD, Gradients, Layout
+from grapevine.script.calls.group import Group
 from grapevine.script.calls.kinds import Kind
+from grapevine.script.calls.transfers import Staging, Stopwatch, has_streams, upload
 
 #: Backward passes are kept until the all-reduce, so that the shards of a lost machine can be computed again. They take at most so many
 #: bytes, and there are at most so many.
 MAX_BYTES: Final = 1 << 28
 MAX_PASSES: Final = 256
-#: `Tensor.grad`, also while `Parameter.grad` is replaced.
-_GRAD: Final[Any] = Tensor.grad
-
-Gradients = dict[Tensor, Tensor]
 
 
 @contextmanager
 def captured(parameters: Sequence[Tensor], gradients: Gradients) -> Iterator[None]:
     """Inside a `with` block, backward passes add to these gradients instead of `.grad`."""
-    before = [_GRAD.__get__(each) for each in parameters]
+    before = [GRAD.__get__(each) for each in parameters]
     for each in parameters:
-        _GRAD.__set__(each, gradients.get(each))
+        GRAD.__set__(each, gradients.get(each))
     try:
         yield
     finally:
         for each, old in zip(parameters, before, strict=True):
-            if (gradient := _GRAD.__get__(each)) is not None:
+            if (gradient := GRAD.__get__(each)) is not None:
                 gradients[each] = gradient
-            _GRAD.__set__(each, old)
+            GRAD.__set__(each, old)
 
 
 def add_zeros(parameters: Sequence[Tensor]) -> None:
     """Give the parameters gradients, so that a script which reads them can fast-forward."""
     for each in parameters:
-        if _GRAD.__get__(each) is None:
-            _GRAD.__set__(each, torch.zeros_like(each))
+        if GRAD.__get__(each) is None:
+            GRAD.__set__(each, torch.zeros_like(each))
 
 
 def _references(parameter: Tensor) -> tuple[int, int]:
     """Return numbers that grow with the references to the gradient of a parameter, and to its memory."""
-    gradient = _GRAD.__get__(parameter)
+    gradient = GRAD.__get__(parameter)
     if gradient is None or gradient.layout is not torch.strided:
         return 0, 0
     return sys.getrefcount(gradient), torch._C._storage_Use_Count(gradient.untyped_storage()._cdata)
@@ -83,30 +87,89 @@ class PendingGradients:
     """The backward passes since the last all-reduce. own: the gradients of this machine's shards in them.
     is_eager: whether each backward pass ends with an all-reduce."""
 
-    def __init__(self, exchanges: Exchanges) -> None:
+    def __init__(self, exchanges: Exchanges, group: Group) -> None:
         self.own: Gradients = {}
         self.is_eager = False
-        self._exchanges = exchanges
+        self._exchanges, self._group = exchanges, group
         self._passes: list[Backward] = []
-        self._seconds = 0.0
+        self._seconds = 0.0  # of this machine's shards in them
+        self._last_seconds = 0.0  # of the last one
+        self._has_streamed = False  # in vain, for these passes
+        self._counts = deque([-1, -1, 0], maxlen=3)  # the passes in the last two steps, and in the present one
+        self._may_overlap = True
+        self._staging: Staging | None = None
 
     def __bool__(self) -> bool:
         return bool(self._passes)
 
-    def add(self, backward: Backward, seconds: float) -> None:
-        """Record a pass whose own shards are in `own`. seconds: how long they have taken."""
+    def add(self, backward: Backward) -> None:
+        """Record a pass whose own shards are in `own`."""
         self._passes.append(backward)
-        self._seconds += seconds
+        self._has_streamed = False
         if len(self._passes) == 1:
             nn.Parameter.grad = property(self._get, self._set, lambda each: self._set(each, None))  # type: ignore[assignment]
 
+    def run(
+        self, backward: Backward, compute: Callable[[], object], device: torch.device, *, may_stream: bool
+    ) -> float:
+        """Compute this machine's shards of a pass into `own`, and record it. Return how long the device has needed.
+
+        may_stream: whether no other exchange follows in this pass, and each gradient is computed once."""
+        buckets, exchanges = None, self._exchanges
+        self._counts[-1] += bool(backward.parameters)
+        with exchanges.inside("shards"):
+            began = time.monotonic()
+            if may_stream and self._is_last(backward, device):
+                layout, total = self._sum([*self._passes, backward], self._seconds + self._last_seconds)
+                if (is_streamed := _is_streamed(layout)) and isinstance(opened := self._open(layout, total), Buckets):
+                    buckets = opened
+            else:
+                is_streamed = False
+            stopwatch = Stopwatch(device)
+            try:
+                with nullcontext() if buckets is None else buckets.watching():
+                    compute()
+            except BaseException:
+                if buckets is not None:
+                    buckets.abort()
+                raise
+            stopwatch.stop()
+            if backward.parameters:
+                self.add(backward)
+                self._has_streamed = is_streamed
+            has_sum = buckets is not None and self._finish(buckets)
+            seconds = stopwatch.seconds() - (buckets.hook_seconds if buckets and device.type == "cpu" else 0.0)
+            self._seconds, self._last_seconds = self._seconds + seconds, seconds
+            if has_sum:
+                exchanges.gain.add_wait("gradients", waited := max(time.monotonic() - began - seconds, 1e-6))
+                self._end(layout, (waited, waited + seconds))
+        return seconds
+
+    def _is_last(self, backward: Backward, device: torch.device) -> bool:
+        """Return whether the all-reduce should overlap with this pass. Other parameters could get gradients in the meantime."""
+        before, last, count = self._counts
+        return (
+            bool(backward.parameters)
+            and before == last == count
+            and self._may_overlap
+            and 4 * sum(each.numel() for each in backward.parameters) > STREAMED_BYTES
+            and all({*map(id, one.parameters)} == {*map(id, backward.parameters)} for one in self._passes)
+            and (device.type == "cpu" or has_streams(device))
+        )
+
+    def step(self) -> None:
+        """Add up before the step of an optimizer."""
+        self.add_up()
+        if self._counts[-1]:
+            self._counts.append(0)
+
     def _get(self, parameter: Tensor) -> Tensor | None:
         self._add_up_if_seen()
-        return _GRAD.__get__(parameter)  # type: ignore[no-any-return]
+        return GRAD.__get__(parameter)  # type: ignore[no-any-return]
 
     def _set(self, parameter: Tensor, gradient: Tensor | None) -> None:
         self._add_up_if_seen()
-        _GRAD.__set__(parameter, gradient)
+        GRAD.__set__(parameter, gradient)
 
     def _add_up_if_seen(self) -> None:
         if not torch.compiler.is_compiling() and self._exchanges.is_outside():
@@ -131,15 +194,36 @@ class PendingGradients:
         """All-reduce the gradients of all passes so far, and add them to `.grad`."""
         if not self._passes:
             return
-        passes, gradients, seconds, exchanges = self._passes, self.own, self._seconds, self._exchanges
-        self.discard()
-        parameters = list({id(each): each for one in passes for each in one.parameters}.values())
-        sizes, rows, done = [each.numel() for each in parameters], dict[int, int](), {exchanges.slot}
-        for one in passes:
-            rows |= {machine: rows.get(machine, 0) + count for machine, count in one.rows.items()}
-        done &= rows.keys()
+        exchanges, began = self._exchanges, time.monotonic()
+        with exchanges.inside("gradients"), torch.inference_mode(False), torch.no_grad():
+            layout, total = self._sum(self._passes, self._seconds)
+            try:
+                opened = self._open(layout, total) if _is_streamed(layout) and not self._has_streamed else None
+                if isinstance(opened, Buckets) and self._finish(opened):
+                    exchanges.gain.add_wait("gradients", waited := time.monotonic() - began)
+                    self._end(layout, (waited, waited))
+                    return
+                vector = opened if isinstance(opened, Tensor) else exchanges.add_up(total)
+                if vector is None:
+                    add_zeros(layout.parameters)
+                else:
+                    flags = layout.flags(vector).tolist()
+                    if layout.device is not None and not _is_streamed(layout):
+                        vector = upload(vector, layout.device)
+                    layout.add_to_grad(vector, flags, self.own)
+                self._end(layout)
+            finally:
+                self.discard()
 
-        def fill(machines: Sequence[int], vector: Tensor) -> int:
+    def _sum(self, passes: Sequence[Backward], seconds: float) -> tuple[Layout, Sum]:
+        """Describe the all-reduce of these passes."""
+        layout = Layout(list({id(each): each for one in passes for each in one.parameters}.values()))
+        rows, gradients = Counter[int](), self.own
+        for one in passes:
+            rows.update(one.rows)
+        done = {self._exchanges.slot} & rows.keys()
+
+        def fill(machines: Sequence[int], vector: Tensor) -> None:
             if not done <= set(machines):
                 done.clear()
                 gradients.clear()
@@ -147,39 +231,51 @@ class PendingGradients:
                 for one in passes:
                     one.add(machine, gradients)
                 done.add(machine)
-            for each, part in zip(parameters, vector.split_with_sizes(sizes), strict=True):
-                part.view(each.shape).copy_(gradients[each]) if each in gradients else part.zero_()
-            return sum(1 << number for number, each in enumerate(parameters) if each in gradients)
+            # Large gradients get here only after a failure. They are copied one by one, which needs no memory on the device.
+            is_direct = _is_streamed(layout) or layout.device in (None, vector.device)
+            flat = vector if is_direct else torch.empty_like(vector, device=layout.device)
+            layout.write(gradients, flat, range(len(layout.parameters)))
+            if not is_direct:
+                vector.copy_(flat)
+            layout.flags(vector).copy_(layout.flags_for(gradients))
 
-        with exchanges.inside("gradients"), torch.inference_mode(False), torch.no_grad():
-            name = f"gradients {number_of([(one.kind.number, one.rows) for one in passes], sizes)}"
-            mark = fingerprint(exchanges.settings, (), [seed for one in passes for seed in one.seeds])
-            total = exchanges.add_up(
-                Sum(
-                    name,
-                    passes[0].kind.number,
-                    mark,
-                    dict(sorted(rows.items())),
-                    sum(sizes),
-                    fill,
-                    seconds,
-                    are_gradients=True,
-                )
-            )
-            if total is None:
-                add_zeros(parameters)
-                return
-            vector, present = total
-            for number, (each, part) in enumerate(zip(parameters, vector.split_with_sizes(sizes), strict=True)):
-                if not present >> number & 1:
-                    continue
-                if (old := _GRAD.__get__(each)) is not None:
-                    old.add_(part.view(each.shape).to(old.device))
-                else:
-                    _GRAD.__set__(
-                        each,
-                        (gradients[each] if each in gradients else torch.empty_like(each)).copy_(part.view(each.shape)),
-                    )
+        name = f"gradients {number_of([(one.kind.number, one.rows) for one in passes], layout.stops)}"
+        mark = fingerprint(self._exchanges.settings, (), [seed for one in passes for seed in one.seeds])
+        division, kind, num_flags = dict(sorted(rows.items())), passes[0].kind.number, len(layout.parameters)
+        return layout, Sum(name, kind, mark, division, layout.size, fill, seconds, True, num_flags, layout.dtype)
+
+    def _open(self, layout: Layout, total: Sum) -> Buckets | Tensor | None:
+        """Begin a streamed sum. Return its buckets, or the sum if this machine has no part in it. None: there is no such sum."""
+        assert layout.device is not None
+        if (opened := self._exchanges.open_stream(total, self._group.size_for(layout.device))) is None:
+            return None
+        role, vector = opened
+        if not role:
+            return vector if math.isfinite(vector.sum()) else None
+        staging = self._staging
+        if layout.device.type == "cpu" or role in ("group", "member"):
+            staging = None
+        elif staging is None or staging.device != layout.device or not staging.use_for(vector):
+            staging = self._staging = Staging(layout.device, vector.nbytes)
+            staging.use_for(vector)
+        return Buckets(layout, role, self._exchanges.link, vector, staging, self._group)
+
+    def _finish(self, buckets: Buckets) -> bool:
+        with torch.no_grad():
+            has_sum = buckets.finish(self.own)
+        self._may_overlap &= not buckets.is_spoiled
+        return has_sum
+
+    def _end(self, layout: Layout, seconds: tuple[float, float] | None = None) -> None:
+        """Record that `.grad` has the sum of all passes. seconds: how long the script has waited for a stream, and its duration."""
+        passes, num_bytes = self._passes, layout.size * layout.dtype.itemsize
         for one in passes:
             one.kind.costs.num_sums += 1 / len(passes)
-            one.kind.costs.gradient_bytes += 4 * sum(sizes) / len(passes)
+            one.kind.costs.gradient_bytes += num_bytes / len(passes)
+        if seconds is not None:
+            passes[-1].kind.costs.add_stream(seconds[0] / len(passes), num_bytes, seconds[1])
+        self.discard()
+
+
+def _is_streamed(layout: Layout) -> bool:
+    return 4 * layout.size > STREAMED_BYTES and layout.device is not None

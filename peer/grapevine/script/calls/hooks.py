@@ -23,6 +23,7 @@ from grapevine.script.calls.digests import number_of
 from grapevine.script.calls.exchanges import Exchanges
 from grapevine.script.calls.fast_forward import FastForward
 from grapevine.script.calls.gradients import PendingGradients
+from grapevine.script.calls.group import Group
 from grapevine.script.calls.kinds import BACKWARD, Kind
 from grapevine.script.calls.later import Later
 from grapevine.script.calls.logged import log
@@ -42,11 +43,11 @@ class Hooks:
     """connect: returns the interface to the protocol, when the script first needs it. on_first_step: called before the first training call.
     has_trained: whether there has been one."""
 
-    def __init__(self, connect: Callable[[], Exchanges]) -> None:
+    def __init__(self, connect: Callable[[], Exchanges], group: Group) -> None:
         self.on_first_step: Callable[[], object] = lambda: None
         self.has_trained = False
         self.is_active = False
-        self._connect = connect
+        self._connect, self._group = connect, group
         self._parts: tuple[Exchanges, PendingGradients, FastForward] | None = None
         self._kinds: dict[int, dict[object, Kind]] = {}  # by the id of their module or trainer
         self._loss: Tensor | None = None
@@ -58,7 +59,7 @@ class Hooks:
     def parts(self) -> tuple[Exchanges, PendingGradients, FastForward]:
         if self._parts is None:
             exchanges = self._connect()
-            self._parts = exchanges, PendingGradients(exchanges), FastForward(exchanges)
+            self._parts = exchanges, PendingGradients(exchanges, self._group), FastForward(exchanges)
         return self._parts
 
     @property
@@ -79,6 +80,7 @@ class Hooks:
             patches.callback(register_optimizer_step_pre_hook(_outside_compiler(self._before_step)).remove)
             patches.callback(register_optimizer_step_post_hook(_outside_compiler(self._after_step)).remove)
             patches.callback(self._stop)
+            patches.callback(self._group.close)
             self.is_active = True
             yield
 
@@ -152,7 +154,9 @@ class Hooks:
         label = type(getattr(owner, "_orig_mod", owner)).__name__
         number = number_of(label, [tuple(each.shape) for each in parameters], key)
         kind = Kind(number, label, exchanges.gain.steps, backward=BACKWARD if is_training and model is None else 0.0)
-        kind.costs.trained_bytes = 4 * is_training * sum(each.numel() for each in parameters if each.requires_grad)
+        kind.costs.trained_bytes = is_training * sum(
+            each.numel() * (2 if each.dtype is torch.bfloat16 else 4) for each in parameters if each.requires_grad
+        )
         self._kinds.setdefault(id(owner), {})[key] = kind
         exchanges.gain.kinds = [*(each for kinds in self._kinds.values() for each in kinds.values())]
         return kind
@@ -184,7 +188,7 @@ class Hooks:
     def _before_step(self, optimizer: Optimizer, args: Any, options: Any) -> None:
         if self._parts is not None and self.has_trained and self._parts[0].is_outside():
             exchanges, pending, forward = self._parts
-            pending.add_up()
+            pending.step()
             if not forward.optimizers.all():
                 exchanges.gain.steps = 0
             forward.before_step(optimizer)

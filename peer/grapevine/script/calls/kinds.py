@@ -16,6 +16,11 @@ NUM_RATES: Final = 7
 LONG_SECONDS: Final = 0.02
 #: A machine without shards counts as twice as fast after so many seconds, so that it is measured again.
 DOUBT_SECONDS: Final = 30.0
+#: Streamed sums of at least so many bytes are measured. Their rate counts from the first number of sums on, and their time from the second.
+MEASURED_BYTES: Final = 1 << 22
+FOR_RATE, FOR_SECONDS = 2, 5
+#: If they were too slow for sharing, they are tried again after so many times their duration.
+RETRY: Final = 200
 #: Before it is measured, a backward pass counts as so many forward passes.
 BACKWARD: Final = 2.0
 
@@ -34,6 +39,7 @@ class Costs:
         self._shards: deque[float] = deque(maxlen=NUM_RATES)
         self._shard_at = 0.0
         self._is_measured = False
+        self._streams: deque[tuple[float, float]] = deque(maxlen=NUM_RATES)  # as `sum_seconds` and `sum_rate` in `Cost`
 
     def add_call(self, rows: int, work: int) -> None:
         if work >= self.work or not self.num_calls % NUM_RATES:
@@ -44,12 +50,19 @@ class Costs:
         self._is_measured = len(self._whole) > 1 or seconds > LONG_SECONDS
         if time.monotonic() > self._shard_at + DOUBT_SECONDS:
             self._shards.clear()
+        if self._streams and time.monotonic() > self._shard_at + max(DOUBT_SECONDS, RETRY * max(self._streams)[0]):
+            self._streams.clear()
 
     def add_shard(self, work: float, seconds: float) -> None:
         if time.monotonic() > self._shard_at + DOUBT_SECONDS:
             self._shards.clear()
         self._shards.append(work / max(seconds, 1e-7))
         self._shard_at, self.forward = time.monotonic(), self.forward + seconds
+
+    def add_stream(self, waited: float, num_bytes: int, seconds: float) -> None:
+        """Record a streamed sum. waited: the time that it has added to each of its calls. seconds: its duration."""
+        if num_bytes >= MEASURED_BYTES:
+            self._streams.append((waited, num_bytes / seconds))
 
     @property
     def whole_rate(self) -> float:
@@ -96,6 +109,8 @@ class Costs:
             exchanges,
             results,
             gradients,
+            min(seconds for seconds, _ in self._streams) if len(self._streams) >= FOR_SECONDS else 0.0,
+            max(rate for _, rate in self._streams) if len(self._streams) >= FOR_RATE else 0.0,
         )
 
 

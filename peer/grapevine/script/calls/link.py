@@ -5,13 +5,27 @@ from __future__ import annotations
 import time
 from bisect import bisect_left, insort
 from collections.abc import Callable
+from contextlib import suppress
 from multiprocessing.connection import Connection
 from typing import Final
 
 import torch
 from torch import Tensor
 
-from grapevine.calls.messages import Ask, Entry, Message, Notice, Position, View, decode, encode, join, split
+from grapevine.calls.messages import (
+    FAILED,
+    Ask,
+    Entry,
+    Message,
+    Notice,
+    Position,
+    Progress,
+    View,
+    decode,
+    encode,
+    join,
+    split,
+)
 from grapevine.sharing import channel
 from grapevine.system.own_process import print_notice
 
@@ -21,17 +35,21 @@ SHARING_REPORT_SECONDS: Final = 0.5
 
 
 class Link:
-    """view: the last reply. outbox: encoded messages for the next request. on_lost: called if the daemon has ended."""
+    """view: the last reply. outbox: encoded messages for the next request. has_stream: whether the daemon waits for the
+    end of a streamed sum. on_lost: called if the daemon has ended."""
 
     def __init__(self, connection: Connection, on_lost: Callable[[], object]) -> None:
         self.is_open = True
+        self.has_stream = False
         self.view = View()
         self.outbox: list[bytes] = []
         self._connection = connection
         self._on_lost = on_lost
         self._entries: dict[Position, Entry] = {}
         self._positions: list[Position] = []
-        self._vector, self._new_file = torch.zeros(0, device="cpu"), ""
+        self._memory, self._new_file = torch.zeros(0, dtype=torch.uint8, device="cpu"), ""
+        self._is_half, self._size = False, 0  # of the vector in that memory
+        self._num_summed = 0  # as in `Progress`
         self._replied_at = 0.0
         self._number = 0  # of the last request
         self._is_broken = False
@@ -50,13 +68,20 @@ class Link:
         data, self.outbox, self._number = join([*self.outbox, *map(encode, messages)]), [], self._number + 1
         try:
             view = self._request(
-                ask._replace(cached=self.view.frontier, vector=self._new_file, number=self._number, data=data)
+                ask._replace(
+                    cached=self.view.frontier,
+                    vector=self._new_file,
+                    is_half=self._is_half,
+                    number=self._number,
+                    data=data,
+                )
             )
         except (EOFError, OSError):
             self.close()
             self._on_lost()
             return []
         self.view, self._replied_at = view, time.monotonic()
+        self.has_stream, self._num_summed = view.role not in ("", "group"), 0
         answers: list[Message] = []
         for message in map(decode, split(view.data)):
             if isinstance(message, Notice):
@@ -69,16 +94,45 @@ class Link:
         return answers
 
     def _request(self, ask: Ask) -> View:
-        self._is_broken, self._new_file = True, ""
-        self._connection.send_bytes(encode(ask))
-        while True:
-            self._is_broken = False
-            self._connection.poll(None)
-            self._is_broken = True
-            view = decode(self._connection.recv_bytes())
-            if isinstance(view, View) and view.number == ask.number:
-                self._is_broken = False
-                return view
+        self._new_file = ""
+        self._send(ask)
+        while not (isinstance(view := self._receive(None), View) and view.number == ask.number):
+            pass
+        return view
+
+    def _send(self, message: Message) -> None:
+        self._is_broken = True
+        self._connection.send_bytes(encode(message))
+        self._is_broken = False
+
+    def _receive(self, seconds: float | None) -> Message | None:
+        """The daemon has the deadlines."""
+        if not self._connection.poll(seconds):
+            return None
+        self._is_broken = True
+        data, self._is_broken = self._connection.recv_bytes(), False
+        return decode(data)
+
+    def send_progress(self, stop: int) -> None:
+        """Send a `Progress`, unless the stream has ended."""
+        self.has_stream &= not self._is_broken
+        if self.has_stream:
+            with suppress(OSError):  # the next request notices it
+                self._send(Progress(stop))
+
+    def progress(self, *, waits: bool) -> int:
+        """Return how many elements of the streamed sum are complete, or FAILED. waits: for the next message."""
+        while self.has_stream:
+            try:
+                message = Progress(FAILED) if self._is_broken else self._receive(None if waits else 0.0)
+            except (EOFError, OSError):
+                message = Progress(FAILED)
+            if message is None:
+                break
+            if isinstance(message, Progress):
+                self._num_summed, waits = message.stop, False
+                self.has_stream = FAILED < message.stop < self._size
+        return self._num_summed
 
     def entry(self, position: Position) -> Entry | None:
         """Return the entry at this position, or the first one inside the call there. Forget all earlier ones."""
@@ -89,16 +143,17 @@ class Link:
         is_inside = self._positions and self._positions[0][: len(position)] == position
         return self._entries[self._positions[0]] if is_inside else None
 
-    def vector(self, size: int) -> Tensor:
-        """Return memory for a sum [size], which the daemon can use too. Raises OSError."""
-        if size > self._vector.numel():
-            path = channel.make_file(4 * size)
+    def vector(self, size: int, dtype: torch.dtype) -> Tensor:
+        """Return memory for the next sum [size], which the daemon can use too. dtype: float32 or bfloat16. Raises OSError."""
+        if (num_bytes := size * dtype.itemsize) > len(self._memory):
+            path = channel.make_file(num_bytes + 2)  # the daemon uses a multiple of four bytes
             with torch.inference_mode(False):
-                self._vector, self._new_file = channel.map_vector(path, size), str(path)
-        return self._vector[:size]
+                self._memory, self._new_file = channel.map_vector(path, num_bytes, torch.uint8), str(path)
+        self._is_half, self._size = dtype is torch.bfloat16, size
+        return self._memory[:num_bytes].view(dtype)
 
     def close(self) -> None:
-        self.is_open, self._is_broken, self.view = False, False, View()
+        self.is_open, self.has_stream, self._is_broken, self.view = False, False, False, View()
         self._entries.clear()
         self._positions.clear()
         self._connection.close()

@@ -21,7 +21,7 @@ from grapevine.script.calls.packing import ADDED, SAME, Packed, describe, on_hos
 from grapevine.script.calls.recipe import HOOKS, ONE_ROW, RESULTS, UNCLEAR, Recipe
 from grapevine.script.calls.shards import Shard, Shards
 from grapevine.script.calls.surroundings import has_hooks, own_random
-from grapevine.script.calls.transfers import upload
+from grapevine.script.calls.transfers import synchronize, upload
 from grapevine.script.calls.trees import Form, Opaque, Tree, take_apart, tensors_of
 from grapevine.script.calls.trial import Trial, weight_of
 from grapevine.script.calls.work import MISSING, Contradicted, Work, rows_of, size_of
@@ -81,6 +81,10 @@ class ModuleCall(Work):
     def _fingerprint(self) -> Fingerprint:
         parameters = self._shards.parameters if self._shards else list(self._module.parameters())
         return fingerprint(self.exchanges.settings, parameters, self._inputs)
+
+    def wait_for_device(self) -> None:
+        if self._recipe.cuts:  # otherwise its time is of no use
+            synchronize(next(self._module.parameters()).device)
 
     @property
     def is_pure(self) -> bool:
@@ -188,6 +192,8 @@ class ModuleCall(Work):
             flat = [each.flatten().to(torch.promote_types(each.dtype, torch.float32)) for each in shard.statistics]
             vector = torch.cat([each.to(self._shards.device) for each in flat])
             results.append(describe(vector, travels=True, dim=ADDED, weight=fraction))
+        if all(each.value is None or each.value.is_cpu for each in results):
+            self.wait_for_device()
         results = on_host(results)
         checked = (each.value for each in results if each.weight and each.dtype.is_floating_point)
         return pack(results, True), not any(each is not None and each.isnan().any() for each in checked)

@@ -18,11 +18,13 @@ from grapevine.calls.fingerprints import Fingerprint
 from grapevine.calls.messages import Entry, split
 from grapevine.script.calls.digests import fingerprint, number_of
 from grapevine.script.calls.exchanges import Exchanges
-from grapevine.script.calls.gradients import Backward, Gradients, PendingGradients, add_zeros, captured
+from grapevine.script.calls.gradient_layout import Gradients
+from grapevine.script.calls.gradients import Backward, PendingGradients, add_zeros, captured
 from grapevine.script.calls.kinds import Kind
-from grapevine.script.calls.packing import describe, pack, unpack
+from grapevine.script.calls.packing import describe, on_host, pack, unpack
 from grapevine.script.calls.recipe import HOOKS, KEEPS, Recipe
 from grapevine.script.calls.surroundings import has_hooks, own_random
+from grapevine.script.calls.transfers import synchronize
 from grapevine.script.calls.watch import Watch
 from grapevine.script.calls.work import MISSING, Contradicted, Work, rows_of, size_of
 
@@ -89,6 +91,9 @@ class TrainerStep(Work):
 
     def _fingerprint(self) -> Fingerprint:
         return fingerprint(self.exchanges.settings, self._parameters, self._inputs)
+
+    def wait_for_device(self) -> None:
+        synchronize(self._parameters[0].device)
 
     @property
     def is_pure(self) -> bool:
@@ -158,7 +163,8 @@ class TrainerStep(Work):
         if keeps:
             watch.restore()
             raise Contradicted(KEEPS)
-        return pack([describe(loss, travels=True)], changes), not bool(loss.isnan())
+        (packed,) = on_host([describe(loss, travels=True)])
+        return pack([packed], changes), packed.value is not None and not packed.value.isnan()
 
     def take(self, entry: Entry) -> Any:
         try:
@@ -186,7 +192,7 @@ class TrainerStep(Work):
                 machine: sum(len(rows) for rows in sources if sources[rows] == machine)
                 for machine in sorted(sources.values())
             }
-            self._pending.add(Backward(self.kind, self._trained, counts, (), 0, add), 0.0)
+            self._pending.add(Backward(self.kind, self._trained, counts, (), 0, add))
         else:
             add_zeros(self._trained)
         return sum(losses[1:], losses[0]).to(self._trainer.args.device)

@@ -50,6 +50,9 @@ class Work(ABC):
     @abstractmethod
     def _fingerprint(self) -> Fingerprint: ...
 
+    def wait_for_device(self) -> None:  # noqa: B027
+        """Wait until the device has done its work, so that the clock measures it."""
+
     @property
     @abstractmethod
     def is_pure(self) -> bool:
@@ -95,6 +98,8 @@ def carry_out(work: Work, position: Position) -> Any:
     work.position = position
     entry = exchanges.lookup(position, will_exchange=kind.number in exchanges.link.view.plan.teams)
     team = exchanges.link.view.plan.teams.get(kind.number)
+    if team and exchanges.is_exact:
+        _ = work.mark  # this waits for the earlier work of the device, which is no time of the call
     if entry is not None or team:
         with exchanges.inside("shards"):
             if team and exchanges.is_open(position):
@@ -108,9 +113,11 @@ def carry_out(work: Work, position: Position) -> Any:
         with exchanges.scope(position):
             result = work.plain()
         return _log(work, (*position, LAST), result)
+    work.wait_for_device()
     began = time.monotonic()
     with exchanges.inside("whole"):
         result, data = work.whole() if work.is_pure else (work.plain(), None)
+    work.wait_for_device()
     seconds = time.monotonic() - began
     kind.whole_seconds += seconds
     exchanges.gain.add_rows(work.rows, work.rows, is_training=work.is_training)

@@ -1,0 +1,77 @@
+"""The place of each gradient in the vector of an all-reduce."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from itertools import accumulate
+from typing import Any, Final, TypeAlias
+
+import torch
+from torch import Tensor
+
+from grapevine.calls.messages import SMALL_BYTES
+
+#: `Tensor.grad`, also while `Parameter.grad` is replaced.
+GRAD: Final[Any] = Tensor.grad
+
+Gradients: TypeAlias = dict[Tensor, Tensor]
+
+
+class Layout:
+    """The parameters come in reverse order, which is about that of the backward pass. Then follows one flag for each: it is above 0 if
+    the parameter has a gradient.
+
+    stops: where each parameter ends. device: of all parameters; None if they have several."""
+
+    def __init__(self, parameters: Sequence[Tensor]) -> None:
+        self.parameters = parameters[::-1]
+        self.stops = [*accumulate(each.numel() for each in self.parameters)]
+        self.size = self.stops[-1] + len(parameters)
+        is_half = 4 * self.size > SMALL_BYTES and all(each.dtype is torch.bfloat16 for each in parameters)
+        self.dtype = torch.bfloat16 if is_half else torch.float32
+        devices = {each.device for each in parameters}
+        self.device = devices.pop() if len(devices) == 1 else None
+
+    def _view(self, vector: Tensor, number: int) -> Tensor:
+        parameter = self.parameters[number]
+        return vector[self.stops[number] - parameter.numel() : self.stops[number]].view(parameter.shape)
+
+    def flags(self, vector: Tensor) -> Tensor:
+        return vector[self.stops[-1] :]
+
+    def flags_for(self, gradients: Mapping[Tensor, Tensor]) -> Tensor:
+        """Return the flags of these gradients, on the CPU."""
+        return torch.tensor([each in gradients for each in self.parameters], dtype=torch.float32, device="cpu")
+
+    def write(self, gradients: Mapping[Tensor, Tensor], vector: Tensor, numbers: range) -> None:
+        """Copy the gradients of the parameters with these numbers into a vector. A missing one is zero."""
+        targets, sources = [], []
+        for number in numbers:
+            if (gradient := gradients.get(self.parameters[number])) is None:
+                self._view(vector, number).zero_()
+            else:
+                targets.append(self._view(vector, number))
+                sources.append(gradient)
+        _copy(targets, sources)
+
+    def add_to_grad(self, vector: Tensor, flags: Sequence[float], spare: Mapping[Tensor, Tensor]) -> None:
+        """Add a sum to `.grad`. spare: gradients whose memory is free."""
+        targets, sources = [], []
+        for number, (each, flag) in enumerate(zip(self.parameters, flags, strict=True)):
+            if not flag:
+                continue
+            if (old := GRAD.__get__(each)) is not None:
+                old.add_(self._view(vector, number).to(old.device))
+            else:
+                targets.append(spare[each] if each in spare else torch.empty_like(each))
+                sources.append(self._view(vector, number))
+                GRAD.__set__(each, targets[-1])
+        _copy(targets, sources)
+
+
+def _copy(targets: list[Tensor], sources: list[Tensor]) -> None:
+    if targets and len({each.device for each in (*targets, *sources)}) == 1:
+        torch._foreach_copy_(targets, sources)  # one kernel for many tensors
+        return
+    for target, source in zip(targets, sources, strict=True):
+        target.copy_(source)

@@ -1,0 +1,130 @@
+"""A private group of torch.distributed for the processes of one host. Their gradients then stay on their devices.
+
+It is no default group, so the script and its frameworks do not see it. The leader decides for each sum whether all processes use it."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from grapevine.system.own_process import print_notice
+
+#: "on": also use a group on the CPU, where the daemon is faster. "off": use none.
+SWITCH: Final = "GRAPEVINE_GROUP"
+#: The time limit for the start of the group, and for its proof.
+START_SECONDS: Final = 30.0
+#: The time limit of the backend itself. It is longer than any wait here, because NCCL would end the process.
+BACKEND_SECONDS: Final = 600.0
+POLL_SECONDS: Final = 2e-4
+
+
+class GroupFailed(Exception):
+    """The group has failed, and is not used again."""
+
+
+class Group:
+    """folder: one that only the processes of this host use. rank: the number of this process; 0 is the gate."""
+
+    def __init__(self, folder: Path | None = None, rank: int = 0, size: int = 1) -> None:
+        self._folder, self._rank, self._size = folder, rank, size
+        self._backend: Any = None
+        self._device: torch.device | None = None
+        self._has_failed = folder is None or size < 2 or not dist.is_available() or os.environ.get(SWITCH) == "off"
+
+    def size_for(self, device: torch.device) -> int:
+        """Return the number of processes, or 0 if the group can't add up gradients on this device."""
+        if self._has_failed or self._device not in (None, device):
+            return 0
+        has_backend = os.environ.get(SWITCH) == "on" if device.type == "cpu" else _backend_class(device) is not None
+        return self._size if has_backend else 0
+
+    def start(self, device: torch.device) -> None:
+        """Connect the processes unless they are, and prove the group with a small sum. Raises GroupFailed."""
+        if self._device is not None:
+            return
+        self._device, self._backend = device, self._guarded(partial(self._connect, device))
+        proof = torch.full((self._size,), self._rank + 1.0, dtype=torch.float32, device=device)
+        self.wait(self.all_reduce(proof), time.monotonic() + START_SECONDS)
+        if proof.tolist() != [self._size * (self._size + 1) / 2] * self._size:
+            self.fail("its first sum was wrong")
+            raise GroupFailed
+
+    def _connect(self, device: torch.device) -> Any:
+        assert self._folder is not None
+        store = dist.FileStore(str(self._folder / "group"), self._size)  # type: ignore[attr-defined]
+        store.set_timeout(timedelta(seconds=START_SECONDS))
+        make = _backend_class(device)
+        if device.type == "cpu":
+            options = make._Options()
+            options._devices = [make.create_device(hostname="127.0.0.1")]
+            options._timeout = timedelta(seconds=START_SECONDS)
+        else:
+            os.environ.setdefault("TORCH_NCCL_ASYNC_ERROR_HANDLING", "0")  # otherwise an error ends the process
+            options = make.Options()
+            options._timeout = timedelta(seconds=BACKEND_SECONDS)
+        return make(store, self._rank, self._size, options)
+
+    def all_reduce(self, tensor: Tensor) -> Any:
+        """Begin to add up a tensor in place, and return the work. Raises GroupFailed."""
+        return self._guarded(lambda: self._backend.allreduce([tensor]))
+
+    def broadcast(self, tensor: Tensor) -> Any:
+        """Begin to copy the tensor of the gate, and return the work. Raises GroupFailed."""
+        return self._guarded(lambda: self._backend.broadcast([tensor]))
+
+    def wait(self, work: Any, deadline: float) -> None:
+        """Wait for the end of a work. Raises GroupFailed."""
+        while not self.has_ended(work):
+            if time.monotonic() > deadline:
+                self.fail("a process did not answer in time")
+                raise GroupFailed
+            time.sleep(POLL_SECONDS)
+
+    def has_ended(self, work: Any) -> bool:
+        """Raises GroupFailed."""
+        if has_ended := bool(self._guarded(work.is_completed)):
+            self._guarded(work.wait)  # raises its error
+        return has_ended
+
+    def _guarded(self, function: Callable[[], Any]) -> Any:
+        try:
+            return function()
+        except (
+            RuntimeError,
+            ValueError,
+            TypeError,
+            AttributeError,
+        ) as error:  # backends differ between versions of torch
+            self.fail(str(error).partition("\n")[0][:200])
+            raise GroupFailed from None
+
+    def fail(self, why: str) -> None:
+        if not self._has_failed:
+            self._has_failed = True
+            print_notice(
+                f"warning: torch.distributed has failed ({why}); the processes of this machine now add up gradients through the daemon"
+            )
+            self.close()
+
+    def close(self) -> None:
+        """End all works, because they would block the device."""
+        with suppress(RuntimeError, AttributeError):
+            self._backend.abort()
+
+
+def _backend_class(device: torch.device) -> Any:
+    """Return the class of the backend that torch names for a device, such as NCCL, or None."""
+    name = dist.Backend.default_device_backend_map.get(device.type, "")
+    if name == "gloo":
+        return getattr(dist, "ProcessGroupGloo", None) if device.type == "cpu" else None
+    return getattr(dist, f"ProcessGroup{name.upper()}", None) if name else None
