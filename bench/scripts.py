@@ -60,7 +60,7 @@ class Run:
     name: its text in the table.
     script: the script in bench/workloads, and its arguments. `{peer}` becomes the number of the machine.
     method: `grapevine` starts all machines with one command. With `links`, each has a daemon of its own, and they are connected over the
-    loopback interface. With `slow links`, each is a host of its own with a link of MBIT (slow_links.py).
+    loopback interface. With `slow links`, each is a host of its own with a link of `mbit` (slow_links.py).
     threads: of one machine alone.
     options: more options for `grapevine run`.
     fault: `pause` pauses the last machine. `join` starts one more machine at half of the steps."""
@@ -72,6 +72,7 @@ class Run:
     threads: int = 1
     options: str = ""
     fault: Literal["", "pause", "join"] = ""
+    mbit: int = MBIT
 
     @property
     def has_slow_links(self) -> bool:
@@ -148,7 +149,7 @@ def execute(run: Run, is_quick: bool) -> Result | None:
     words = [str(HERE / "workloads" / script), *arguments]
     network: AbstractContextManager[list[list[str]]] = nullcontext([[]] * run.machines)
     if run.has_slow_links:
-        network = slow_links.hosts(run.machines, MBIT)
+        network = slow_links.hosts(run.machines, run.mbit)
     with tempfile.TemporaryDirectory() as name, network as hosts:
         folder = Path(name)
         (folder / "secret").touch(0o600)
@@ -406,7 +407,7 @@ PARTS = {
 
 def key(run: Run, number: int) -> str:
     """Return the key of a run in the result file. Parts with the same run share its results."""
-    slow = f" {MBIT} Mbit/s" if run.has_slow_links else ""
+    slow = f" {run.mbit} Mbit/s" if run.has_slow_links else ""
     words = [
         run.method + slow,
         str(run.machines),

@@ -104,7 +104,8 @@ class Cost(NamedTuple):
 
     rows, min_rows: of a call, and of a shard. work: the number of elements of its inputs. whole_rate, shard_rate: work per second in the
     forward pass; 0: unknown. factor: the time of both passes, in forward passes. num_exchanges, result_bytes, gradient_bytes: for each
-    call. sum_seconds: how long a call waits for its streamed all-reduce. sum_rate: the bytes per second of that. Both are 0 if unknown."""
+    call. sum_seconds: how long a call waits for its streamed all-reduce. sum_rate: the bytes per second of that. Both are 0 if unknown.
+    max_rows: for how many rows its device has memory; 0: it has not run out of memory."""
 
     rows: Number
     min_rows: Number
@@ -117,6 +118,7 @@ class Cost(NamedTuple):
     gradient_bytes: Amount
     sum_seconds: Amount = 0.0
     sum_rate: Amount = 0.0
+    max_rows: Number = 0
 
 
 Obstacle: TypeAlias = Literal["short", "results", "gradients", "rows", "slower"]

@@ -5,6 +5,7 @@ computes the call whole."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Mapping
 from typing import Final, NamedTuple
 
@@ -16,6 +17,8 @@ EXCHANGE_SECONDS: Final = 0.0015
 MACHINE_SECONDS: Final = 0.0002
 #: This fraction of a backward pass, or of a streamed all-reduce, overlaps with the other one.
 OVERLAP: Final = 0.8
+#: A shard may exceed `Cost.max_rows` by this factor, because its size is rounded.
+ROUNDING: Final = 1.25
 #: A call is shared if that takes less than the first fraction of the time alone. It stays shared up to the second one.
 BEGIN, CONTINUE = 0.9, 1.0
 #: The shards change if a call would otherwise take so much longer, as a fraction.
@@ -77,11 +80,21 @@ class _Call:
         self._rates = {machine: known.get(machine) or mean for machine in machines} if known else {}
         # The first calls are whole, and slower than later ones. A whole call is never less efficient than a shard.
         self.alone = self._work / max(self.whole_rate, *self._rates.values(), 1e-9)
+        self._max_rows = {machine: each.max_rows for machine, each in costs.items() if 0 < each.max_rows < cost.rows}
 
     def best_team(self, machines: Collection[int]) -> dict[int, float]:
         fastest = sorted(machines, key=lambda machine: (-self._rates[machine], machine))
-        teams = [{machine: self._rates[machine] for machine in fastest[:size]} for size in range(2, len(fastest) + 1)]
+        teams = [self._team(fastest[:size]) for size in range(2, len(fastest) + 1)]
         return min(teams, key=self.seconds, default={})
+
+    def _team(self, machines: Collection[int]) -> dict[int, float]:
+        """Return the speeds by which the rows are divided. A machine with little memory counts as a slower one."""
+        rates = {machine: self._rates[machine] for machine in machines}
+        free = sum(rate for machine, rate in rates.items() if machine not in self._max_rows)
+        for machine in rates.keys() & self._max_rows.keys() if free else ():
+            most = self._max_rows[machine]
+            rates[machine] = min(rates[machine], free * most / (self._cost.rows - most))
+        return rates
 
     def seconds(self, team: Mapping[int, float]) -> float:
         """Return how long the call takes if its rows are divided by these speeds."""
@@ -90,6 +103,8 @@ class _Call:
     def _computing(self, team: Mapping[int, float]) -> float:
         rows = max(self._cost.rows, 1)
         division = divide_rows(team, rows, max(self._cost.min_rows, 1))
+        if any(count > ROUNDING * self._max_rows.get(machine, count) for machine, count in division.items()):
+            return math.inf
         return max(self._work * count / rows / self._rates[machine] for machine, count in division.items())
 
     def _communicating(self, team: Collection[int]) -> dict[Obstacle, float]:

@@ -33,7 +33,7 @@ from grapevine.calls.messages import (
     join,
 )
 from grapevine.script.calls.gain import Activity, Gain
-from grapevine.script.calls.link import Link
+from grapevine.script.calls.link import REPORT_SECONDS, Link
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice
@@ -43,6 +43,8 @@ LAST: Final = 1 << 40
 #: A machine gives up after so many copies of the state that have not helped, unless so many training calls lie between two of them.
 MAX_STRIKES: Final = 3
 HEALED_CALLS: Final = 100
+#: A machine that has no memory for a call waits so long for the result of another one.
+OTHERS_SECONDS: Final = 30.0
 
 DIFFERENT: Final = {
     "settings": "other options of its optimizer, such as the learning rate",
@@ -186,6 +188,13 @@ class Exchanges:
             if not self.is_exact and not self._knows(position):
                 raise ClusterError(NO_WEIGHTS, ExitCode.LOST)
         return link.entry(position)
+
+    def wait_for(self, position: Position) -> Entry | None:
+        """Return the entry of a call that this machine can't compute. None: no other machine has computed it in time."""
+        deadline = time.monotonic() + OTHERS_SECONDS
+        while (entry := self.lookup(position)) is None and self.link.view.can_copy and time.monotonic() < deadline:
+            time.sleep(REPORT_SECONDS)
+        return entry if entry is not None and entry.position == position else None
 
     def _knows(self, position: Position) -> bool:
         return position <= self.link.view.frontier or self.link.entry(position) is not None

@@ -28,10 +28,11 @@ BACKWARD: Final = 2.0
 class Costs:
     """What the calls of a kind take. Its numbers are sums over all calls so far.
 
-    rows, work: of the largest recent call. trained_bytes: of the gradient. forward, backward: seconds of this machine's shards."""
+    rows, work: of the largest recent call. trained_bytes: of the gradient. forward, backward: seconds of this machine's shards.
+    max_rows: as in `Cost`."""
 
     def __init__(self, backward: float) -> None:
-        self.rows = self.work = self.trained_bytes = self.num_calls = self.num_shared = 0
+        self.rows = self.work = self.trained_bytes = self.num_calls = self.num_shared = self.max_rows = 0
         self.num_sums = self.num_exchanges = self.result_bytes = self.gradient_bytes = 0.0
         self.forward = self.backward = 0.0
         self._usual_backward = backward
@@ -111,6 +112,7 @@ class Costs:
             gradients,
             min(seconds for seconds, _ in self._streams) if len(self._streams) >= FOR_SECONDS else 0.0,
             max(rate for _, rate in self._streams) if len(self._streams) >= FOR_RATE else 0.0,
+            self.max_rows,
         )
 
 

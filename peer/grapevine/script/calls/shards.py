@@ -72,7 +72,7 @@ class Shards:
         """Compute a shard during the call, and keep it. Raises Contradicted."""
         try:
             shard = self._run(rows, None, self._watch)
-        except Contradicted:
+        except (Contradicted, torch.OutOfMemoryError):
             self._watch.restore()
             raise
         except Exception as error:  # the whole call shows whether the script has an error

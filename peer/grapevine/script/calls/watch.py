@@ -15,7 +15,7 @@ from functools import cache, lru_cache, partial
 from itertools import chain, compress, filterfalse
 from operator import is_
 from types import CellType, CodeType, FunctionType, MethodType, ModuleType
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import numpy
 import torch
@@ -91,7 +91,7 @@ class Watch:
                 self._add(value, depth + 1)
 
     def _add(self, value: Any, depth: int) -> None:
-        if _is_skipped(type(value)) or id(value) in self._seen or depth > MAX_DEPTH:
+        if _is_skipped(cast(type, type(value))) or id(value) in self._seen or depth > MAX_DEPTH:
             return
         self._seen.add(id(value))
         if isinstance(value, Tensor):

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import time
+import traceback
 from abc import ABC, abstractmethod
 from functools import cached_property
 from typing import Any, Final
 
+import torch
 from torch import Tensor
 
 from grapevine.calls.fingerprints import Fingerprint
@@ -15,6 +17,7 @@ from grapevine.calls.planning import divide_rows
 from grapevine.script.calls.exchanges import LAST, Exchanges
 from grapevine.script.calls.kinds import Kind
 from grapevine.script.calls.logged import log
+from grapevine.system.own_process import print_notice
 
 #: `Work.take` returns this if an entry is of no use.
 MISSING: Final = object()
@@ -23,6 +26,9 @@ MISSING: Final = object()
 FIRST_MARKED: Final = 4
 MARKED_EVERY: Final = 16
 MARKED_SECONDS: Final = 0.02
+NO_MEMORY: Final = (
+    "warning: the device has no memory for {} samples of {}; this machine computes at most {} from now on"
+)
 
 
 class Contradicted(Exception):
@@ -42,6 +48,7 @@ class Work(ABC):
             is_training,
         )
         self.position: Position = ()
+        self.num_computing = 0  # the rows that this machine has last begun to compute
 
     @cached_property
     def mark(self) -> Fingerprint:
@@ -93,9 +100,28 @@ def rows_of(division: Division) -> dict[int, range]:
 
 
 def carry_out(work: Work, position: Position) -> Any:
-    """Return the result of a call."""
+    """Return the result of a call. If the device has too little memory for its rows, another machine must compute them."""
+    exchanges, work.position = work.exchanges, position
+    try:
+        return _carry_out(work, position)
+    except torch.OutOfMemoryError as error:
+        if not (work.is_pure and work.num_computing and exchanges.is_exact and exchanges.link.view.can_copy):
+            raise
+        traceback.clear_frames(error.__traceback__)  # they hold the activations
+        with exchanges.inside("shards"):
+            if (entry := exchanges.wait_for(position)) is None:
+                raise
+            work.kind.costs.max_rows = max(work.num_computing // 2, 1)
+            print_notice(NO_MEMORY.format(work.num_computing, work.kind.label, work.kind.costs.max_rows))
+            if not entry.division:
+                exchanges.fall_behind()
+            if (result := _take(work, entry)) is MISSING:
+                raise
+            return result
+
+
+def _carry_out(work: Work, position: Position) -> Any:
     exchanges, kind = work.exchanges, work.kind
-    work.position = position
     entry = exchanges.lookup(position, will_exchange=kind.number in exchanges.link.view.plan.teams)
     team = exchanges.link.view.plan.teams.get(kind.number)
     if team and exchanges.is_exact:
@@ -114,7 +140,7 @@ def carry_out(work: Work, position: Position) -> Any:
             result = work.plain()
         return _log(work, (*position, LAST), result)
     work.wait_for_device()
-    began = time.monotonic()
+    began, work.num_computing = time.monotonic(), work.rows
     with exchanges.inside("whole"):
         result, data = work.whole() if work.is_pure else (work.plain(), None)
     work.wait_for_device()
@@ -149,7 +175,7 @@ def _divide(work: Work, team: dict[int, float]) -> Entry | None:
 
     def compute(shard: int, division: Division) -> tuple[bytes, bool]:
         if (rows := rows_of(division)[shard]) not in done:
-            began = time.monotonic()
+            began, work.num_computing = time.monotonic(), len(rows)
             done[rows] = work.shard(rows)
             seconds, fraction = time.monotonic() - began, len(rows) / work.rows
             if len(done) == 1:

@@ -1,0 +1,121 @@
+"""Measure the all-reduce of large gradients: on an emulated accelerator, on the CPU, over links of 1 Gbit/s, and over gRPC alone.
+
+    python bench/devices.py [--only NAME ...] [--insert]    # each case beside its reference; about seven minutes
+    python bench/devices.py --accelerator                   # a real model on all accelerators of this machine, beside DDP
+
+All processes run on this machine, which should do nothing else. The links need root and the package iproute2.
+"""
+
+from __future__ import annotations
+
+import argparse
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from functools import partial
+
+import slow_links
+import torch
+from results_page import insert
+from scripts import Result, Run, execute
+
+#: (the case, the figure of Grapevine, the reference, how many times as fast as the reference)
+Rows = Iterator[tuple[str, str, str, float | None]]
+FAKE = "layers.py --device fake --parameters 2000000"
+
+
+def measure(run: Run) -> Result:
+    if (result := execute(run, is_quick=False)) is None:
+        raise SystemExit(1)
+    return result
+
+
+def milliseconds(result: Result, name: str = "step") -> str:
+    return f"{1000 * result[name]:.0f} ms"
+
+
+def synchronisations() -> Rows:
+    found = measure(Run("", f"{FAKE} --layers 100 --step-ms 1500 --steps 10 --warm-up 7", machines=2))
+    yield "fake device, 200 parameter tensors in 16 buckets", f"{found['syncs']:.0f} synchronisations", "", None
+
+
+def overlap() -> Rows:
+    run = Run("", f"{FAKE} --layers 8 --step-ms 480 --copy-ms 60 --steps 50", machines=4)
+    alone, found = measure(replace(run, method="alone")), measure(run)
+    case = "fake device, 4 processes: forward 40 ms, backward 80 ms, each copy 60 ms"
+    yield case, milliseconds(found), f"alone {milliseconds(alone)}", alone["step"] / found["step"]
+    yield (
+        "the same, the gain in the summary",
+        f"{found['gain']:.1f}",
+        f"stopwatch {alone['all'] / found['all']:.2f}",
+        None,
+    )
+
+
+def against_ddp(case: str, run: Run) -> Rows:
+    ddp, found = measure(replace(run, method="ddp, slow links" if run.has_slow_links else "ddp")), measure(run)
+    yield case, milliseconds(found), f"DDP {milliseconds(ddp)}", ddp["step"] / found["step"]
+
+
+def on_cpu(millions: int) -> Rows:
+    script = f"layers.py --parameters {millions}000000 --step-ms {20 * millions} --steps 16 --warm-up 7"
+    return against_ddp(
+        f"`--local 2`, CPU, {millions}M parameters, {millions / 50:g} s alone", Run("", script, machines=2)
+    )
+
+
+def on_links(seconds: int, options: str, precision: str) -> Rows:
+    if slow_links.is_possible():
+        run = Run("", f"layers.py --step-ms {seconds}000 --steps 17", "slow links", 2, options=options, mbit=1000)
+        yield from against_ddp(f"2 hosts, 1 Gbit/s, 25M parameters, {seconds} s alone, {precision}", run)
+
+
+def transport() -> Rows:
+    found = measure(Run("", "vector_sum.py", "ddp", 2))
+    reference = f"gloo without TLS {milliseconds(found, 'gloo')}"
+    yield (
+        "a sum of 25M parameters over gRPC with TLS",
+        milliseconds(found, "grpc"),
+        reference,
+        found["gloo"] / found["grpc"],
+    )
+
+
+def on_accelerators() -> Rows:
+    if not (count := torch.accelerator.device_count()):
+        raise SystemExit("torch finds no accelerator")
+    run = Run("", "layers.py --device accelerator --batch 8192 --steps 60 --warm-up 20", machines=count)
+    yield from against_ddp(f"{count} accelerators, 25 linear layers with 25M parameters, batches of 8192", run)
+    alone = measure(replace(run, method="alone"))
+    yield "the same on one of them, with plain `python`", "", milliseconds(alone), None
+
+
+CASES: dict[str, Callable[[], Rows]] = {
+    "synchronisations": synchronisations,
+    "overlap": overlap,
+    "cpu-25m": partial(on_cpu, 25),
+    "cpu-100m": partial(on_cpu, 100),
+    "links": partial(on_links, 2, "--full-precision", "full precision"),
+    "links-8-bits": partial(on_links, 1, "", "8 bits"),
+    "transport": transport,
+}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--only", nargs="+", choices=list(CASES), default=list(CASES), metavar="NAME")
+    parser.add_argument("--accelerator", action="store_true")
+    parser.add_argument("--insert", action="store_true", help="also write the table into the docs")
+    given = parser.parse_args()
+    lines = [f"| a step, {time.strftime('%Y-%m-%d')} | Grapevine | reference | times as fast |", "|---|--:|--:|--:|"]
+    print(*lines, sep="\n")
+    for rows in [on_accelerators] if given.accelerator else [CASES[name] for name in given.only]:
+        for case, own, reference, ratio in rows():
+            lines.append(f"| {case} | {own} | {reference} | {'' if ratio is None else f'{ratio:.2f}'} |")
+            print(lines[-1], flush=True)
+    if given.insert:
+        insert("devices", "\n".join(lines))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,91 @@
+"""A training script whose gradients are large enough for buckets. It prints its results as lines "NAME JSON".
+
+Usage: deep.py [cpu] [bfloat16] [tied] [sample=SECONDS] [steps=N] [overflow=STEP] [stall=STEP:{peer}] [memory=BYTES]
+
+tied: a layer gets its gradient twice in a backward pass. overflow: the loss is infinite in this step. stall: process 1 stands still for 8 s
+in its first sum with buckets from this step on. memory: each row needs 0.5 MB, and the fake device has so much room beside the weights.
+The script accumulates two batches in its first steps, and has a penalty on the weights and a parameter without a gradient."""
+
+from __future__ import annotations
+
+import json
+import sys
+import time
+from collections import Counter
+
+import torch
+from torch import Tensor, nn
+from torch.utils.checkpoint import checkpoint
+
+from grapevine.script.calls.buckets import Buckets
+from tests.devices import fake
+from tests.devices.device import IS_FAKE, open_device, work
+
+OPTIONS = dict(word.partition("=")[::2] for word in sys.argv[1:])
+ROWS, WIDTH = 48, 256
+#: The streamed sums by their role, by whether buckets have left before the end of the backward pass, and by their success.
+sums = Counter[str]()
+
+
+class Model(nn.Module):
+    def __init__(self, pause: float) -> None:
+        super().__init__()
+        self.unused = nn.Parameter(torch.ones(3))
+        self.layers = nn.ModuleList(nn.Linear(WIDTH, WIDTH) for _ in range(4))
+        self.pause = pause
+
+    def forward(self, x: Tensor) -> Tensor:
+        (time.sleep if x.is_cpu else work)(self.pause * len(x))
+        if "memory" in OPTIONS:
+            x.new_empty(len(x), 1 << 17)
+        for layer in self.layers:
+            x = layer(x).tanh()
+            if "tied" in OPTIONS:
+                x = checkpoint(self.layers[-1], x, use_reentrant=True)
+        return x[:, :1]
+
+
+def observe(stalls: list[bool]) -> None:
+    finish = Buckets.finish
+
+    def counted(buckets: Buckets, gradients: dict[Tensor, Tensor]) -> bool:
+        role, is_early = buckets._role, buckets._num_flattened > 0
+        if stalls and stalls.pop():
+            time.sleep(8)
+        has_sum = finish(buckets, gradients)
+        sums.update([role, "early" if is_early else "late", "done" if has_sum else "failed"])
+        return has_sum
+
+    Buckets.finish = counted  # type: ignore[method-assign,assignment]
+
+
+def main() -> None:
+    device, stalls = torch.device("cpu") if "cpu" in OPTIONS else open_device(), list[bool]()
+    dtype = torch.bfloat16 if "bfloat16" in OPTIONS else torch.float32
+    vars(sys.modules[Buckets.__module__])["MIN_CPU_BYTES"] = 1 << 18
+    observe(stalls)
+    torch.manual_seed(0)
+    model = Model(float(OPTIONS.get("sample", 0.006))).to(device, dtype)
+    optimizer, syncs, losses = torch.optim.SGD(model.parameters(), 0.05, weight_decay=0.01), [], []
+    if IS_FAKE and OPTIONS.get("memory"):
+        fake.settings.max_bytes = fake.counts["bytes"] + int(OPTIONS["memory"])
+    for step in range(int(OPTIONS.get("steps", 14))):
+        batches, before = torch.randn(1 + (step < 4), ROWS, WIDTH).to(device, dtype), fake.counts["syncs"]
+        stalls += [True] if f"{step}:1" == OPTIONS.get("stall") else []
+        optimizer.zero_grad()
+        for x in batches:
+            loss = (model(x) - x[:, :1]).square().mean() + 1e-3 * model.layers[0].weight.square().sum()
+            (loss * (torch.inf if str(step) == OPTIONS.get("overflow") else 1)).backward()
+        norm = nn.utils.get_total_norm([each.grad for each in model.parameters() if each.grad is not None])
+        syncs.append(fake.counts["syncs"] - before)
+        if norm.isfinite():
+            optimizer.step()
+        losses.append(loss.item())
+    print("sums", json.dumps(sums))
+    print("syncs", json.dumps(syncs))
+    print("distributed", json.dumps(torch.distributed.is_initialized()))
+    print("weights", json.dumps([*torch.cat([p.flatten()[-20:] for p in model.parameters()]).tolist(), *losses]))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,84 @@
+"""Tests the all-reduce of large gradients with real processes: its buckets, the group of a host, and what happens if they fail."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+from statistics import median
+from typing import Any, Final
+
+import pytest
+
+from tests.devices.device import IS_FAKE
+from tests.ports import free_address
+from tests.script.machines import Start
+
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
+
+DEEP: Final = str(Path(__file__).with_name("deep.py"))
+RUN: Final = ("run", "--metrics-port", "-1", "--full-precision")
+NUM_BUCKETS: Final = 5
+
+
+def printed(name: str, output: str) -> Any:
+    found = re.search(f"^{name} (.*)", output, re.MULTILINE)
+    assert found, output
+    return json.loads(found[1])
+
+
+def assert_as_alone(machine: Start, outputs: list[str], *words: str, tolerance: float = 2e-5) -> None:
+    alone = printed("weights", machine(DEEP, *words, "sample=0").finish())
+    for output in outputs:
+        assert printed("weights", output) == pytest.approx(alone, abs=tolerance), output
+        assert not re.search("Traceback|has different", output), output
+
+
+@pytest.mark.parametrize(("words", "tolerance"), [(["overflow=9"], 2e-5), (["bfloat16"], 2e-2)])
+def test_buckets_leave_during_the_backward_pass_with_few_synchronisations(
+    words: list[str], tolerance: float, machine: Start
+) -> None:
+    output = machine(*RUN, "--local", "2", DEEP, *words).finish()
+    assert_as_alone(machine, [output], *words, tolerance=tolerance)
+    sums = printed("sums", output)
+    assert sums["early"] >= 3, output
+    assert sums["done"] > sums.get("failed", 0), output
+    assert median(printed("syncs", output)[7:]) <= 5 + NUM_BUCKETS
+
+
+def test_a_gradient_that_changes_after_its_bucket_has_left_is_sent_again(machine: Start) -> None:
+    output = machine(*RUN, "--local", "2", DEEP, "cpu", "tied").finish()
+    assert_as_alone(machine, [output], "cpu", "tied")
+    assert printed("sums", output)["early"] == 1, output
+
+
+def test_the_processes_of_a_host_add_up_in_a_private_group_and_their_gate_reaches_the_others(machine: Start) -> None:
+    words = [*RUN, "--join", free_address(), "--min-peers", "3"]
+    first = machine(*words, "--local", "2", DEEP, "cpu", GRAPEVINE_GROUP="on")
+    first.wait_for("as peer")
+    outputs = [machine(*words, DEEP, "cpu").finish(), first.finish()]
+    assert_as_alone(machine, outputs, "cpu")
+    for output, role in zip(outputs, ("vector", "gate"), strict=True):
+        sums = printed("sums", output)
+        assert min(sums[role], sums["done"]) > sums.get("failed", 0), output
+        assert not printed("distributed", output)
+
+
+def test_the_processes_go_on_through_the_daemon_if_their_group_fails(machine: Start) -> None:
+    words = ["cpu", "steps=30", "sample=0.003"]
+    output = machine(*RUN, "--local", "3", DEEP, *words, "stall=7:{peer}", GRAPEVINE_GROUP="on").finish()
+    assert_as_alone(machine, [output], *words)
+    assert "torch.distributed has failed (a process did not answer in time)" in output
+    assert printed("sums", output).keys() >= {"group", "vector", "failed"}, output
+
+
+@pytest.mark.skipif(not IS_FAKE, reason="needs a device with little memory")
+def test_a_small_device_needs_memory_only_for_its_own_rows(machine: Start) -> None:
+    """A whole batch needs 25 MB, and half of it 12.5 MB."""
+    words = [*RUN, "--join", free_address(), "--min-peers", "2", DEEP, "steps=30", "sample=0.003"]
+    large = machine(*words, "memory=")
+    large.wait_for("as peer")
+    outputs = [machine(*words, "memory=12000000").finish(), large.finish()]
+    assert_as_alone(machine, outputs, "steps=30")
+    assert "the device has no memory for 48 samples of Model" in outputs[0]
+    assert printed("sums", outputs[0])["done"], outputs
