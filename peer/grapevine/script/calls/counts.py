@@ -27,7 +27,7 @@ class Count(NamedTuple):
         """Return the count of each row [rows]."""
         if self.argument < 0:
             argument, dim = next(iter(cuts.items()))
-            return torch.ones(leaves[argument].shape[dim], dtype=torch.float64)
+            return torch.ones(leaves[argument].shape[dim], dtype=torch.float64, device="cpu")
         counted = (leaves[self.argument].as_subclass(Tensor) != self.value).movedim(cuts[self.argument], 0)
         counted = counted[:, self.first_column :] if self.first_column else counted
         rows: Tensor = counted.reshape(len(counted), -1).sum(1).cpu().double()

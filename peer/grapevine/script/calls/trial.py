@@ -309,7 +309,7 @@ def _sample(gradient: Tensor | None, parameter: Tensor) -> Tensor:
     """Return sums over the elements of a gradient."""
     count = min(parameter.numel(), NUM_COMPARED)
     if gradient is None or not count:
-        return torch.zeros(count)
+        return torch.zeros(count, device="cpu")
     flat = gradient.reshape(-1)
     return flat[: len(flat) // count * count].view(-1, count).sum(0, dtype=torch.float32).cpu()
 
