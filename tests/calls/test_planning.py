@@ -26,7 +26,7 @@ def plan(
     statuses = {
         slot: Status(costs={1: cost._replace(whole_rate=rate, shard_rate=rate)}) for slot, rate in enumerate(rates)
     }
-    return make_plan(statuses, [*statuses] if ready is None else ready, network, before or Plan())
+    return make_plan(statuses, [*statuses] if ready is None else ready, network, before or Plan(), {})
 
 
 def test_equal_machines_get_equal_shards() -> None:
@@ -70,7 +70,7 @@ def test_a_machine_that_is_behind_gets_no_rows_but_counts_as_worth_waiting_for()
 def test_small_changes_of_the_speeds_leave_the_plan() -> None:
     before = plan([1.0, 1.0])
     assert plan([1.0, 1.02], before=before) == before
-    assert plan([1.0, 1.5], before=before) != before
+    assert plan([1.0, 3.0], before=before) != before
 
 
 @given(st.dictionaries(st.integers(0, 9), st.floats(0.01, 100), min_size=1), st.integers(1, 300), st.integers(1, 20))

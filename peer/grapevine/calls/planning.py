@@ -5,11 +5,13 @@ computes the call whole."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Mapping
-from typing import Final, NamedTuple
+from functools import partial
+from typing import Final, NamedTuple, TypeAlias
 
 from grapevine.calls.messages import Cost, Division, Obstacle, Plan, Status
-from grapevine.sharing.parts import divide
+from grapevine.sharing.parts import Divisions, divide
 
 #: An exchange costs so many seconds besides the round trip, and so many more for each machine.
 EXCHANGE_SECONDS: Final = 0.0015
@@ -18,6 +20,9 @@ MACHINE_SECONDS: Final = 0.0002
 BEGIN, CONTINUE = 0.9, 1.0
 #: The shards change if a call would otherwise take so much longer, as a fraction.
 IMBALANCE: Final = 0.04
+
+#: The earlier teams for each kind of call.
+History: TypeAlias = dict[int, Divisions[dict[int, float]]]
 
 
 class Network(NamedTuple):
@@ -35,9 +40,15 @@ def divide_rows(speeds: Mapping[int, float], rows: int, min_rows: int) -> Divisi
     return {machine: count for machine, count in counts.items() if count}
 
 
-def make_plan(statuses: Mapping[int, Status], ready: Collection[int], network: Network, before: Plan) -> Plan:
+def make_plan(
+    statuses: Mapping[int, Status],
+    ready: Collection[int],
+    network: Network,
+    before: Plan,
+    history: History,
+) -> Plan:
     """Return the next plan. statuses: of all machines that run their script. ready: those that are in step. Teams that are almost as good
-    as the best ones stay as they were."""
+    as the best ones stay as they were. history: this function updates it."""
     teams: dict[int, dict[int, float]] = {}
     obstacles: dict[int, Obstacle] = {}
     is_worth = False
@@ -53,8 +64,9 @@ def make_plan(statuses: Mapping[int, Status], ready: Collection[int], network: N
             obstacles[kind] = call.obstacle()
             continue
         is_worth, team = True, call.best_team(ready)
-        if old and old.keys() <= set(ready) and call.seconds(old) <= (1 + IMBALANCE) * call.seconds(team):
-            team = old
+        if old and len(team) > 1:
+            excess = partial(call.excess, best=team, ready=ready, limit=limit)
+            team = history.setdefault(kind, Divisions(IMBALANCE)).choose(old, team, excess)
         if len(team) > 1 and call.seconds(team) <= limit:
             teams[kind] = team
     return Plan(teams, obstacles, is_worth)
@@ -82,6 +94,16 @@ class _Call:
     def seconds(self, team: Mapping[int, float]) -> float:
         """Return how long the call takes if its rows are divided by these speeds."""
         return self._computing(team) + sum(self._communicating(team).values()) if team else self.alone
+
+    def excess(
+        self, team: Mapping[int, float], best: Mapping[int, float], ready: Collection[int], limit: float
+    ) -> float:
+        """Return the fraction by which a team is slower than the best one. Infinite: it is not ready, needs more seconds than the limit,
+        or is clearly slower with other machines."""
+        if not team.keys() <= set(ready) or (seconds := self.seconds(team)) > limit:
+            return math.inf
+        excess = seconds / self.seconds(best) - 1
+        return excess if excess <= IMBALANCE or team.keys() == best.keys() else math.inf
 
     def _computing(self, team: Mapping[int, float]) -> float:
         rows = max(self._cost.rows, 1)

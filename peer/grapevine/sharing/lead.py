@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Mapping
+from functools import partial
 from statistics import median
 from typing import Final, Literal, TypeAlias
 
@@ -34,8 +35,8 @@ from grapevine.sharing.messages import (
     Welcome,
     lead_id,
 )
-from grapevine.sharing.parts import divide
-from grapevine.sharing.planning import RETRY_COST, Speeds, Wire, is_balanced
+from grapevine.sharing.parts import Divisions, Part, divide
+from grapevine.sharing.planning import IMBALANCE, RETRY_COST, Speeds, Wire, imbalance
 from grapevine.sharing.resting import FIRST_STEPS, EndedStep, RestingMachines
 
 #: What a step does about a straggler. `wait`: wait as long as its machine sends heartbeats; for scripts. `redo`: after a deadline, the
@@ -164,6 +165,7 @@ class Lead:
         self._is_in_step = False  # as in `Machine`
         self._num_unseen = 0  # steps that the loop of this machine has made alone since the last one
         self._speeds = Speeds()
+        self._divisions = Divisions[dict[int, Part]](IMBALANCE)
         self.wire = Wire()
         self._exchanging = 0.0  # how long the next exchange of a large vector takes; 0: unknown
         self._closed_at = now
@@ -631,13 +633,14 @@ class Lead:
         too_far = dict(self.resting.too_far)
         batch_size = max(0, *(gradient.about.batch_size for gradient in gradients.values()))
         best = divide(speeds, batch_size, self.min_samples, self._speeds.to_measure(speeds))
-        if not resting and self.plan is not None and self.plan.too_far == too_far and is_balanced(parts, best, speeds):
+        chosen = self._divisions.choose(parts, best, partial(imbalance, best=best, speeds=speeds))
+        if not resting and self.plan is not None and self.plan.too_far == too_far and chosen == parts:
             return None
         delay, fastest = max(gradient.num_ahead for gradient in gradients.values()), max(speeds.values())
         before = {} if self.plan is None else self.plan.speeds
         relative = {slot: speed for slot, speed in before.items() if slot in self.machines or slot in self.resting}
         relative |= {slot: speed / fastest for slot, speed in speeds.items()}
-        self.plan = Plan(best, delay, resting, too_far, relative)
+        self.plan = Plan(chosen, delay, resting, too_far, relative)
         return self.plan
 
     def _choose_resting(self, speeds: Mapping[int, float], now: float) -> tuple[int, ...]:

@@ -1,15 +1,29 @@
 """Divides each batch among the machines of a cluster, in proportion to their speeds. So all of them finish at the same time.
 
 Samples can't be cut. So a machine gets none if it would need longer for one than the others need for theirs.
+
+On a GPU, each new size of a part costs time: cuDNN tunes its kernels for it, and `torch.compile` may compile again. Matrix units also
+prefer multiples of 8. So the parts are multiples of the largest power of two that costs almost no time, which makes the same sizes recur.
+And `Divisions` returns to earlier sizes, and accepts new ones only for a lasting imbalance.
 """
 
 from __future__ import annotations
 
 import heapq
+import math
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from itertools import accumulate
-from typing import NamedTuple
+from typing import Final, Generic, NamedTuple, TypeVar
+
+#: Parts are multiples of this number or of a larger power of two, if a step then takes at most this fraction longer.
+MULTIPLE: Final = 8
+ROUNDING_COST: Final = 0.04
+#: So many earlier divisions are remembered. A new one is used when the present one has lost this fraction of a step for each of them.
+MAX_DIVISIONS: Final = 8
+NEW_DIVISION_STEPS: Final = 0.75
+
+T = TypeVar("T")
 
 
 class Part(NamedTuple):
@@ -53,14 +67,14 @@ class Share(NamedTuple):
 def divide(
     speeds: Mapping[int, float], batch_size: int = 0, min_samples: int = 1, to_measure: Iterable[int] = ()
 ) -> dict[int, Part]:
-    """Return the part of each machine, so that the last one finishes as soon as possible.
+    """Return the part of each machine, so that the last one finishes as soon as possible, up to ROUNDING_COST.
 
     speeds: samples per second, above 0, by the number of the machine. batch_size: the parts of such a batch are whole samples; 0:
     unknown. min_samples: a part has so many or none. to_measure: machines that get the smallest part even if they delay the step. Together,
     they get at most half of the batch."""
     sizes = speeds
     if batch_size:
-        counts = _useful_counts(speeds, batch_size, min_samples)
+        counts = _round_counts(speeds, batch_size, min_samples)
         idle = [machine for machine in to_measure if not counts.get(machine)][: batch_size // (2 * min_samples)]
         if idle:
             others = {machine: speeds[machine] for machine, count in counts.items() if count}
@@ -70,6 +84,20 @@ def divide(
     stops = [stop / total for stop in accumulate(sizes.values())]
     stops[-1] = 1.0  # the division may round
     return {machine: Part(start, stop) for machine, start, stop in zip(speeds, [0.0, *stops], stops, strict=False)}
+
+
+def _round_counts(speeds: Mapping[int, float], batch_size: int, min_samples: int) -> dict[int, int]:
+    """Like `_useful_counts`, but with round numbers if these are almost as good, and give samples to the same machines."""
+    exact = _useful_counts(speeds, batch_size, min_samples)
+    working = {machine: speeds[machine] for machine, count in exact.items() if count}
+    limit = (1 + ROUNDING_COST) * max(exact[machine] / speed for machine, speed in working.items())
+    unit = batch_size & -batch_size  # the largest power of two that divides it
+    while unit >= MULTIPLE:
+        counts = {machine: unit * count for machine, count in _count_samples(working, batch_size // unit).items()}
+        if all(count >= min_samples and count / speeds[machine] <= limit for machine, count in counts.items()):
+            return counts
+        unit //= 2
+    return exact
 
 
 def _useful_counts(speeds: Mapping[int, float], batch_size: int, min_samples: int) -> dict[int, int]:
@@ -92,6 +120,36 @@ def _count_samples(speeds: Mapping[int, float], batch_size: int) -> dict[int, in
         counts[machine] += 1
         heapq.heapreplace(ends, ((counts[machine] + 1) / speeds[machine], machine))
     return counts
+
+
+class Divisions(Generic[T]):
+    """Decides when the division of a batch changes. tolerance: a division is good if a step takes at most this fraction longer than with
+    the best one."""
+
+    def __init__(self, tolerance: float) -> None:
+        self._tolerance = tolerance
+        self._earlier: deque[T] = deque(maxlen=MAX_DIVISIONS)
+        self._lost = 0.0  # steps, since the division was last good
+
+    def choose(self, present: T, best: T, excess: Callable[[T], float]) -> T:
+        """Return the division for the next step. excess: returns the fraction by which a division is slower than the best one; infinite
+        if it must not be used."""
+        if (loss := excess(present)) <= self._tolerance:
+            self._lost = 0.0
+            return present
+        self._lost += loss
+        usable = [each for each in self._earlier if excess(each) < math.inf]
+        chosen = min(usable, key=excess, default=present)
+        if excess(chosen) > self._tolerance:
+            if self._lost < NEW_DIVISION_STEPS * max(len(usable), 1):
+                return present
+            chosen = best
+        self._lost = 0.0
+        for each in (present, chosen):
+            if each in self._earlier:
+                self._earlier.remove(each)
+            self._earlier.append(each)
+        return chosen
 
 
 class PartSchedule:

@@ -176,12 +176,13 @@ class Links:
         self._rates.pop(machine, None)
 
 
-def is_balanced(parts: Mapping[int, Part], best: Mapping[int, Part], speeds: Mapping[int, float]) -> bool:
-    """Return whether these parts are almost as good as the best ones, and give samples to the same machines."""
+def imbalance(parts: Mapping[int, Part], best: Mapping[int, Part], speeds: Mapping[int, float]) -> float:
+    """Return how much longer a step takes with these parts than with the best ones, as a fraction. Infinite: they give samples to other
+    machines."""
     if parts.keys() != best.keys() or any(bool(parts[i].size) != bool(best[i].size) for i in parts):
-        return False
+        return math.inf
     present, shortest = (max(part.size / speeds[i] for i, part in each.items()) for each in (parts, best))
-    return present <= (1 + IMBALANCE) * shortest
+    return present / shortest - 1
 
 
 class Team:
