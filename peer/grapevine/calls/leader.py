@@ -25,7 +25,7 @@ from grapevine.calls.messages import (
     Status,
     encode,
 )
-from grapevine.calls.planning import Network, make_plan
+from grapevine.calls.planning import History, Network, make_plan
 from grapevine.sharing.messages import Close
 from grapevine.sharing.planning import MIN_PROBED, MIN_ROUNDED, Links
 
@@ -78,6 +78,7 @@ class Leader:
     def __init__(self, slot: int, options: Options, send: Callable[[int, Message], object]) -> None:
         self.options = options
         self.plan = Plan()
+        self._history: History = {}
         self._slot = slot
         self._send = send
         self._open: dict[Position, Exchange] = {}
@@ -226,7 +227,7 @@ class Leader:
         volume = max(2 - 2 / max(len(running), 1), 1.0)
         network = Network({slot: status.delay for slot, status in running.items()}, rate / volume, rounded / volume)
         ready = [slot for slot, status in running.items() if self._is_ready(slot, status, now)]
-        plan = make_plan(running, ready, network, self.plan)
+        plan = make_plan(running, ready, network, self.plan, self._history)
         if plan != self.plan:
             for machine in {slot for team in self.plan.teams.values() for slot in team} if not plan.teams else ():
                 self._standing(machine).on_time = ()
