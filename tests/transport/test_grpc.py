@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import re
 import socket
 from collections.abc import AsyncIterator
+from contextlib import suppress
+from importlib import import_module
+from pathlib import Path
 
 import pytest
 import torch
 
+from grapevine.transport import grpc_channel
 from grapevine.transport.base import ExchangeKey
 from grapevine.transport.client import CONNECT_SECONDS, PeerClient, PeerUnreachable, connect
 from grapevine.transport.grpc import GrpcTransport
@@ -39,6 +44,27 @@ async def test_a_client_gets_the_status_and_a_snapshot(observed: tuple[GrpcTrans
     with pytest.raises(PeerUnreachable, match="invalid snapshot: size"):
         await client.snapshot(torch.empty(3))
     await client.close()
+
+
+def test_grpc_knows_all_options() -> None:
+    """gRPC ignores an option with a wrong name."""
+    names = re.findall(r'\("(grpc\.[\w.]+)"', Path(grpc_channel.__file__).read_text())
+    library = Path(str(import_module("grpc._cython.cygrpc").__file__)).read_bytes()
+    assert len(names) > 20
+    assert [name for name in names if name.encode() not in library] == []
+
+
+async def test_the_system_closes_no_connection_for_a_stall_of_two_seconds(observed: tuple[GrpcTransport, str]) -> None:
+    client = PeerClient(observed[1], KEYRING.credentials())
+    await client.status(PATIENCE_SECONDS)
+    port, timeouts = int(observed[1].rpartition(":")[2]), []
+    for number in map(int, os.listdir("/proc/self/fd")):
+        with suppress(OSError), socket.fromfd(number, socket.AF_INET6, socket.SOCK_STREAM) as end:
+            if (port,) in (end.getsockname()[1:2], end.getpeername()[1:2]):
+                timeouts.append(end.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT))
+    await client.close()
+    assert len(timeouts) == 2
+    assert all(milliseconds == 0 or milliseconds > 2000 for milliseconds in timeouts), timeouts
 
 
 async def test_a_client_waits_for_a_slow_connection_as_long_as_for_an_answer(

@@ -41,13 +41,18 @@ MAX_CONNECTIONS: Final = 4096
 """The maximum number of connections that a peer accepts at the same time, including those in the TLS handshake."""
 
 
-KEEPALIVE_SECONDS: Final = 2.0
+KEEPALIVE_SECONDS: Final = 0.5
 """If no data arrives for this time, gRPC sends a ping. With its defaults, it would detect a lost connection only after minutes."""
+
+STALL_SECONDS: Final = 1.5
+"""A connection survives a stall of this length, plus half of the time for an attempt to connect. gRPC uses the timeout of its pings also as
+TCP_USER_TIMEOUT, after which the system closes a connection with unacknowledged data. So pings begin early, and have a long timeout."""
 
 
 def channel_options(timeout: float) -> list[tuple[str, int]]:
     """Return the gRPC options that both ends of a connection need. timeout: see `open_channel`."""
-    silence = KEEPALIVE_SECONDS + timeout / 2
+    stall = STALL_SECONDS + timeout / 2
+    silence = KEEPALIVE_SECONDS + stall
     return [
         # While another ping of gRPC is unanswered, gRPC sends no keepalive ping. This option limits that time. With the default of 60 s,
         # gRPC would detect a lost connection too late.
@@ -55,7 +60,7 @@ def channel_options(timeout: float) -> list[tuple[str, int]]:
         ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
         ("grpc.max_receive_message_length", MAX_RECEIVED_BYTES),
         ("grpc.keepalive_time_ms", int(KEEPALIVE_SECONDS * 1000)),
-        ("grpc.keepalive_timeout_ms", int(timeout / 2 * 1000)),
+        ("grpc.keepalive_timeout_ms", int(stall * 1000)),
         ("grpc.keepalive_permit_without_calls", 1),
         ("grpc.http2.max_pings_without_data", 0),
         ("grpc.enable_retries", 0),
@@ -71,7 +76,7 @@ def server_options(timeout: float) -> list[tuple[str, int]]:
     """Return the gRPC options of the peer that accepts connections."""
     return [
         *channel_options(timeout),
-        ("grpc.http2.min_recv_ping_interval_without_data_ms", int(KEEPALIVE_SECONDS * 250)),
+        ("grpc.http2.min_ping_interval_without_data_ms", int(KEEPALIVE_SECONDS * 250)),
         ("grpc.http2.max_ping_strikes", 0),
         ("grpc.so_reuseport", 0),
         ("grpc.server_handshake_timeout_ms", int(HANDSHAKE_SECONDS * 1000)),
@@ -84,7 +89,7 @@ def open_channel(
 ) -> grpc.aio.Channel:
     """Return a channel to the peer at an address. name: a name that the certificate of that peer must contain.
 
-    timeout: seconds for one attempt to connect, which needs at least three round trips. The peer has half of this time to answer a ping."""
+    timeout: seconds for one attempt to connect, which needs at least three round trips. It also lengthens STALL_SECONDS."""
     tls = grpc.ssl_channel_credentials(credentials.authorities, credentials.key, credentials.certificate)
     options = [
         # By default, gRPC would pause up to 120 s between two attempts.
