@@ -34,6 +34,7 @@ from grapevine.options.config import Config, flag
 from grapevine.options.scenario import Scenario
 from grapevine.system.exit_codes import ConfigError
 from grapevine.training.chunk import LocalGradientWorker
+from grapevine.training.devices import device_of_peer
 from grapevine.training.flat import FlatModel
 from grapevine.training.optimizer import MasterOptimizer
 from grapevine.training.task import Task, build_model, check_task, load_task
@@ -83,8 +84,8 @@ def assemble(config: Config, peer: int, notify: Callable[[ChunkEvent], None]) ->
     Raises ConfigError, TopologyError, TaskError, PartitionError or StragglerError. Each message is one sentence."""
     if peer >= config.peers:
         raise ConfigError(f"--peer: there is no peer {peer} among {config.peers}; ids go from 0 to {config.peers - 1}")
-    _check_device(config)
     task = load_task(config.task, check=False)
+    device_of_peer(config.device, peer)  # after the task, whose module may import the backend of the device
     data = check_task(task)
     scenario = make_real_scenario(config)
     schedule = make_schedule(config)
@@ -126,7 +127,8 @@ def warm_up(config: Config, parts: Parts) -> None:
     if parts.task is None:
         return  # the training loop is a script in another process
     # Only the process that computes the gradients needs the GPU.
-    model = FlatModel(build_model(parts.task, config.seed).to("cpu" if parts.data is None else config.device))
+    device = "cpu" if parts.data is None else device_of_peer(config.device, parts.identity.peer)
+    model = FlatModel(build_model(parts.task, config.seed).to(device))
     with suppress(Exception):  # the first chunk of the training reports the error of a task
         if parts.data is None:
             gradient = torch.zeros_like(model.vector)
@@ -134,12 +136,3 @@ def warm_up(config: Config, parts: Parts) -> None:
             worker = LocalGradientWorker(parts.task, model, parts.data)
             gradient = worker.compute(first_chunk(config, parts.data)).gradient
         MasterOptimizer(parts.task, model.layout, model.vector.cpu(), config.optimizer, config.lr).step(gradient, 0)
-
-
-def _check_device(config: Config) -> None:
-    """Raise ConfigError if the user chose a GPU, but torch finds none. Otherwise the peer would train on the CPU without notice."""
-    # `torch.cuda.is_available` would initialize CUDA, and then no forked process could use it.
-    if config.device == "cuda" and not torch.cuda.device_count():
-        raise ConfigError(
-            f"--device: torch {torch.__version__} finds no CUDA device here; use cpu, or a machine with a GPU and torch's CUDA build"
-        )

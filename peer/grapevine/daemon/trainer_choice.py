@@ -30,6 +30,7 @@ from grapevine.system.exit_codes import ConfigError
 from grapevine.system.logs import event
 from grapevine.training.chunk import LocalGradientWorker
 from grapevine.training.data import Indices, SampleStream
+from grapevine.training.devices import device_of_peer
 from grapevine.training.flat import FlatModel
 from grapevine.training.gradient_process import GradientProcess, GradientWorkerDied, GradientWorkerFailed, shared_model
 from grapevine.training.task import Task, build_model, num_samples
@@ -73,7 +74,7 @@ def make_gradient_worker(
             _log_fallback(logging.WARNING, peer, _describe(error))
             model = FlatModel(model.module)
     if config.device != "cpu":
-        model = FlatModel(model.module.to(config.device))
+        model = FlatModel(model.module.to(device_of_peer(config.device, peer)))
     return LocalGradientWorker(task, model, data, order), "thread"
 
 
@@ -142,7 +143,8 @@ def _start_process(
     """Start a process that computes gradients. If a thread can replace it, wait until it has computed a first gradient.
 
     Raises OSError, GradientWorkerDied or GradientWorkerFailed."""
-    process = GradientProcess(worker, model, first, num_cores(config, peer), config.device)
+    device = str(device_of_peer(config.device, peer))
+    process = GradientProcess(worker, model, first, num_cores(config, peer), device)
     try:
         if _can_use_thread(config):
             process.test(STALLED_SECONDS, config.start_timeout / 2)

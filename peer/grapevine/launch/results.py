@@ -19,6 +19,7 @@ from grapevine.report.trackers import CLOSE_SECONDS, Tracker, open_tracker
 from grapevine.system.event_loop import IsCancelled
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.terminal.console import Reporter
+from grapevine.training.devices import device_of_peer
 from grapevine.training.evaluate import Cancelled, Evaluator
 from grapevine.training.task import Task, build_model
 
@@ -140,8 +141,9 @@ def code_of_task(when: str = "a model was evaluated") -> Iterator[None]:
 
 def make_evaluator(config: Config, task: Task) -> Evaluator:
     """Return the object that evaluates the models of a run. Raise Fatal if the code of the task fails."""
+    device = device_of_peer(config.device, config.peer or 0)
     with code_of_task():
-        evaluator = Evaluator(task, config.seed, config.eval_samples)
+        evaluator = Evaluator(task, config.seed, config.eval_samples, device)
         evaluator.warm_up()
     return evaluator
 

@@ -47,6 +47,7 @@ from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.own_process import exit_at_once
 from grapevine.terminal.console import mention_default
 from grapevine.terminal.live import ProgressView, describe, reason_of
+from grapevine.training.devices import device_of_peer
 from grapevine.training.evaluate import Evaluator
 from grapevine.training.flat import FlatModel
 from grapevine.training.task import Task, build_model, check_task, load_task
@@ -223,6 +224,7 @@ class LocalRun:
     def _load(self, _: IsCancelled) -> tuple[Task, int]:
         """Check all options, load the data, and prepare the results. Return what `check` returns."""
         task, num_elements = check(self.config, self.results.connect)
+        device_of_peer(self.config.device, 0)
         self.results.prepare(task)
         if self._compares:
             self._alone = SingleMachine(self.config, task)

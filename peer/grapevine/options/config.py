@@ -9,6 +9,7 @@ these fields. grapevine/options/sources.py reads the values.
 from __future__ import annotations
 
 import os
+import re
 import typing
 import unicodedata
 from collections.abc import Iterable, Mapping
@@ -178,7 +179,10 @@ class Config(BaseModel):
         description="Where a peer computes gradients. thread: in a thread of its own process; process: in a second process; auto: in a "
         "second process if the model is large and on the CPU",
     )
-    device: Literal["cpu", "cuda"] = Field("cpu", description="Device that computes gradients")
+    device: str = Field(
+        "cpu",
+        description="Device that computes gradients: cpu, cuda, mps, xpu. The peers take the GPUs of a machine in turn; cuda:1 selects one",
+    )
 
     # emulated devices
     scenario: str = Field(
@@ -315,6 +319,13 @@ class Config(BaseModel):
     def _home(cls, value: object) -> object:
         """Replace ~ by the home folder. A shell does not do this in files, or after the = of an option."""
         return os.path.expanduser(value) if isinstance(value, str | Path) else value
+
+    @field_validator("device")
+    @classmethod
+    def _device(cls, value: str) -> str:
+        if not re.fullmatch(r"cpu|(?!cpu)[a-z]+(:(0|[1-9][0-9]?))?", value):
+            raise ValueError("write cpu, or a device of torch, such as cuda, cuda:1, mps or xpu")
+        return value
 
     @field_validator("listen")
     @classmethod

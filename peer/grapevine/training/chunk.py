@@ -6,6 +6,7 @@ it too."""
 from __future__ import annotations
 
 import math
+from contextlib import nullcontext
 from typing import Any, NamedTuple
 
 import torch
@@ -13,6 +14,7 @@ from torch import Tensor
 from torch.utils.data import Dataset
 
 from grapevine.training.data import Indices, SampleStream
+from grapevine.training.devices import selected
 from grapevine.training.flat import FlatModel
 from grapevine.training.reading import batch_reader
 from grapevine.training.task import Task, seeded
@@ -78,9 +80,7 @@ class LocalGradientWorker:
 
     def compute_on_device(self, indices: Indices, seed: int = 0, position: int = 0) -> Chunk:
         """Do the same as `compute`, but leave the gradient on the device of the model."""
-        if self._task.repeatable:
-            return self._compute(indices, position)
-        with seeded(seed, self._device):
+        with selected(self._device), nullcontext() if self._task.repeatable else seeded(seed, self._device):
             return self._compute(indices, position)
 
     def _compute(self, indices: Indices, position: int) -> Chunk:

@@ -1,25 +1,31 @@
-"""Finds the accelerator of this machine and uses its random generator, in the same way for all backends of torch."""
+"""Selects accelerators and uses their random generators, in the same way for all backends of torch."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from contextlib import nullcontext
-from typing import Any
+from contextlib import AbstractContextManager, nullcontext
 
 import torch
 from torch import Tensor
 
-
-def accelerator_type() -> str | None:
-    """Return the type of accelerator that this build of torch supports, such as "cuda". The machine need not have one."""
-    found = torch.accelerator.current_accelerator()
-    return None if found is None else found.type
+from grapevine.system.exit_codes import ConfigError
 
 
-def num_devices(kind: str) -> int:
-    """Return how many devices of this type the process sees. Unlike `is_available`, this does not initialize CUDA before a fork."""
-    count = getattr(getattr(torch, kind, None), "device_count", None)
-    return 0 if count is None else int(count())
+def device_of_peer(name: str, peer: int) -> torch.device:
+    """Return the device that `--device` means for a peer. Raises ConfigError if torch does not find it."""
+    if name == "cpu":
+        return torch.device(name)
+    kind, _, index = name.partition(":")
+    # `is_available` would initialize CUDA, and then no forked process could use it.
+    count = getattr(getattr(torch, kind, None), "device_count", int)()
+    if not count:
+        raise ConfigError(
+            f"--device: torch {torch.__version__} finds no {kind.upper()} device here; use cpu, or a machine with a GPU and torch's build "
+            "for it"
+        )
+    if index and int(index) >= count:
+        raise ConfigError(f"--device: there is no {name}; the last device here is {kind}:{count - 1}")
+    return torch.device(kind, int(index) if index else peer % count)
 
 
 def is_accelerator(device: torch.device) -> bool:
@@ -31,11 +37,16 @@ def accelerators_of(tensors: Iterable[Tensor]) -> list[torch.device]:
     return [*filter(is_accelerator, dict.fromkeys(each.device for each in tensors))]
 
 
+def selected(device: torch.device) -> AbstractContextManager[object]:
+    """Return a context in which a type of device without an index, such as "cuda", means this device."""
+    select = getattr(torch.get_device_module(device.type), "device", None) if is_accelerator(device) else None
+    return nullcontext() if select is None or device.index is None else select(device)  # mps has only one device
+
+
 def seed_accelerator(device: torch.device, seed: int) -> None:
     """Seed the generator of one accelerator, and no other."""
-    backend: Any = torch.get_device_module(device.type)
-    with backend.device(device) if hasattr(backend, "device") else nullcontext():  # mps has only one device
-        backend.manual_seed(seed)
+    with selected(device):
+        torch.get_device_module(device.type).manual_seed(seed)
 
 
 def generator_state(device: torch.device) -> Tensor:

@@ -15,15 +15,18 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor
+from torch.utils._pytree import tree_map_only
 from torch.utils.data import Dataset
 
 from grapevine.training.data import Indices, generator, permutation
+from grapevine.training.devices import selected
 from grapevine.training.flat import FlatModel
 from grapevine.training.reading import batch_reader, first_samples
 from grapevine.training.task import Task, build_model, num_samples
 
 #: The number of samples in a batch. It is small, because an evaluation can be cancelled only between two batches.
 BATCH = 128
+CPU = torch.device("cpu")
 
 
 class Cancelled(Exception):
@@ -49,15 +52,21 @@ class Evaluator:
     The evaluator copies the vector into a model of its own, in evaluation mode. Only one thread may use it at a time.
 
     max_samples: how many samples of the training set, and of the test set, are used at most. They are chosen at random. 0 means all.
+    device: where the model and the loss are computed. `Task.accuracy` and `Task.evaluate` always get tensors of the CPU.
     cancelled, in all methods: a function that is called after each batch. If it returns True, the method raises Cancelled.
     """
 
-    def __init__(self, task: Task, seed: int, max_samples: int = 0) -> None:
+    def __init__(self, task: Task, seed: int, max_samples: int = 0, device: torch.device = CPU) -> None:
         self._task = task
-        self._model = FlatModel(build_model(task, seed))
+        self._device = device
+        self._model = FlatModel(build_model(task, seed).to(device))
         self._module = self._model.module.eval()
         self._seed = seed
         self._max_samples = max_samples
+
+    @cached_property
+    def _on_cpu(self) -> FlatModel:
+        return self._model if self._device == CPU else FlatModel(build_model(self._task, self._seed).eval())
 
     @cached_property
     def _train(self) -> _Samples:
@@ -95,7 +104,7 @@ class Evaluator:
         """Return the mean accuracy of the model `vector` [d] on the samples of the test set; None if the task defines none."""
         total = 0.0
         for outputs, targets, size in self._outputs(vector, self._test, cancelled):
-            accuracy = self._task.accuracy(outputs, targets)
+            accuracy = self._accuracy(outputs, targets)
             if accuracy is None:
                 return None
             total += accuracy * size
@@ -104,8 +113,10 @@ class Evaluator:
     @torch.no_grad()
     def metrics(self, vector: Tensor, cancelled: Callable[[], bool] = _never) -> dict[str, float]:
         """Return the additional metrics that the task defines (`Task.evaluate`), by name, for the model `vector` [d]."""
-        self._model.vector.copy_(vector)
-        return {str(name): float(value) for name, value in self._task.evaluate(self._module).items()}
+        if type(self._task).evaluate is Task.evaluate:
+            return {}
+        self._on_cpu.vector.copy_(vector)
+        return {str(name): float(value) for name, value in self._task.evaluate(self._on_cpu.module).items()}
 
     @torch.no_grad()
     def evaluate(self, vector: Tensor, cancelled: Callable[[], bool] = _never) -> EvaluationResult:
@@ -113,12 +124,17 @@ class Evaluator:
         loss, accuracy = 0.0, 0.0
         for outputs, targets, size in self._outputs(vector, self._test, cancelled):
             loss += self._task.loss(outputs, targets).item() * size
-            right = self._task.accuracy(outputs, targets)
+            right = self._accuracy(outputs, targets)
             accuracy += math.nan if right is None else right * size
         samples = len(self._test.indices)
         return EvaluationResult(
             loss / samples, None if math.isnan(accuracy) else accuracy / samples, self.metrics(vector)
         )
+
+    def _accuracy(self, outputs: Any, targets: Any) -> float | None:
+        if self._device != CPU:
+            outputs, targets = tree_map_only(Tensor, Tensor.cpu, (outputs, targets))
+        return self._task.accuracy(outputs, targets)
 
     def _outputs(
         self, vector: Tensor, samples: _Samples, cancelled: Callable[[], bool]
@@ -127,8 +143,9 @@ class Evaluator:
         self._model.vector.copy_(vector)
         for start in range(0, len(samples.indices), BATCH):
             indices = samples.indices[start : start + BATCH]
-            batch = samples.read(indices, 0)
-            yield batch.outputs(self._module), batch.targets, len(indices)
+            batch = samples.read(indices, 0).to(self._device)
+            with selected(self._device):
+                yield batch.outputs(self._module), batch.targets, len(indices)
             if cancelled():
                 raise Cancelled
 

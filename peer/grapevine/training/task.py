@@ -26,6 +26,7 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset, IterableDataset, TensorDataset, default_collate
 
 from grapevine.system.user_modules import searched_first
+from grapevine.training.devices import is_accelerator, seed_accelerator
 from grapevine_topology.suggestion import closest_name
 
 Optimizer: TypeAlias = torch.optim.Optimizer
@@ -227,8 +228,8 @@ def seeded(seed: int, device: torch.device) -> Iterator[None]:
         np.random.seed(seed & 0xFFFFFFFF)
         # torch.manual_seed would also store a call for each unused accelerator, every time.
         torch.default_generator.manual_seed(seed)
-        if device.type == "cuda":
-            torch.cuda.manual_seed(seed)
+        if is_accelerator(device):
+            seed_accelerator(device, seed)
         yield
 
 
