@@ -41,21 +41,6 @@ async def test_if_the_first_copy_fails_the_others_end_and_leave_no_files(
     assert os.listdir(tmp_path) == []
 
 
-@pytest.mark.parametrize(
-    ("chosen", "gpus"), [(None, ["0", "1", "0"]), ("2,3", ["2", "3", "2"]), ("GPU-8a", ["GPU-8a"] * 3), ("", [""] * 3)]
-)
-def test_each_copy_has_one_of_the_gpus_that_the_user_has_chosen(
-    chosen: str | None, gpus: list[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Slurm, for instance, sets the variable for each job."""
-    monkeypatch.setattr(Path, "glob", lambda folder, pattern: iter([folder / "nvidia0", folder / "nvidia1"]))
-    monkeypatch.delenv(launcher.GPUS, raising=False)
-    if chosen is not None:
-        monkeypatch.setenv(launcher.GPUS, chosen)
-    assert [launcher._resources(number, 3)[launcher.GPUS] for number in range(3)] == gpus
-    assert launcher.GPUS not in launcher._resources(0, 1), "a single copy may use all"
-
-
 def test_the_copies_share_the_cores_that_this_process_may_use(monkeypatch: pytest.MonkeyPatch) -> None:
     """Slurm and containers allow only some of them."""
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)

@@ -21,6 +21,7 @@ from tempfile import TemporaryDirectory
 from typing import IO, Final
 
 from grapevine.launch.door import Door
+from grapevine.launch.gpus import find_gpus
 from grapevine.options.request import ClusterRequest
 from grapevine.sharing.channel import CORES, FILES, STARTED, VARIABLE, WARNINGS
 from grapevine.system.event_loop import Signals
@@ -39,8 +40,6 @@ LAST_LINES, LAST_BYTES = 20, 1 << 16
 SAME_ERROR_SECONDS: Final = 2.0
 #: The exit codes of a process that ctrl-C has ended.
 INTERRUPTED: Final = (-signal.SIGINT, 128 + signal.SIGINT)
-#: The environment variable with the GPUs that a process may use.
-GPUS: Final = "CUDA_VISIBLE_DEVICES"
 #: If a scheduler has set these variables, a script or its framework would start DDP.
 RANKS: Final = (
     *(
@@ -97,9 +96,12 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
             print_notice(
                 "the script does not get the variables RANK and WORLD_SIZE, because it must run as a single process"
             )
+        gpus = find_gpus()
+        if sentence := gpus.notice(request.num_loops):
+            print_notice(sentence)
         for number, log in enumerate(logs):
             command = _command(number, request, ["module" if is_module else "path", *words])
-            variables = {**shared, **_resources(number, request.num_loops)}
+            variables = {**shared, **_resources(number, request.num_loops), **gpus.of(number, request.num_loops)}
             variables |= {} if number else {WARNINGS: str(warnings.path)}
             first = copies[0] if copies else None
             copies.append(ScriptCopy(number, command, variables, log, first, is_shown=log_dir is None and not number))
@@ -149,19 +151,15 @@ def _command(number: int, request: ClusterRequest, words: Sequence[str]) -> Sequ
 
 
 def _resources(number: int, num_copies: int) -> Mapping[str, str]:
-    """Return environment variables that give this copy its part of the cores, and a GPU of its own. A single copy may use everything.
+    """Return environment variables that give this copy its part of the cores. A single copy may use all.
 
-    Copies use only GPUs that the user has chosen. A number of threads that the user has set stays."""
+    A number of threads that the user has set stays."""
     if num_copies == 1:
         return {}
     found = {STARTED: str(time.time())}
     if "OMP_NUM_THREADS" not in os.environ:
         cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
         found |= {"OMP_NUM_THREADS": str(max(cores // num_copies, 1)), CORES: str(cores)}
-    # A container may have only some of them, but CUDA counts from 0.
-    everything = map(str, range(len(list(Path("/dev").glob("nvidia[0-9]*")))))
-    if gpus := os.environ[GPUS].split(",") if GPUS in os.environ else [*everything]:
-        found[GPUS] = gpus[number % len(gpus)]
     if number:  # a tracker then shows one run, and not one for each copy
         found["WANDB_MODE"] = "disabled"
     return found
