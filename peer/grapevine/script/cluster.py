@@ -17,8 +17,10 @@ from grapevine.options.request import ClusterRequest
 from grapevine.script.calls.exchanges import Exchanges, Needless
 from grapevine.script.calls.hooks import Hooks
 from grapevine.script.calls.state import random_state, restore_random
+from grapevine.script.constants import forget_constants, record_constants
 from grapevine.script.daemon_connection import DaemonConnection, connect
 from grapevine.script.folders import common_order
+from grapevine.script.optimizer_state import parameters_of
 from grapevine.script.seeds import seed_generators, seeded_numpy
 from grapevine.script.split import batches
 from grapevine.script.split.shared_loop import SplitLoop
@@ -26,6 +28,7 @@ from grapevine.script.withheld import WithheldFiles
 from grapevine.sharing import channel
 from grapevine.state.snapshot import pack_tree, unpack_tree
 from grapevine.system.own_process import print_notice
+from grapevine.training.devices import accelerators_of
 
 T = TypeVar("T")
 
@@ -70,6 +73,7 @@ class Cluster:
         self._split: SplitLoop | None = None
         self._files = WithheldFiles(self._is_wrong, lambda: self._connect().fall_behind())
         self._patches, self._sharing = ExitStack(), ExitStack()
+        self._builds_same_models = False  # on all machines, so that frozen weights need no copy
         self._pid, self._num_threads, self._news_at = os.getpid(), torch.get_num_threads(), 0.0
 
     def activate(self) -> None:
@@ -77,7 +81,10 @@ class Cluster:
         global _active
         request, _active = self._request, self
         seed = self._daemon.join().seed if request.seed is None else request.seed
-        if torch.initial_seed() >= 2**32:  # torch's own first seed has 64 random bits
+        has_seed = torch.initial_seed() < 2**32  # torch's own first seed has 64 random bits
+        self._builds_same_models = has_seed or self._optimizers is None
+        self._patches.callback(forget_constants)
+        if not has_seed:
             seed_generators(seed)
         if request.seed is None:  # other machines can have other file systems
             self._patches.enter_context(common_order(self._agree))
@@ -85,7 +92,9 @@ class Cluster:
             self.split_loader()
             return
         if self._optimizers is not None:
-            restore_random(unpack_tree(self._agree(RANDOM, pack_tree(random_state()).numpy().tobytes())))
+            devices = accelerators_of(each for optimizer in self._optimizers for each in parameters_of(optimizer))
+            first = self._agree(RANDOM, pack_tree(random_state(devices)).numpy().tobytes())
+            restore_random(unpack_tree(first), devices)
         self._hooks.on_first_step = self._begin
         self._sharing.enter_context(seeded_numpy())
         self._sharing.enter_context(self._hooks.active())
@@ -104,11 +113,16 @@ class Cluster:
         self._split = split = SplitLoop(
             self._daemon, request.min_peers, request.local_steps, whole_batches=request.whole_batches, seed=request.seed
         )
-        split.num_cores, split.on_first_step = self.num_cores, lambda: self.on_first_step()
+        split.num_cores, split.on_first_step = self.num_cores, self._before_first_step
         split.gradients.is_whole_process = self._optimizers is None
         for optimizer in self._optimizers or ():
             split.gradients.register(optimizer)
         split.activate()
+
+    def _before_first_step(self) -> None:
+        self.on_first_step()
+        if self._builds_same_models:
+            record_constants()
 
     # shared calls
 
@@ -134,7 +148,7 @@ class Cluster:
         return next((each.data for each in answers if isinstance(each, Fact)), value)
 
     def _begin(self) -> None:
-        self.on_first_step()
+        self._before_first_step()
         self._daemon.see_news()
         if self.num_others + 1 < self._request.min_peers and self._request.seed is None:
             print_notice(f"waiting until {self._request.min_peers} machines are connected, at most two minutes")

@@ -86,6 +86,8 @@ def _load(value: Any, old: Any, parameter: Tensor, on_device: bool) -> Any:
         return value
     if isinstance(old, Tensor) and old.shape == value.shape and old.dtype == value.dtype:
         return old.copy_(value)
+    if value.dim() and value.shape == parameter.shape:  # fused optimizers need the strides of the parameter
+        return torch.empty_like(parameter, dtype=value.dtype, requires_grad=False).copy_(value)
     is_count = value.dim() == 0 and not on_device
     return value.detach().clone().to("cpu" if is_count else parameter.device)
 

@@ -1,7 +1,8 @@
 """The state of a script that another machine loads at the end of its fast-forward: weights, optimizers and random generators.
 
 The script's own variables need no copy, because the other machine has run every line. But it has run them with wrong weights. So the state
-has all modules of the process, and all lists and dicts that mirror the trained parameters, such as a moving average or the best model."""
+has all modules of the process, and all lists and dicts that mirror the trained parameters, such as a moving average or the best model.
+Large tensors that the training has not changed are left out (constants.py)."""
 
 from __future__ import annotations
 
@@ -22,6 +23,7 @@ from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves
 
 from grapevine.script.calls.digests import number_of
+from grapevine.script.constants import check_constant, save
 from grapevine.script.optimizer_state import (
     StateError,
     parameters_of,
@@ -32,6 +34,7 @@ from grapevine.script.optimizer_state import (
 )
 from grapevine.script.step_settings import numbers
 from grapevine.state.packing import DTYPES
+from grapevine.training.devices import accelerators_of, generator_state, restore_generator
 
 
 class Training(NamedTuple):
@@ -47,7 +50,7 @@ def read_state(training: Training, *, is_final: bool) -> dict[str, Any]:
     optimizers = [each for each in training.optimizers if each is not None]
     groups = _groups(training)
     state: dict[str, Any] = {
-        "groups": {key: {name: tensor.detach() for name, tensor in group.items()} for key, group in groups.items()},
+        "groups": {key: {name: save(tensor) for name, tensor in group.items()} for key, group in groups.items()},
         "optimizers": [each and read_optimizer(each) for each in training.optimizers],
     }
     if is_final:
@@ -65,7 +68,7 @@ def read_state(training: Training, *, is_final: bool) -> dict[str, Any]:
         },
         "schedulers": [numbers(vars(each)) for each in schedulers_of(optimizers)],
         "scalers": [each.state_dict() for each in training.scalers],
-        "random": random_state(),
+        "random": random_state(_accelerators(training)),
     }
 
 
@@ -78,7 +81,9 @@ def restore_state(training: Training, state: Mapping[str, Any]) -> bool:
                 "the other machine trains other parameters; run the same script with the same options on all machines"
             )
         for name, tensor in group.items():
-            if (value := state["groups"].get(key, {}).get(name)) is not None and value.shape == tensor.shape:
+            if isinstance(value := state["groups"].get(key, {}).get(name), list):
+                check_constant(tensor, value)
+            elif value is not None and value.shape == tensor.shape:
                 tensor.data.copy_(value)
             if tensor.requires_grad and tensor.is_leaf and key in state.get("gradients", ()):
                 gradient = state["gradients"][key].get(name)
@@ -95,24 +100,32 @@ def restore_state(training: Training, state: Mapping[str, Any]) -> bool:
         for scaler, values in zip(training.scalers, state["scalers"], strict=False):
             if values:
                 scaler.load_state_dict(values)
-        restore_random(state["random"])
+        restore_random(state["random"], _accelerators(training))
     return all(key in state["groups"] for key, group in groups.items() if group)
 
 
-def random_state() -> list[Any]:
-    """Return the state of the global random generators of torch on the CPU, of Python and of numpy."""
+def _accelerators(training: Training) -> list[torch.device]:
+    return accelerators_of(each for module in training.modules for each in module.parameters())
+
+
+def random_state(accelerators: Sequence[torch.device]) -> list[Any]:
+    """Return the state of the global random generators of torch on the CPU, of Python, of numpy, and of these devices."""
     of_numpy: Any = numpy.random.get_state(legacy=False)
     keys = of_numpy["state"].get("key")
     return [
         torch.get_rng_state(),
         random.getstate(),
         None if keys is None else [keys.tolist(), of_numpy["state"]["pos"], of_numpy["has_gauss"], of_numpy["gauss"]],
+        [[device.type, generator_state(device)] for device in accelerators],
     ]
 
 
-def restore_random(state: Sequence[Any]) -> None:
-    of_torch, (version, words, gauss), of_numpy = state
+def restore_random(state: Sequence[Any], accelerators: Sequence[torch.device]) -> None:
+    of_torch, (version, words, gauss), of_numpy, of_devices = state
     torch.set_rng_state(of_torch)
+    for device, (kind, of_device) in zip(accelerators, of_devices, strict=False):
+        if device.type == kind:
+            restore_generator(device, of_device)
     random.setstate((version, tuple(words), gauss))
     if of_numpy is not None:
         numpy.random.set_state(("MT19937", *of_numpy))

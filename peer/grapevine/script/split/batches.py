@@ -38,12 +38,7 @@ from grapevine.script.split.passes import (
     place_in_script,
     read_batch,
 )
-from grapevine.script.split.random_order import (
-    OrderState,
-    StepRandom,
-    advance_generators,
-    has_drawn,
-)
+from grapevine.script.split.random_order import OrderState, StepRandom, has_drawn
 from grapevine.script.split.step_samples import StepSamples
 from grapevine.script.split.streams import StreamRequest, divided_streams, filled, prepared_workers
 from grapevine.sharing.parts import EMPTY, WHOLE, Part, PartSchedule
@@ -76,7 +71,7 @@ class Batches:
     """Divides the training batches of the script in this process.
 
     num_empty_passes: how many epochs had no data, because the training is complete.
-    min_samples: a shard is filled up to so many samples.
+    min_samples: a shard is filled up to so many samples. random: the random numbers of the steps.
 
     seed: the same on all machines of the cluster. begin: called once, before the first batch is divided. The script has made at least two
     steps by then. are_whole: this machine computes whole batches. It reads the batches of an epoch in another order than the others."""
@@ -90,7 +85,7 @@ class Batches:
         self._schedule = PartSchedule()
         self._own_seed = 0  # added to the seeds of worker processes, so that machines augment their samples differently
         self._order = OrderState()
-        self._random = StepRandom()
+        self.random = StepRandom()
         self._modes = Modes()
         self._steps = StepSamples(self._modes)
         self._sources = Sources()
@@ -158,7 +153,7 @@ class Batches:
         if part.start > 0 and not self._own_seed:
             self._own_seed = round(part.start * 2**32) - machine
             if not self._own.num_requested:  # otherwise the loop draws the common order of its batches itself
-                advance_generators(self._own_seed, makes_own_batches=self._sources.longest is None)
+                self.random.diverge(self._own_seed, makes_own_batches=self._sources.longest is None)
         if self._are_whole:
             self._offset, part = part.start, WHOLE
         self._schedule.add(part, self._steps.next_number + delay)
@@ -176,9 +171,9 @@ class Batches:
         if self._thread is None and threading.get_ident() in self._threads:
             self._thread = threading.get_ident()
         weight = self._steps.finish()
-        self._random.leave_batch()
+        self.random.leave_batch()
         if all(p.is_over or p.num_received == p.length for p in self._steps.latest):
-            self._random.leave_pass(self._num_passes)
+            self.random.leave_pass(self._num_passes)
         if self._schedule.num_late and not self._steps.latest:  # a script without a DataLoader
             self._schedule.num_late -= 1
             return 0.0
@@ -209,7 +204,7 @@ class Batches:
         self._own.num_requested += 1
         self._steps.receive(LoaderBatch(self._own, index, count, length, part is not None, self._modes.is_evaluation))
         if self._has_begun:
-            self._random.enter(self._own_seed, is_pass=False)
+            self.random.enter(self._own_seed, is_pass=False)
         return batch if part is None else cut(batch, samples if count else slice(0, 1))
 
     # passes
@@ -325,8 +320,8 @@ class Batches:
     def _after_pass(self, source: Source) -> None:
         """Handle that the script has dropped the iterator of a pass, for instance with `break`."""
         is_idle = not (self._starting or self._reading) and self._is_own_thread()
-        if _active is self and is_idle and source.is_training and self._random.is_own:
-            self._random.leave_pass(self._num_passes)
+        if _active is self and is_idle and source.is_training and self.random.is_own:
+            self.random.leave_pass(self._num_passes)
 
     def _is_other_loop(self) -> bool:
         """Return whether this is not the training loop, but another thread that evaluates the model, or a data set that reads a loader."""
@@ -396,7 +391,7 @@ class Batches:
             if self._stops(current.source):
                 raise StopIteration
             if self._has_begun and self._trains_with(current) and current.num_received != current.length:
-                self._random.enter(self._own_seed)
+                self.random.enter(self._own_seed)
             with self._read_samples():
                 batch, data = read_batch(current, partial(read, iterator))
             if torch.is_grad_enabled():

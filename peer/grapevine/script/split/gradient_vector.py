@@ -12,13 +12,12 @@ import torch
 from torch import Tensor
 
 from grapevine.script.split.agreement import NUM_MARKS
-from grapevine.script.split.model_buffers import Buffer
+from grapevine.script.split.mean_buffers import ROUNDING, MeanBuffers
+from grapevine.script.split.transfers import Pair, copy_from_host, copy_to_host
 from grapevine.sharing.contribution import Adder
 
 #: The attribute of a gradient which shows that it is the mean of all machines.
 IS_MEAN: Final = "_is_mean_of_machines"
-#: A mean that differs less from the machine's own value is only a rounding error. Otherwise constant buffers would change slowly.
-ROUNDING: Final = 1e-6
 #: torch uses several threads only for more elements than this.
 PARALLEL: Final = 1 << 15
 
@@ -28,23 +27,22 @@ class GradientVector:
     (losses.py), and the loss.
 
     After a sum, the `.grad` of a parameter is a part of this vector, so nothing is copied back. This is possible for contiguous float32
-    gradients in main memory. Others get a copy.
+    gradients in main memory. Others get a copy (transfers.py).
 
     kind: identifies the shapes of the parameters and buffers. num_exact: the number of elements after the gradients.
     marks: the elements for `Agreement`."""
 
-    def __init__(self, parameters: Sequence[Tensor], buffers: Sequence[Buffer], adder: Adder, is_sparse: bool) -> None:
+    def __init__(self, parameters: Sequence[Tensor], buffers: MeanBuffers, adder: Adder, is_sparse: bool) -> None:
         """is_sparse: whether a parameter without a gradient gets a sparse one from the other machines."""
         self.parameters = parameters
         self.shapes = [parameter.shape for parameter in parameters]
         self._ids = [*map(id, parameters)]
         self._adder = adder
         self._is_sparse = [is_sparse] * len(parameters)
-        self._buffers = [buffer for buffer in buffers if (b := buffer.tensor) is not None and b.is_floating_point()]
-        self._own_buffers = self._common_buffers = self._read_buffers()
+        self.buffers = buffers
         self._sizes = [p.numel() * (2 if p.is_complex() else 1) for p in parameters]
-        self.num_exact = self._own_buffers.numel() + NUM_MARKS + 2
-        text = f"{[[*shape] for shape in self.shapes]} {self._own_buffers.numel()}"
+        self.num_exact = buffers.size + NUM_MARKS + 2
+        text = f"{[[*shape] for shape in self.shapes]} {buffers.size}"
         self.kind = hashlib.sha256(text.encode()).hexdigest()[:16]
         self._num_references: int | None = (
             None  # of the memory, without those by gradients; unknown until the first sum
@@ -53,7 +51,9 @@ class GradientVector:
         self._allocate()
 
     def fits(self, parameters: Sequence[Tensor]) -> bool:
-        """Return whether the vector is for these parameters, and their shapes are still the same."""
+        """Return whether the vector is for these parameters, and their shapes and the buffers that travel are still the same."""
+        if self.buffers.is_outdated:
+            return False
         return [*map(id, parameters)] == self._ids and [parameter.shape for parameter in parameters] == self.shapes
 
     def write(self, scale: float, density: float, loss: float) -> tuple[int, bool]:
@@ -62,14 +62,14 @@ class GradientVector:
 
         The machines weight their vectors by samples. So gradient and loss are multiplied by the density, and `read` divides them by the
         mean density of all machines."""
-        present = self._copy()
+        present, pairs = self._prepare()
+        copy_to_host([*pairs, *self.buffers.outgoing()])
         if not density:  # a mean of no tokens is NaN
             self._gradient.zero_()
         elif scale * density != 1:
             self._gradient.mul_(scale * density)
-        if self._buffers:
-            self._own_buffers = self._read_buffers()
-            torch.nan_to_num(self._own_buffers, 0.0, 0.0, 0.0, out=self._exact)
+        if self.buffers.size:
+            self.buffers.write(self._exact)
         self.vector[-2], self.vector[-1] = density, loss * density
         is_finite = math.isfinite(self._gradient.sum().item()) or bool(self._gradient.isfinite().all())
         if not is_finite:
@@ -87,13 +87,15 @@ class GradientVector:
             self._gradient.fill_(math.nan)
         elif scale != density:
             self._gradient.mul_(scale / density)
+        pairs: list[Pair] = []
         for number, (parameter, part) in enumerate(zip(self.parameters, self._parts, strict=True)):
             if present >> number & 1:
-                self._set_gradient(number, parameter, part)
+                pairs += self._set_gradient(number, parameter, part)
             elif parameter.grad is not None:  # this step is skipped, so the gradient does not need another sum
                 setattr(parameter.grad, IS_MEAN, True)
-        if is_finite and present and self._buffers:
-            self._read_buffers_back()
+        if is_finite and present and self.buffers.size:
+            pairs += self.buffers.take_mean(self._exact)
+        copy_from_host(pairs)
         return loss / density
 
     def mark(self) -> None:
@@ -106,13 +108,11 @@ class GradientVector:
         """Return whether the script has replaced a gradient after the last sum."""
         return any(p.grad is not None and not hasattr(p.grad, IS_MEAN) for p in self.parameters)
 
-    # gradients
-
     def _allocate(self) -> None:
         num_gradient = sum(self._sizes)
         self.vector = self._adder.allocate(num_gradient + self.num_exact)
         self._gradient = self.vector[:num_gradient]
-        self._exact, self.marks = self.vector[num_gradient:-2].split([self._own_buffers.numel(), NUM_MARKS])  # type: ignore[no-untyped-call]
+        self._exact, self.marks = self.vector[num_gradient:-2].split([self.buffers.size, NUM_MARKS])  # type: ignore[no-untyped-call]
         self.vector[num_gradient:].zero_()
         parts = zip(self._gradient.split(self._sizes), self.parameters, strict=True)  # type: ignore[no-untyped-call]
         self._parts = [_shape(part, parameter) for part, parameter in parts]
@@ -124,10 +124,10 @@ class GradientVector:
     def _count_references(self) -> int:
         return torch._C._storage_Use_Count(self._storage._cdata)
 
-    def _copy(self) -> int:
-        """Copy the gradients that are not yet in their part of the vector. They already are if a backward pass has added to the last mean.
-        Return one bit for each parameter that has a gradient."""
-        missing, targets, sources = [], [], []
+    def _prepare(self) -> tuple[int, list[Pair]]:
+        """Fill the parts of missing gradients with zeros. Return one bit for each parameter that has a gradient, and the gradients that
+        are not yet in their part of the vector. They already are if a backward pass has added to the last mean."""
+        missing, pairs = [], []
         present = self._num_shared = 0
         for number, parameter in enumerate(self.parameters):
             if (gradient := parameter.grad) is None:
@@ -137,19 +137,16 @@ class GradientVector:
             if gradient.is_sparse:
                 self._is_sparse[number] = True
                 gradient = gradient.to_dense()
-            if gradient.data_ptr() == self._addresses[number]:
+            if gradient.is_cpu and gradient.data_ptr() == self._addresses[number]:
                 self._num_shared += 1
             else:
-                targets.append(self._parts[number])
-                sources.append(gradient.detach() if gradient.requires_grad else gradient)
+                pairs.append(Pair(self._parts[number], gradient))
         if self._is_kept():
             self._allocate()
-            return self._copy()
-        for part, gradient in zip(targets, sources, strict=True):
-            part.copy_(gradient)
+            return self._prepare()
         for part in missing:
             part.zero_()
-        return present
+        return present, pairs
 
     def _is_kept(self) -> bool:
         """Return whether the script has kept old gradients, which are parts of this vector and must not change. Or it has moved the memory,
@@ -159,47 +156,24 @@ class GradientVector:
         is_moved = self.vector.data_ptr() != self._address
         return is_moved or self._count_references() != self._num_references + self._num_shared
 
-    def _set_gradient(self, number: int, parameter: Tensor, part: Tensor) -> None:
-        gradient = parameter.grad
+    def _set_gradient(self, number: int, parameter: Tensor, part: Tensor) -> list[Pair]:
+        """Give a parameter its gradient. Return the copy that must fill it, if it is not a part of the vector.
+
+        A new gradient has the strides of its parameter, because fused optimizers pair their elements by position in memory."""
+        gradient, pairs = parameter.grad, []
+        like = parameter if gradient is None else gradient
         if self._is_sparse[number]:
             parameter.grad = gradient = _to_sparse(part).to(parameter.device, parameter.dtype)
+        elif not (like.dtype == part.dtype and like.is_cpu and like.is_contiguous()):
+            if gradient is None:
+                parameter.grad = gradient = torch.empty_like(parameter, requires_grad=False)
+            pairs.append(Pair(part, gradient))
         elif gradient is None:
-            parameter.grad = gradient = part.detach().to(parameter.device, parameter.dtype)
-        elif gradient.dtype == part.dtype and gradient.device == part.device and gradient.is_contiguous():
-            gradient.data = part  # the same object, because the script may already have a list of gradients
+            parameter.grad = gradient = part.detach()
         else:
-            gradient.data.copy_(part)
+            gradient.data = part  # the same object, because the script may already have a list of gradients
         setattr(gradient, IS_MEAN, True)
-
-    # buffers
-
-    def keep_buffers(self) -> None:
-        """Record the present buffers, which are those of all machines."""
-        self._common_buffers = self._read_buffers()
-
-    def reset_buffers(self) -> None:
-        """Return to the buffers that all machines had last. A forward pass has changed them since then, but its step does not count."""
-        self._write_buffers(self._common_buffers)
-
-    def _tensors(self) -> list[Tensor]:
-        return [tensor for buffer in self._buffers if (tensor := buffer.tensor) is not None]
-
-    def _read_buffers(self) -> Tensor:
-        flat = [tensor.detach().to("cpu", torch.float32).flatten() for tensor in self._tensors()]
-        return torch.cat(flat) if flat else torch.empty(0, dtype=torch.float32, device="cpu")
-
-    def _read_buffers_back(self) -> None:
-        """Load the mean of the buffers, except where it differs from the own value only by rounding."""
-        own, mean = self._own_buffers, self._exact
-        stays = torch.isclose(own, mean, rtol=ROUNDING, atol=0.0) | ~own.isfinite()
-        self._common_buffers = torch.where(stays, own, mean)
-        self._write_buffers(self._common_buffers)
-
-    def _write_buffers(self, values: Tensor) -> None:
-        tensors = self._tensors()
-        parts = values.split([tensor.numel() for tensor in tensors])  # type: ignore[no-untyped-call]
-        for tensor, part in zip(tensors, parts, strict=True):
-            tensor.data.copy_(part.view(tensor.shape))
+        return pairs
 
 
 @contextmanager

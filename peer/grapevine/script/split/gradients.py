@@ -30,10 +30,13 @@ from grapevine.script.patching import Method, before_clipping, patched
 from grapevine.script.split.agreement import Agreement
 from grapevine.script.split.gradient_vector import GradientVector, one_thread
 from grapevine.script.split.losses import Losses
+from grapevine.script.split.mean_buffers import MeanBuffers
 from grapevine.script.split.model_buffers import ModelBuffers
 from grapevine.script.split.training_state import TrainingState, read_state, restore_state
+from grapevine.script.split.transfers import CopyTime
 from grapevine.script.step_settings import StepSettings
 from grapevine.sharing.contribution import Adder, Contribution
+from grapevine.training.devices import accelerators_of
 
 Closure = Callable[[], Any]
 
@@ -95,7 +98,7 @@ class Gradients:
     """Replaces the gradients of a script by the mean over all machines.
 
     adder: the connection to the other machines. weight: returns the number of samples in the gradient; called once for each sum.
-    warn: as in `Losses`.
+    warn: as in `Losses`. copy_time: of the copies to and from the vectors.
 
     Attributes that the owner can set:
     on_step: called with the optimizer after each step. Steps that GradScaler skips do not count, nor does a step inside another one.
@@ -124,6 +127,7 @@ class Gradients:
         self.loss: float | None = None
         self.whole_loss: Sequence[float | Tensor] = ()
         self.refusal: str | None = None
+        self.copy_time = CopyTime()
         self._adder = adder
         self._weight = weight
         self._trained: WeakKeyDictionary[Optimizer, _Trained] = WeakKeyDictionary()
@@ -146,6 +150,10 @@ class Gradients:
             gc.collect()
             self._has_new = False
         return list(self._trained)
+
+    def accelerators(self) -> list[torch.device]:
+        """Return the accelerators on which the script trains."""
+        return accelerators_of(parameter for optimizer in self._trained for parameter in _parameters(optimizer))
 
     @property
     def is_in_step(self) -> bool:
@@ -202,7 +210,7 @@ class Gradients:
             trained.is_skipped = trained.is_summed
         for trained in self._trained.values():
             if trained.vector is not None:
-                trained.vector.keep_buffers()
+                trained.vector.buffers.keep()
 
     def _are_trained(self) -> list[bool]:
         """Return for each parameter whether the last step of its optimizer has trained it. Between these steps, a GAN freezes it."""
@@ -365,8 +373,9 @@ class Gradients:
         if loss is None and printed:
             loss = sum(map(float, printed))
         self.loss = None if loss is None else loss * factor if weight and density else 0.0
-        with one_thread(vector.vector):
-            present, is_finite = vector.write(factor / scale(), density, self.loss or 0.0)
+        factor /= scale()
+        with self.copy_time.measured(vector.parameters), one_thread(vector.vector):
+            present, is_finite = vector.write(factor, density, self.loss or 0.0)
         if self.agreement is not None:
             self.agreement.write(vector.marks, vector.parameters)
         contribution = Contribution(
@@ -384,9 +393,9 @@ class Gradients:
         trained.sum_settings = total.settings
         trained.is_skipped = not total.weight
         if trained.is_skipped:
-            vector.reset_buffers()
+            vector.buffers.reset()
         # The scale may have changed, if the state of another machine was restored.
-        with one_thread(vector.vector):
+        with self.copy_time.measured(), one_thread(vector.vector):
             mean = vector.read(total.present, total.is_finite, scale())
         if loss is None:
             return None
@@ -406,7 +415,8 @@ class Gradients:
             everything = [p for other in self.optimizers for p in _parameters(other)]
             buffers = self._buffers.of(_parameters(optimizer), everything)
             trained.modules = [buffer.module() for buffer in buffers]
-            trained.vector = GradientVector(parameters, buffers, self._adder, isinstance(optimizer, SparseAdam))
+            means = MeanBuffers(buffers, self._buffers.changing)
+            trained.vector = GradientVector(parameters, means, self._adder, isinstance(optimizer, SparseAdam))
         return trained.vector
 
     def _watch(self, trained: _Trained, parameters: list[Tensor]) -> None:

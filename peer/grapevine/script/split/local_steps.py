@@ -21,6 +21,7 @@ import torch
 from torch import Tensor
 
 from grapevine.script.split.gradients import Gradients
+from grapevine.script.split.transfers import copy_from_host, copy_to_host, pairs_of
 from grapevine.script.step_settings import StepSettings
 from grapevine.sharing.contribution import Contribution, Sum
 
@@ -47,7 +48,7 @@ class Averaging:
         self._average = average
         self._samples = self._num_whole = 0.0
         self._tensors: list[Tensor] = []
-        self._start = self._vector = self._velocity = torch.empty(0)
+        self._start = self._vector = self._velocity = torch.empty(0, device="cpu")
         self._settings = StepSettings()
         self._common_settings = ""  # of the machine that has trained longest, if the own ones differ
 
@@ -58,12 +59,12 @@ class Averaging:
         if [id(tensor) for tensor in tensors] != [id(tensor) for tensor in self._tensors]:
             self._tensors = tensors
             size = sum(tensor.numel() for tensor in tensors)
-            self._start, self._vector = torch.empty(size, dtype=torch.float32), self._allocate(size)
+            self._start, self._vector = torch.empty(size, dtype=torch.float32, device="cpu"), self._allocate(size)
             # The parameters come first. Buffers get no momentum, which could make a variance negative.
             self._velocity = torch.zeros(
-                sum(each.numel() for each in tensors if each.requires_grad), dtype=torch.float32
+                sum(each.numel() for each in tensors if each.requires_grad), dtype=torch.float32, device="cpu"
             )
-        _read(self._tensors, self._start)
+        self._read(self._start)
 
     def add(self, samples: float, num_whole: float) -> None:
         """Record the samples of a step before it is made. num_whole: those of all machines; 0: unknown."""
@@ -84,7 +85,7 @@ class Averaging:
     @torch.no_grad()
     def _exchange(self, settings: str, momentum: float) -> None:
         """Replace the model by the common one of all machines. settings: those of the optimizer."""
-        _read(self._tensors, self._vector)
+        self._read(self._vector)
         self._vector.sub_(self._start)
         step = self._vector[: self._velocity.numel()]
         step.mul_(1 + momentum).add_(self._velocity, alpha=momentum**2)
@@ -104,13 +105,10 @@ class Averaging:
 
     def go_back(self) -> None:
         """Return to the last model that all machines had."""
-        parts = self._start.split([tensor.numel() for tensor in self._tensors]) if self._tensors else []  # type: ignore[no-untyped-call]
-        for tensor, part in zip(self._tensors, parts, strict=True):
-            tensor.data.copy_(part.view(tensor.shape))
+        with self._gradients.copy_time.measured():
+            copy_from_host(pairs_of(self._start, self._tensors))
 
-
-def _read(tensors: list[Tensor], out: Tensor) -> None:
-    """Copy the tensors into one vector."""
-    parts = out.split([tensor.numel() for tensor in tensors])  # type: ignore[no-untyped-call]
-    for tensor, part in zip(tensors, parts, strict=True):
-        part.copy_(tensor.detach().flatten())
+    def _read(self, vector: Tensor) -> None:
+        """Copy the model into a vector."""
+        with self._gradients.copy_time.measured(self._tensors):
+            copy_to_host(pairs_of(vector, self._tensors))

@@ -32,9 +32,12 @@ class ModelBuffers:
     """Assigns each saved buffer to one parameter that an optimizer trains. It then travels with the gradient of this parameter.
 
     An optimizer does not know its modules. So the garbage collector lists all modules of the process, once for each new model. A hook in
-    `nn.Module` would miss copied and loaded models, and it would cost time in each forward pass."""
+    `nn.Module` would miss copied and loaded models, and it would cost time in each forward pass.
+
+    changing: as in `MeanBuffers`."""
 
     def __init__(self) -> None:
+        self.changing: set[Buffer] = set()
         self._found = WeakTensorKeyDictionary()
 
     def of(self, parameters: Iterable[Tensor], trained: Iterable[Tensor]) -> list[Buffer]:

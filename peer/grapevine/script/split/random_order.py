@@ -7,7 +7,7 @@ numbers of its own. They replace those of the script only while a sampler or a s
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from inspect import getgeneratorlocals
 from itertools import chain, islice
 from types import GeneratorType
@@ -19,6 +19,8 @@ import torch
 from numpy.random.mtrand import get_bit_generator, set_bit_generator
 from torch import Tensor
 from torch.utils.data import BatchSampler, DataLoader
+
+from grapevine.training.devices import generator_state, restore_generator, seed_accelerator
 
 #: `rotate` changes the order of at most so many batches.
 MAX_ROTATED: Final = 100_000
@@ -106,9 +108,13 @@ class StepRandom:
     """Gives each machine random numbers of its own while it computes its parts, and all machines the same ones in between.
 
     So they agree when the script shuffles or splits its data, evaluates with noise, or creates another model. All these numbers depend
-    on the last seed that the script has set, so that a run can be repeated."""
+    on the last seed that the script has set, so that a run can be repeated.
+
+    accelerators: returns the devices whose generators are treated like that of the CPU."""
 
     def __init__(self) -> None:
+        self.accelerators: Callable[[], Sequence[torch.device]] = tuple
+        self._on_devices: dict[torch.device, Tensor] = {}  # the states of their generators at `enter`
         self._seed = 0
         self._between = -1  # the seed of the last `leave_pass`
         self._num_entered = self._num_left = 0
@@ -122,10 +128,11 @@ class StepRandom:
             if torch.initial_seed() not in (self._own, self._between):
                 self._seed = torch.initial_seed()
             self._common = torch.default_generator.get_state()
+            self._on_devices = {device: generator_state(device) for device in self.accelerators()}
             self._others = _other_states() if is_pass else None
             self._num_entered, self._num_left = self._num_entered + 1, 0
             self._own = _mixed(self._seed, own_seed, "own", self._num_entered)
-            torch.default_generator.manual_seed(self._own)
+            self._seed_torch(self._own)
 
     @property
     def is_own(self) -> bool:
@@ -136,6 +143,8 @@ class StepRandom:
         """Continue with the random numbers from before a single batch."""
         if self._common is not None and self._others is None:
             torch.default_generator.set_state(self._common)
+            for device, state in self._on_devices.items():
+                restore_generator(device, state)
             self._common = None
 
     def leave_pass(self, number: int) -> None:
@@ -143,10 +152,27 @@ class StepRandom:
         if self._others is not None:
             self._common, self._num_left = None, self._num_left + 1
             seed = self._between = _mixed(self._seed, number, self._num_left)
-            torch.default_generator.manual_seed(seed)
+            self._seed_torch(seed)
             if _other_states() != self._others:
                 random.seed(seed)
                 numpy.random.seed(seed)
+
+    def diverge(self, own_seed: int, *, makes_own_batches: bool) -> None:
+        """Give this machine its own random numbers on the accelerators at once, for instance for dropout.
+
+        makes_own_batches: the script draws its batches itself, so the machines should not draw the same ones."""
+        for device in self.accelerators():
+            seed_accelerator(device, _mixed(torch.initial_seed(), own_seed))
+        if makes_own_batches:
+            count = own_seed % 1_000_003
+            torch.rand(count, device="cpu")
+            random.seed(random.getrandbits(32) + own_seed)
+            numpy.random.random(count)
+
+    def _seed_torch(self, seed: int) -> None:
+        torch.default_generator.manual_seed(seed)
+        for device in self._on_devices:
+            seed_accelerator(device, seed)
 
 
 def _mixed(*values: object) -> int:
@@ -185,17 +211,3 @@ def rotate(iterator: Any, start: float) -> None:
     found = list(islice(batches, MAX_ROTATED))
     first = round(start * len(found))
     iterator._sampler_iter = chain(found[first:], found[:first], batches)
-
-
-def advance_generators(seed: int, makes_own_batches: bool) -> None:
-    """Use some random numbers. So machines with the same seed do not drop the same units of their samples on a GPU.
-
-    makes_own_batches: the script draws its batches itself, so the machines should not draw the same ones."""
-    count = seed % 1_000_003
-    if torch.cuda.is_available():
-        for device in range(torch.cuda.device_count()):
-            torch.rand(count % 1009, device=f"cuda:{device}")
-    if makes_own_batches:
-        torch.rand(count)
-        random.seed(random.getrandbits(32) + seed)
-        numpy.random.random(count)

@@ -108,6 +108,7 @@ class SplitLoop:
         self._daemon, daemon.on_lost = daemon, self._continue_alone
         self.batches = Batches(self._daemon.join().seed if seed is None else seed, self._begin, are_whole=whole_batches)
         self.gradients = Gradients(self, self._weight, print_warning)
+        self.batches.random.accelerators = self.gradients.accelerators
         self.gradients.on_step = self._after_step
         self.gradients.agreement = Agreement(self._batch_mark, print_warning)
         self._local_steps = local_steps
@@ -201,10 +202,11 @@ class SplitLoop:
         return self._daemon.allocate(num_elements)
 
     def add_up(self, vector: Tensor, contribution: Contribution) -> Sum:
-        began = time.monotonic()
-        total = self._add_up(vector, contribution, began - self._computes_since)
+        now, copying = time.monotonic(), self.gradients.copy_time.take()
+        self._last_sum_at += copying
+        total = self._add_up(vector, contribution, max(now - copying - self._computes_since, 0.0))
         if total is not SKIPPED:
-            self._report_step(time.monotonic() - began, contribution.weight, total.weight, vector.nbytes)
+            self._report_step(time.monotonic() - now + copying, contribution.weight, total.weight, vector.nbytes)
         return total
 
     def _report_step(self, waiting: float, own: float, total: float, num_bytes: int) -> None:
@@ -217,9 +219,10 @@ class SplitLoop:
 
     def _average(self, vector: Tensor, contribution: Contribution, num_whole: float) -> Sum | None:
         """Like `_exchange`, for the change of the model in several local steps. num_whole: the samples of these steps on all machines."""
-        began = time.monotonic()
-        if began < self._alone_until:
-            self._count_alone(contribution.weight, began)
+        now = time.monotonic()
+        began = max(now - self.gradients.copy_time.take(), self._computes_since)
+        if now < self._alone_until:
+            self._count_alone(contribution.weight, now)
             return None
         total = self._exchange(vector, contribution, began - self._computes_since)
         if total is not None and total.weight:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from itertools import compress
 from typing import Any, Final
 
 import torch
@@ -10,6 +11,7 @@ from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
+from grapevine.script.constants import Saved, check_constant, save
 from grapevine.script.optimizer_state import (
     StateError,
     parameters_of,
@@ -31,19 +33,21 @@ SPARE_STEPS: Final = 8
 def read_state(
     optimizers: Sequence[Optimizer], scalers: Sequence[GradScaler], buffers: ModelBuffers, *, is_whole: bool = False
 ) -> TrainingState:
-    """Return the state of these optimizers and their models. The tensors are not copied. Raises StateError.
+    """Return the state of these optimizers and their models. The tensors are not copied, and constant ones are left out
+    (constants.py). Raises StateError.
 
     is_whole: also return the other weights in this process (`untrained_weights`)."""
     everything = _all_parameters(optimizers)
     return {
         "optimizers": [
             {
-                "tensors": [tensor.detach() for tensor in _tensors(optimizer, buffers, everything)],
+                "tensors": [*map(save, _tensors(optimizer, buffers, everything))],
+                "changing": [each in buffers.changing for each in buffers.of(parameters_of(optimizer), everything)],
                 **read_optimizer(optimizer),
             }
             for optimizer in optimizers
         ],
-        "untrained": [tensor.detach() for tensor in untrained_weights(everything)] if is_whole else [],
+        "untrained": [*map(save, untrained_weights(everything))] if is_whole else [],
         "scalers": [scaler.state_dict() for scaler in scalers],
         "schedulers": [numbers(vars(scheduler)) for scheduler in schedulers_of(optimizers)],
     }
@@ -65,13 +69,19 @@ def restore_state(
         _check_shapes(own, saved["tensors"])
         pairs += [*zip(own, saved["tensors"], strict=True)]
     untrained = untrained_weights(everything) if state["untrained"] else []
-    if [tensor.shape for tensor in untrained] == [tensor.shape for tensor in state["untrained"]]:
+    if len(untrained) == len(state["untrained"]) and all(map(_has_shape, untrained, state["untrained"])):
         pairs += [*zip(untrained, state["untrained"], strict=True)]
+    for tensor, value in pairs:
+        if not isinstance(value, Tensor):
+            check_constant(tensor, value)
+    buffers.changing.clear()
     with torch.no_grad():
         for tensor, value in pairs:
-            tensor.data.copy_(value)
+            if isinstance(value, Tensor):
+                tensor.data.copy_(value)
         for optimizer, saved in zip(optimizers, state["optimizers"], strict=True):
             restore_optimizer(optimizer, saved)
+            buffers.changing.update(compress(buffers.of(parameters_of(optimizer), everything), saved["changing"]))
     for scaler, values in zip(scalers, state["scalers"], strict=False):
         if values and scaler.is_enabled():
             scaler.load_state_dict(values)
@@ -83,14 +93,18 @@ def restore_state(
                 scheduler.last_epoch = max(min(scheduler.last_epoch, scheduler.total_steps - SPARE_STEPS), 0)
 
 
-def _check_shapes(own: Sequence[Tensor], others: Sequence[Tensor]) -> None:
+def _has_shape(tensor: Tensor, saved: Saved) -> bool:
+    return not isinstance(saved, Tensor) or tensor.shape == saved.shape
+
+
+def _check_shapes(own: Sequence[Tensor], others: Sequence[Saved]) -> None:
     if len(own) != len(others):
         raise StateError(
             f"the model has {len(own)} parameters and buffers here, and {len(others)} on the other machine; run the same script on all "
             "machines"
         )
     for number, (tensor, other) in enumerate(zip(own, others, strict=True)):
-        if tensor.shape != other.shape:
+        if isinstance(other, Tensor) and tensor.shape != other.shape:
             raise StateError(
                 f"parameter {number} has the shape {[*tensor.shape]} here, and {[*other.shape]} on the other machine; run the same script "
                 "with the same options on all machines"

@@ -1,0 +1,185 @@
+"""Tests what travels in a state and with a gradient: only what the training changes, and in the layout that fused optimizers need."""
+
+from __future__ import annotations
+
+import copy
+import gc
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor, nn
+from torch.optim import AdamW
+
+from grapevine.script.calls import state as of_calls
+from grapevine.script.constants import ROW, checksum, forget_constants, record_constants
+from grapevine.script.optimizer_state import StateError, read_optimizer, restore_optimizer
+from grapevine.script.split import training_state as of_loader
+from grapevine.script.split.gradients import Gradients
+from grapevine.script.split.mean_buffers import MIN_ELEMENTS, NUM_CHECKED
+from grapevine.script.split.model_buffers import ModelBuffers
+from grapevine.sharing.contribution import Contribution, Sum
+from grapevine.state.snapshot import pack_tree, unpack_tree
+
+SIZE = 1 << 16
+
+
+@pytest.fixture(autouse=True)
+def only_new_objects() -> Iterator[None]:
+    """Hide the modules of other tests from the search for all modules."""
+    gc.freeze()
+    yield
+    gc.unfreeze()
+    forget_constants()
+
+
+class Lora:
+    """A small layer beside a frozen weight and a constant buffer. The optimizer has all parameters."""
+
+    def __init__(self, split: str, dtype: torch.dtype) -> None:
+        self.split, self.model = split, nn.Linear(2, 2)
+        self.model.base = self.base = nn.Parameter(torch.randn(SIZE).to(dtype), requires_grad=False)
+        self.model.register_buffer("scales", torch.rand(SIZE))
+        self.scales = self.model.get_buffer("scales")
+        self.optimizer = AdamW(self.model.parameters())
+        record_constants()
+
+    def read(self) -> bytes:
+        if self.split == "calls":
+            state = of_calls.read_state(of_calls.Training([self.optimizer], [self.model], []), is_final=False)
+        else:
+            state = of_loader.read_state([self.optimizer], [], ModelBuffers())
+        return pack_tree(state).numpy().tobytes()
+
+    def restore(self, packed: bytes) -> None:
+        if self.split == "calls":
+            of_calls.restore_state(of_calls.Training([self.optimizer], [self.model], []), unpack_tree(packed))
+        else:
+            of_loader.restore_state(unpack_tree(packed), [self.optimizer], [], ModelBuffers())
+
+
+both_splits = pytest.mark.parametrize("split", ["calls", "loader"])
+
+
+@both_splits
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float8_e4m3fn])
+def test_a_state_has_no_frozen_weights_and_no_constant_buffers(split: str, dtype: torch.dtype) -> None:
+    lora = Lora(split, dtype)
+    packed, expected = lora.read(), lora.model.weight.detach().clone()
+    assert len(packed) < SIZE / 2
+    lora.model.weight.data.zero_()
+    lora.restore(packed)
+    assert torch.equal(lora.model.weight, expected)
+
+
+@both_splits
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float8_e4m3fn])
+def test_a_state_has_a_frozen_weight_and_a_buffer_after_the_smallest_change(split: str, dtype: torch.dtype) -> None:
+    lora = Lora(split, dtype)
+    lora.base.data[777] = lora.scales.data[-1] = 64
+    packed = lora.read()
+    lora.base.data[777] = lora.scales.data[-1] = 0
+    lora.restore(packed)
+    assert float(lora.base[777]) == float(lora.scales[-1]) == 64
+
+
+@both_splits
+def test_a_machine_with_other_frozen_weights_is_refused_but_not_for_rounding(split: str) -> None:
+    lora = Lora(split, torch.float32)
+    packed = lora.read()
+    lora.base.data = lora.base.data.bfloat16()
+    lora.restore(packed)
+    lora.base.data.normal_()
+    with pytest.raises(StateError, match=r"shape \[65536\] has other values on the other machine"):
+        lora.restore(packed)
+
+
+@pytest.mark.parametrize("change", [lambda x: x.roll(1), torch.neg, lambda x: x.nextafter(x + 1)])
+def test_a_checksum_sees_other_orders_signs_and_last_bits(change: Callable[[Tensor], Tensor]) -> None:
+    values = torch.linspace(-1, 2, 2 * ROW + 10)
+    assert checksum(values) == checksum(values.clone()) != checksum(change(values))
+
+
+class Other:
+    """Stands for a second machine. add: changes the mean vector. sizes: of all vectors."""
+
+    def __init__(self, add: Callable[[Tensor], object] = lambda _: None) -> None:
+        self.add, self.sizes = add, list[int]()
+
+    def allocate(self, num_elements: int) -> Tensor:
+        return torch.zeros(num_elements)
+
+    def add_up(self, vector: Tensor, contribution: Contribution) -> Sum:
+        self.sizes.append(len(vector))
+        self.add(vector)
+        return Sum(2.0, 0b11, True, contribution.settings)
+
+
+class Buffered:
+    """Trains a model with more large buffers than one step checks."""
+
+    def __init__(self) -> None:
+        self.model, self.other = nn.Linear(2, 1), Other()
+        for number in range(NUM_CHECKED + 1):
+            self.model.register_buffer(f"table{number}", torch.zeros(MIN_ELEMENTS))
+        self.optimizer, self.gradients = AdamW(self.model.parameters()), Gradients(self.other, lambda: 1.0)
+        self.gradients.register(self.optimizer)
+
+    def step(self, count: int = 1) -> int:
+        """Return how many of the buffers have travelled in the last step."""
+        with self.gradients.active():
+            for _ in range(count):
+                self.model(torch.ones(2)).sum().backward()
+                self.optimizer.step()
+                self.optimizer.zero_grad()
+        return self.other.sizes[-1] // MIN_ELEMENTS
+
+
+def test_a_large_buffer_travels_with_the_gradient_only_after_it_has_changed() -> None:
+    machine = Buffered()
+    assert machine.step(3) == 0
+    machine.model.get_buffer(f"table{NUM_CHECKED}").data[5] = 1
+    assert machine.step(3) == 1
+    late = Buffered()
+    late.step()
+    late.gradients.restore(machine.gradients.state())
+    assert late.step(3) == 1
+    assert late.other.sizes[-1] == machine.other.sizes[-1]
+
+
+def test_a_large_buffer_that_only_another_machine_has_changed_becomes_the_mean() -> None:
+    machine = Buffered()
+    machine.other.add = lambda vector: vector[3].fill_(0.5)  # the number that stands for the first buffer
+    assert machine.step(2) == 1
+    assert machine.model.get_buffer("table0")[:2].tolist() == [0.5, 0]
+
+
+def convolution() -> tuple[Any, AdamW]:
+    torch.manual_seed(0)
+    model = nn.Conv2d(3, 4, 2).to(memory_format=torch.channels_last)  # type: ignore[call-overload]
+    return model, AdamW(model.parameters(), 0.1, fused=True)
+
+
+def test_channels_last_gets_the_right_fused_step_from_the_gradient_of_another_machine() -> None:
+    gradient, (expected, alone) = torch.randn(4, 3, 2, 2), convolution()
+    expected.weight.grad = torch.empty_like(expected.weight).copy_(gradient)
+    alone.step()
+    with Gradients(Other(lambda vector: vector[:48].copy_(gradient.flatten())), lambda: 1.0).active():
+        model, optimizer = convolution()
+        model.bias.sum().backward()
+        optimizer.step()
+    torch.testing.assert_close(model.weight, expected.weight)
+
+
+def test_channels_last_gets_the_right_fused_step_with_a_copied_optimizer() -> None:
+    (first, of_first), (late, of_late), x = convolution(), convolution(), torch.randn(2, 3, 4, 4)
+    first(x).square().sum().backward()
+    of_first.step()
+    late.load_state_dict(copy.deepcopy(first.state_dict()))
+    restore_optimizer(of_late, unpack_tree(pack_tree(read_optimizer(of_first)).numpy().tobytes()))
+    for model, optimizer in ((first, of_first), (late, of_late)):
+        optimizer.zero_grad()
+        model(x).square().sum().backward()
+        optimizer.step()
+    torch.testing.assert_close(late.weight, first.weight)
