@@ -25,7 +25,7 @@ from grapevine.calls.messages import (
     Status,
     encode,
 )
-from grapevine.calls.planning import Network, make_plan
+from grapevine.calls.planning import History, Network, make_plan
 from grapevine.calls.routes import make_route
 from grapevine.sharing.messages import Close
 from grapevine.sharing.planning import MIN_PROBED, MIN_ROUNDED, Links
@@ -82,6 +82,7 @@ class Leader:
     def __init__(self, slot: int, options: Options, send: Callable[[int, Message], object]) -> None:
         self.options = options
         self.plan = Plan()
+        self._history: History = {}
         self._slot = slot
         self._send = send
         self._open: dict[Position, Exchange] = {}
@@ -261,7 +262,7 @@ class Leader:
         delays = {slot: status.delay for slot, status in running.items()}
         network = Network(delays, rate / volume, rounded / volume if num_hosts > 1 else HOST_RATE)
         ready = [slot for slot, status in running.items() if self._is_ready(slot, status, now)]
-        plan = make_plan(running, ready, network, self.plan)
+        plan = make_plan(running, ready, network, self.plan, self._history)
         if plan != self.plan:
             for machine in {slot for team in self.plan.teams.values() for slot in team} if not plan.teams else ():
                 self._standing(machine).on_time = ()
