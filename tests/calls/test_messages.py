@@ -18,7 +18,7 @@ from grapevine.sharing.messages import Close
 
 MARK = Fingerprint((0.1,), (1.0, 2.0), ((3.0, 4.0),))
 COSTS = {5: m.Cost(24, 1, 24.0, 100.0, 100.0, 3.0, 2.0, 10.0, 1e6)}
-ENTRY = m.Entry((2, 0), "call", MARK, {0: 3, 1: 3}, {0: 0, 1: 0}, False, 0.1, 0.2, 1 << 70, join([b"a", b"b"]))
+ENTRY = m.Entry((2, 0), "call", MARK, {0: 3, 1: 3}, {0: 0, 1: 0}, False, 0.1, 0.2, join([b"a", b"b"]))
 SHARDS = m.Shards((2, 0), "call", MARK, 5, {0: 3, 1: 3}, (1,), seconds=0.1, data=join([b"b"]))
 EXAMPLES: list[Message] = [
     ENTRY,
@@ -26,6 +26,7 @@ EXAMPLES: list[Message] = [
     SHARDS._replace(size=2, data=bytes(8)),
     SHARDS._replace(size=1 << 20, data=b""),
     m.Compute((2, 0), {0: 3, 1: 3}, (0, 1)),
+    m.Progress(-1),
     m.Result(Close(1, 0, {0: 1.0, 1: 0.0}, (2,), (1 << 20, 0), "fp32"), m.Route({0: 0, 1: 0, 2: 2}), encode(ENTRY)),
     SHARDS._replace(size=1 << 20, is_streamed=True, num_exact=2, group_size=2, data=b""),
     m.Plan({5: {0: 1.0, 1: 2.0}}, {6: "short"}),
