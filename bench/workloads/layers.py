@@ -14,7 +14,6 @@ import json
 import os
 import statistics
 import time
-from collections.abc import Callable
 from itertools import pairwise
 
 import torch
@@ -26,18 +25,19 @@ from tests.devices import fake
 
 
 class Emulated(nn.Module):
-    """A layer with two parameters. seconds: for each sample. work: keeps the device busy."""
+    """A layer with two parameters. seconds: for each sample."""
 
-    def __init__(self, size: int, seconds: float, work: Callable[[float], object]) -> None:
+    def __init__(self, size: int, seconds: float) -> None:
         super().__init__()
         self.weight, self.bias = nn.Parameter(torch.randn(size)), nn.Parameter(torch.zeros(1))
-        self.seconds, self.work = seconds, work
+        self.seconds = seconds
 
     def forward(self, x: Tensor) -> Tensor:
-        self.work(self.seconds / 3 * len(x))
+        work = time.sleep if x.is_cpu else fake.work
+        work(self.seconds / 3 * len(x))
         outputs = x + self.weight.mean() + self.bias
         if outputs.requires_grad:
-            outputs.register_hook(lambda _: self.work(2 * self.seconds / 3 * len(x)))  # type: ignore[no-untyped-call]
+            outputs.register_hook(lambda _: work(2 * self.seconds / 3 * len(x)))  # type: ignore[no-untyped-call]
         return outputs
 
 
@@ -52,10 +52,10 @@ def open_device(name: str) -> torch.device:
 
 def make_model(given: argparse.Namespace) -> tuple[nn.Module, int]:
     """Return the model and the width of its inputs."""
-    size, work = given.parameters // given.layers, fake.work if given.device == "fake" else time.sleep
+    size = given.parameters // given.layers
     if given.step_ms:
         seconds = given.step_ms / 1000 / given.layers / given.batch
-        return nn.Sequential(*(Emulated(size, seconds, work) for _ in range(given.layers))), 1
+        return nn.Sequential(*(Emulated(size, seconds) for _ in range(given.layers))), 1
     width = round(size**0.5)
     return nn.Sequential(*(each for _ in range(given.layers) for each in (nn.Linear(width, width), nn.Tanh()))), width
 

@@ -12,6 +12,7 @@ import json
 import sys
 import time
 from collections import Counter
+from pathlib import Path
 
 import torch
 from torch import Tensor, nn
@@ -59,6 +60,15 @@ def observe(stalls: list[bool]) -> None:
     Buckets.finish = counted  # type: ignore[method-assign,assignment]
 
 
+def keep_together(step: int) -> None:
+    """Let the machine with enough memory wait until the other one has made the step before, as far as that needs no further step."""
+    deadline = time.monotonic() + 2
+    if OPTIONS["memory"]:
+        Path(f"step-{step}").touch()
+    while step and not Path(f"step-{step - 1}").exists() and time.monotonic() < deadline:
+        time.sleep(0.01)
+
+
 def main() -> None:
     device, stalls = torch.device("cpu") if "cpu" in OPTIONS else open_device(), list[bool]()
     dtype = torch.bfloat16 if "bfloat16" in OPTIONS else torch.float32
@@ -76,11 +86,14 @@ def main() -> None:
         for x in batches:
             loss = (model(x) - x[:, :1]).square().mean() + 1e-3 * model.layers[0].weight.square().sum()
             (loss * (torch.inf if str(step) == OPTIONS.get("overflow") else 1)).backward()
-        norm = nn.utils.get_total_norm([each.grad for each in model.parameters() if each.grad is not None])
+        gradients = [each.grad for each in model.parameters() if each.grad is not None]
         syncs.append(fake.counts["syncs"] - before)
+        norm = nn.utils.get_total_norm(gradients)
         if norm.isfinite():
             optimizer.step()
-        losses.append(loss.item())
+        losses += loss.item(), min(norm.item(), 1e3) if norm.isfinite() else 0.0
+        if "memory" in OPTIONS:
+            keep_together(step)
     print("sums", json.dumps(sums))
     print("syncs", json.dumps(syncs))
     print("distributed", json.dumps(torch.distributed.is_initialized()))

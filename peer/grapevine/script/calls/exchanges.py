@@ -339,6 +339,7 @@ class Exchanges:
         """Fast-forward from now on, until the state of another machine is loaded."""
         if self.is_exact:
             self.is_exact = False
+            self.gain.interrupt()
             self.on_behind()
 
     def leave(self, why: str, *, is_right: bool = True) -> None:

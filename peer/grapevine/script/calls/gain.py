@@ -81,6 +81,10 @@ class Gain:
         for kind in self.kinds:
             kind.whole_seconds = 0.0
 
+    def interrupt(self) -> None:
+        """Measure nothing until `begin`, because the steps of a fast-forward say nothing about the gain."""
+        self._began_at, self._news_at = None, self._news_at if self._news_at == math.inf else math.nan
+
     def add(self, name: str, amount: float) -> None:
         self._sums[name] += amount
 

@@ -31,6 +31,7 @@ from grapevine.script.calls.module_call import ModuleCall
 from grapevine.script.calls.recipe import ARGUMENTS, Recipe
 from grapevine.script.calls.surroundings import is_transformed
 from grapevine.script.calls.trainer import TrainerStep, is_worth_dealing
+from grapevine.script.calls.transfers import fetch
 from grapevine.script.calls.trees import Opaque, Tree, take_apart
 from grapevine.script.calls.work import Work, carry_out
 from grapevine.script.patching import Method, patched, replaced_code
@@ -204,13 +205,21 @@ class Hooks:
         def new(tensors: Any, *args: Any, **options: Any) -> Any:
             if torch.compiler.is_compiling() or self._parts is None or not self._parts[0].is_outside():
                 return backward(tensors, *args, **options)
-            if not self._is_scaled and type(tensors) is Tensor and not tensors.dim():
-                self._loss = tensors.detach()
+            if not self._is_scaled:
+                self._log_loss(tensors)
             self._is_scaled = False
             backward(tensors, *args, **options)
             return self._parts[1].after_backward()
 
         return new
+
+    def _log_loss(self, loss: Any) -> None:
+        """A loss can contain a penalty on the weights, which are old in a fast-forward."""
+        if type(loss) is Tensor and not loss.dim() and not loss.is_meta:
+            exchanges = self.parts[0]
+            self._loss = fetch([loss.detach()])[0] if exchanges.is_exact else loss.detach()
+            if self.has_trained and self._is_outside():
+                log(exchanges, exchanges.next_position(), "loss", self._loss, is_training=True)
 
     def _watch_compiler(self) -> None:
         """This is repeated for each call, because the compiler is imported late and `torch.compiler.reset` removes its callbacks."""
@@ -241,8 +250,9 @@ class Hooks:
         def new(scaler: GradScaler, outputs: Any) -> Any:
             if self._parts is not None and scaler.is_enabled():
                 self._parts[2].scalers.add(scaler)
-                if self._parts[0].is_outside() and type(outputs) is Tensor and not outputs.dim():
-                    self._loss, self._is_scaled = outputs.detach(), True
+                if self._parts[0].is_outside():
+                    self._log_loss(outputs)
+                    self._is_scaled = True
             return scale(scaler, outputs)
 
         return new
@@ -296,7 +306,7 @@ class Hooks:
             exchanges, pending, _ = self.parts
             kind.costs.num_calls += 1
             loss: Tensor = self._carry_out(TrainerStep(exchanges, pending, kind, trainer, step, batches))
-            self._loss = loss
+            self._loss = loss.detach()
             return loss
 
         return training_step

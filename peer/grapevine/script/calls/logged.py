@@ -1,4 +1,4 @@
-"""The logged results of a call that every machine runs, because it does more than to compute them."""
+"""The logged results of what every machine computes itself: a call that does more than to compute results, a loss, or a gradient norm."""
 
 from __future__ import annotations
 

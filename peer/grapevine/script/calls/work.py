@@ -111,8 +111,10 @@ def carry_out(work: Work, position: Position) -> Any:
         with exchanges.inside("shards"):
             if (entry := exchanges.wait_for(position)) is None:
                 raise
-            work.kind.costs.max_rows = max(work.num_computing // 2, 1)
-            print_notice(NO_MEMORY.format(work.num_computing, work.kind.label, work.kind.costs.max_rows))
+            costs, half = work.kind.costs, max(work.num_computing // 2, 1)
+            if not 0 < costs.max_rows <= half:
+                costs.max_rows = half
+                print_notice(NO_MEMORY.format(work.num_computing, work.kind.label, half))
             if not entry.division:
                 exchanges.fall_behind()
             if (result := _take(work, entry)) is MISSING:
