@@ -19,15 +19,21 @@ def fetch(tensors: Sequence[Tensor]) -> list[Tensor]:
             places[each.device].append(place)
     for group in places.values():
         group.sort(key=lambda place: -tensors[place].itemsize)  # so that each tensor is aligned
-        parts = [bytes_of(tensors[place]) for place in group]
+        is_mixed = len({tensors[place].dtype for place in group}) > 1
+        parts = [bytes_of(tensors[place]) if is_mixed else _flat(tensors[place]) for place in group]
         for place, part in zip(group, torch.cat(parts).cpu().split_with_sizes([*map(len, parts)]), strict=True):
             found[place] = part.view(tensors[place].dtype).view(tensors[place].shape)
     return found
 
 
+def _flat(tensor: Tensor) -> Tensor:
+    plain = tensor if type(tensor) is Tensor and not tensor.requires_grad else tensor.detach().as_subclass(Tensor)
+    return plain if plain.dim() == 1 else plain.reshape(-1)
+
+
 def bytes_of(tensor: Tensor) -> Tensor:
     """Return the bytes of a tensor, on its device."""
-    flat = tensor.detach().as_subclass(Tensor).resolve_conj().reshape(-1)
+    flat = _flat(tensor).resolve_conj()
     return (flat if flat.stride() == (1,) else flat.clone(memory_format=torch.contiguous_format)).view(torch.uint8)
 
 
