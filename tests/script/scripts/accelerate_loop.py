@@ -2,8 +2,8 @@
 
 import torch
 from accelerate import Accelerator
-from common import report
-from hf_common import gpt, texts, tokenizer
+from emulation import report
+from tiny_transformers import gpt, texts, tokenizer
 from torch.utils.data import DataLoader
 from transformers import DataCollatorForLanguageModeling
 

@@ -4,7 +4,7 @@ import math
 
 import torch
 import torch.nn.functional as F
-from common import Slow, report
+from emulation import Slow, report
 from torch import nn
 
 torch.manual_seed(0)

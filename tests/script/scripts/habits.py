@@ -7,7 +7,7 @@ from collections import namedtuple
 
 import torch
 import torch.nn.functional as F
-from common import Slow, report
+from emulation import Slow, report
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 

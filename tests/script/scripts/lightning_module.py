@@ -3,7 +3,7 @@
 import lightning as L
 import torch
 import torch.nn.functional as F
-from common import Slow, report
+from emulation import Slow, report
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset, random_split
 

@@ -2,7 +2,7 @@
 
 import torch
 import torch.nn.functional as F
-from common import Slow, report
+from emulation import Slow, report
 from torch import nn
 
 torch.manual_seed(0)

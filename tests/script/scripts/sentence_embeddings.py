@@ -1,11 +1,11 @@
 """sentence-transformers with a contrastive loss, for which each sample needs all others of its batch."""
 
 import torch
-from common import Slow, report
 from datasets import Dataset
-from hf_common import OPTIONS, WORDS, logged, texts, tokenizer
+from emulation import Slow, report
 from sentence_transformers import SentenceTransformer, SentenceTransformerTrainer, SentenceTransformerTrainingArguments
 from sentence_transformers.sentence_transformer.losses import MultipleNegativesRankingLoss
+from tiny_transformers import OPTIONS, WORDS, logged, texts, tokenizer
 from transformers import BertConfig, BertModel
 
 torch.manual_seed(0)

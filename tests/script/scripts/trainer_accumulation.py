@@ -1,7 +1,7 @@
 """Trainer with batches of one and accumulation. The last step of each epoch has fewer micro-batches."""
 
-from common import report
-from hf_common import OPTIONS, gpt, logged, texts, tokenizer
+from emulation import report
+from tiny_transformers import OPTIONS, gpt, logged, texts, tokenizer
 from transformers import DataCollatorForLanguageModeling, Trainer, TrainingArguments
 
 words = tokenizer()

@@ -1,7 +1,7 @@
 """Trainer with padded batches, and with evaluations that compute a metric."""
 
-from common import report
-from hf_common import OPTIONS, gpt, logged, texts, tokenizer
+from emulation import report
+from tiny_transformers import OPTIONS, gpt, logged, texts, tokenizer
 from transformers import DataCollatorForLanguageModeling, Trainer, TrainingArguments
 
 

@@ -1,8 +1,8 @@
 """TRL's direct preference optimization, with a frozen reference model."""
 
-from common import report
 from datasets import Dataset
-from hf_common import OPTIONS, gpt, logged, texts, tokenizer
+from emulation import report
+from tiny_transformers import OPTIONS, gpt, logged, texts, tokenizer
 from trl import DPOConfig, DPOTrainer
 
 answers = {name: [f" {text}" for text in texts(64, seed)] for seed, name in enumerate(["chosen", "rejected"], 1)}

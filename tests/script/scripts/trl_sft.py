@@ -1,8 +1,8 @@
 """TRL's supervised fine-tuning, with batches of one and accumulation."""
 
-from common import report
 from datasets import Dataset
-from hf_common import OPTIONS, gpt, logged, texts, tokenizer
+from emulation import report
+from tiny_transformers import OPTIONS, gpt, logged, texts, tokenizer
 from trl import SFTConfig, SFTTrainer
 
 trainer = SFTTrainer(

@@ -1,4 +1,4 @@
-"""What the scripts have in common: an emulated accelerator, and the line with the result."""
+"""An emulated accelerator that counts its samples, and the line that reports them with the result of a script."""
 
 import json
 import os

@@ -4,7 +4,7 @@ import os
 import random
 
 import torch
-from common import Slow
+from emulation import Slow
 from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import GPT2Config, GPT2LMHeadModel, PreTrainedTokenizerFast
 
