@@ -26,18 +26,18 @@ contracts: $(VENV)/test-ready
 	$(BIN)/lint-imports
 
 # bytecode is written whatever the environment says: else each of the many processes that tests start compiles all modules anew
-unit unit-fast: export PYTHONDONTWRITEBYTECODE =
+unit unit-fast test-scripts: export PYTHONDONTWRITEBYTECODE =
 unit: $(VENV)/test-ready
 	$(BIN)/pytest
 
 unit-fast: $(VENV)/test-ready
 	$(BIN)/pytest -m "not slow and not scripts"
 
-# training scripts of ten other frameworks, and rare situations of `grapevine run`: about 15 minutes. Installs the frameworks.
+# training scripts of ten other frameworks, and rare situations of `grapevine run`: about 7 minutes. Installs the frameworks.
 # TESTS=FILE runs only the tests of one file
 TESTS ?= tests
 test-scripts: $(VENV)/scripts-ready
-	$(BIN)/pytest -n 0 -m scripts --ignore tests/script/test_trackers.py $(TESTS)
+	$(BIN)/pytest -n 2 -m scripts --ignore tests/script/test_trackers.py $(TESTS)
 
 # --track with the real TensorBoard, Weights & Biases and MLflow. Installs them
 test-trackers: $(VENV)/test-ready

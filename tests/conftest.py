@@ -3,17 +3,20 @@ logging."""
 
 from __future__ import annotations
 
+import gc
 import logging
 import os
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass
+from pathlib import Path
 
 import hypothesis
 import pytest
 
-from tests import ports
+from tests import forks, ports
+from tests.script.scripts.open_end import OpenEnd
 
 # Tests and their processes run side by side. More threads would only wait for each other, and use the processor while they wait.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
@@ -21,6 +24,27 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 # Hypothesis must not report slow examples as errors, because their duration depends on the machine. Tests that hang are ended by pytest.
 hypothesis.settings.register_profile("any machine", deadline=None)
 hypothesis.settings.load_profile("any machine")
+
+forks.preload()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Exclude the imported modules from garbage collection. Each full collection would pause a test for half a second, and so would each
+    search for the objects of a script."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def frozen_objects() -> None:
+    """Do the same with the modules that earlier tests have imported."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -48,6 +72,14 @@ def released_ports() -> Iterator[None]:
     """Release the ports that a test has reserved, after its end."""
     with ports.reserved:
         yield
+
+
+@pytest.fixture
+def open_end(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> OpenEnd:
+    """Return the switch that ends the training of the scripts that this test starts."""
+    made = OpenEnd(tmp_path / "open-end")
+    monkeypatch.setenv("OPEN_END", str(made.folder))
+    return made
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,7 +7,7 @@ import os
 import re
 import signal
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from pathlib import Path
 from typing import Final
@@ -16,18 +16,23 @@ import pytest
 
 from tests.ports import free_address
 from tests.script.machines import Machine, Start, machines
+from tests.script.scripts.open_end import OpenEnd
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
-#: The gradient has 1 MB. The model takes some time for each sample, as on an accelerator.
+#: The gradient has 1 MB. The model takes some time for each sample, as on an accelerator. Without a number of steps, the test
+#: ends the training. A machine with STALL stops after step 11 until that file exists.
 SCRIPT: Final = """
 import copy, json, os, sys, time
 import torch
 from torch import nn
+from tests.script.scripts import open_end
 
 class Slow(nn.Tanh):
     def forward(self, x):
         time.sleep(float(os.environ.get("PAUSE", 0.005)) * len(x))
+        global rows
+        rows += len(x)
         return super().forward(x)
 
 torch.manual_seed(0)
@@ -36,11 +41,14 @@ average = copy.deepcopy(model).requires_grad_(False)
 optimizer = torch.optim.AdamW(model.parameters(), 1e-3, eps=1e-4)
 scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 7, 0.8)
 test, history, best = torch.randn(24, 16), [], None
-for step in range(int(sys.argv[1])):
-    time.sleep(float(os.environ.get("LOADING", 0)))
+for step in range(int(sys.argv[1])) if sys.argv[1:] else open_end.steps():
+    while step == 12 and not os.path.exists(os.environ.get("STALL", ".")):
+        time.sleep(0.05)
     x = torch.randn(24, 16)
     optimizer.zero_grad()
+    rows = 0
     (model(x) - x[:, :1].sin()).square().mean().backward()
+    has_shard = 0 < rows < len(x)
     optimizer.step()
     scheduler.step()
     with torch.no_grad():
@@ -50,7 +58,7 @@ for step in range(int(sys.argv[1])):
             history.append((model(test) - test[:, :1].sin()).square().mean().item())
             if step < 10 and history[-1] == min(history):
                 best = copy.deepcopy(model.state_dict())
-    print("step", step, time.time())
+    print("step", step, time.time(), "shard" if has_shard else "")
 samples = [each.flatten()[-3:].tolist() for state in (model.state_dict(), average.state_dict(), best) for each in state.values()]
 print("result", json.dumps(history + sum(samples, [])))
 """
@@ -64,11 +72,11 @@ def machine(tmp_path: Path) -> Iterator[Start]:
         yield start
 
 
-def assert_as_python(machine: Start, steps: int, *outputs: str) -> None:
+def assert_as_python(machine: Start, outputs: Sequence[str], *arguments: str) -> None:
     def result(output: str) -> list[float]:
         return [*json.loads(re.findall("^result (.*)", output, re.MULTILINE)[0])]
 
-    expected = result(machine("train.py", str(steps), PAUSE="0").finish())
+    expected = result(machine("train.py", *arguments, PAUSE="0").finish())
     for output in outputs:
         assert result(output) == pytest.approx(expected, abs=2e-5), output
         assert not re.search("Traceback|has different", output), output
@@ -84,39 +92,50 @@ def longest_step(output: str) -> float:
     return max(after - before for before, after in pairwise(times))
 
 
-def test_a_kill_and_a_pause_leave_the_result(machine: Start) -> None:
-    words, started = [*RUN, "--join", free_address(), "--min-peers", "4", "train.py", "200"], list[Machine]()
+def test_a_kill_and_a_pause_leave_the_result(machine: Start, open_end: OpenEnd) -> None:
+    """The others go on during the pause, and the paused machine computes shards again afterwards."""
+    words, started = [*RUN, "--join", free_address(), "--min-peers", "4", "train.py"], list[Machine]()
     for _ in range(4):
         started.append(machine(*words))
         started[-1].wait_for("as peer")
     killed, steady, paused, other = started
     steady.wait_for("^step 20 ")
     killed.kill()
-    steady.wait_for("^step 40 ")
+    steady.wait_for_more("^step ", 20)
     os.killpg(paused.pid, signal.SIGSTOP)
-    time.sleep(4)
+    time.sleep(4)  # longer than any step may take
+    steady.wait_for_more("^step ", 2)
     os.killpg(paused.pid, signal.SIGCONT)
+    paused.wait_for_more("shard$", 15)
+    open_end.end()
     outputs = [each.finish() for each in (steady, paused, other)]
-    assert_as_python(machine, 200, *outputs)
+    assert_as_python(machine, outputs)
     assert own_share(outputs[0]) < 70, outputs[0]
-    assert own_share(outputs[1]) > 5, outputs[1]
     assert longest_step(outputs[0]) < 3.5, outputs[0]
 
 
-def test_late_machines_get_the_optimizer_the_average_and_the_best_model(machine: Start) -> None:
-    """One catches up and takes part. The other one loads so slowly that it is still behind when the others end."""
-    words = [*RUN, "--join", free_address(), "train.py", "120"]
+def test_late_machines_get_the_optimizer_the_average_and_the_best_model(
+    machine: Start, open_end: OpenEnd, tmp_path: Path
+) -> None:
+    """One catches up and takes part. The other one is still behind when the others end."""
+    words = [*RUN, "--join", free_address(), "train.py"]
     first = machine(*words)
     first.wait_for("^step 25 ")
-    late, slow = machine(*words), machine(*words, LOADING="0.14")
-    outputs = [each.finish() for each in (first, late, slow)]
-    assert_as_python(machine, 120, *outputs)
-    assert own_share(outputs[1]) > 10, outputs[1]
-    assert re.search("has fast-forwarded to step [3-9][0-9],", outputs[1]), outputs[1]
-    assert "has fast-forwarded to step 120," in outputs[2], outputs[2]
+    late, stalled = machine(*words), machine(*words, STALL="ended")
+    late.wait_for("has fast-forwarded")
+    late.wait_for_more("shard$", 15)
+    stalled.wait_for("^step 11 ")
+    open_end.end()
+    for each in (first, late):
+        each.wait_for("^result ")
+    (tmp_path / "ended").touch()
+    outputs = [each.finish() for each in (first, late, stalled)]
+    assert_as_python(machine, outputs)
+    num_steps = len(re.findall("^step ", outputs[0], re.MULTILINE))
+    assert f"has fast-forwarded to step {num_steps}," in outputs[2], outputs[2]
 
 
 def test_the_processes_of_one_machine_add_up_large_gradients(machine: Start) -> None:
     output = machine(*RUN, "--local", "3", "train.py", "40").finish()
-    assert_as_python(machine, 40, output)
+    assert_as_python(machine, [output], "40")
     assert own_share(output) < 70, output

@@ -3,21 +3,13 @@ these modules themselves."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from multiprocessing import forkserver
 
 import pytest
 
 from grapevine.launch.forkserver import OPTIMIZER_MODULE, context
 from grapevine.options.config import validated
-
-
-@pytest.fixture(autouse=True)
-def restored_context() -> Iterator[None]:
-    """These tests change the list of modules that the fork server will import. Restore the usual list after each test, because other tests
-    may start the fork server later."""
-    yield
-    context()
+from tests import forks
 
 
 @pytest.mark.parametrize(
@@ -26,8 +18,11 @@ def restored_context() -> Iterator[None]:
     ids=["plain SGD", "adam", "a task that may have its own optimizer"],
 )
 def test_modules_for_optimizers_are_imported_only_if_peers_need_them(
-    options: dict[str, object], makes_optimizers: bool
+    options: dict[str, object], makes_optimizers: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("grapevine.launch.forkserver.PRELOAD", forks.USUAL)
+    monkeypatch.setattr(forkserver, "ensure_running", lambda: None)  # later tests would use this server
+    monkeypatch.setattr(forkserver._forkserver, "_preload_modules", [])
     context(validated(options))
     modules = forkserver._forkserver._preload_modules  # type: ignore[attr-defined]
     assert (OPTIMIZER_MODULE in modules) is makes_optimizers

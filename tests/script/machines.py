@@ -18,22 +18,22 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
-from grapevine.launch.forkserver import OPTIMIZER_MODULE, context
-from grapevine.options.config import Config
+from grapevine.launch.forkserver import context
 from grapevine.system.own_process import exit_at_once
 
 PATIENCE_SECONDS: Final = 100.0
 
 
 class Machine:
-    """A running command. words: `run` and the further words after `grapevine`, or a Python program and its arguments. folder: the current
-    folder of the command. log: the file for both of its output streams."""
+    """A running command. words: `run` and the further words after `grapevine`, or a Python program and its arguments. If the first
+    word is `sys.executable`, the command gets a new interpreter. folder: the current folder of the command.
+    log: the file for both of its output streams."""
 
     def __init__(self, words: Sequence[str], folder: Path, log: Path, variables: Mapping[str, str]) -> None:
         self._log = log
         log.write_text("")
         arguments = [*words], folder, log, {**os.environ, **variables}
-        self._process = context(Config.model_validate({"optimizer": "adamw"})).Process(target=_enter, args=arguments)
+        self._process = context().Process(target=_enter, args=arguments)
         self._process.start()
         assert self._process.pid is not None
         self.pid = self._process.pid
@@ -46,19 +46,26 @@ class Machine:
     def is_running(self) -> bool:
         return self._process.is_alive()
 
-    def wait_for(self, pattern: str, seconds: float = PATIENCE_SECONDS) -> str:
-        """Wait until the output matches a pattern, and return the match."""
+    def wait_for(self, pattern: str, seconds: float = PATIENCE_SECONDS, *, count: int = 1) -> str:
+        """Wait until the output has `count` matches of a pattern, and return the last of these."""
         end = time.monotonic() + seconds
         while True:
             may_come = self.is_running and time.monotonic() < end
-            if found := re.search(pattern, self.output, re.MULTILINE):
-                return found[0]
-            assert may_come, f"no line matches {pattern!r}:\n{self.output}"
+            if len(found := self._matches(pattern)) >= count:
+                return found[count - 1]
+            assert may_come, f"{len(found)} of {count} lines match {pattern!r}:\n{self.output}"
             time.sleep(0.05)
 
-    def finish(self, code: int = 0) -> str:
+    def wait_for_more(self, pattern: str, count: int) -> None:
+        """Wait until the output has so many more matches of a pattern than now."""
+        self.wait_for(pattern, count=len(self._matches(pattern)) + count)
+
+    def _matches(self, pattern: str) -> list[str]:
+        return [found[0] for found in re.finditer(pattern, self.output, re.MULTILINE)]
+
+    def finish(self, code: int = 0, seconds: float = PATIENCE_SECONDS) -> str:
         """Wait until the command has ended with this exit code, and return its output."""
-        self._process.join(PATIENCE_SECONDS)
+        self._process.join(seconds)
         assert self._process.exitcode == code, f"exit code {self._process.exitcode}:\n{self.output}"
         return self.output
 
@@ -94,10 +101,12 @@ def _enter(words: list[str], folder: Path, log: Path, variables: Mapping[str, st
     with log.open("a") as file:
         for number in (1, 2):
             os.dup2(file.fileno(), number)
-    import_module(OPTIMIZER_MODULE)  # another test may have started the fork server without it
+    if words[0] == sys.executable:
+        os.execve(words[0], words, variables)
     subprocess.Popen = _Forked  # type: ignore[misc, assignment]
     if words[0] == "run":
         _run(lambda: runpy.run_module("grapevine", run_name="__main__"), ["grapevine", *words], variables)
+    sys.path.insert(0, str(Path(words[0]).resolve().parent))
     _run(lambda: runpy.run_path(words[0], run_name="__main__"), words, variables)
 
 

@@ -17,14 +17,16 @@ import torch
 
 from tests.ports import free_address
 from tests.script.machines import Machine, Start
+from tests.script.scripts.open_end import OpenEnd
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
-#: `train` returns the weights. A call of the model takes some time for each sample, as on an accelerator.
+#: `train` prints the weights. With `steps=None`, the test ends it. The model takes some time for each sample, as on an accelerator.
 COMMON: Final = """
 import os, sys, time, warnings
 import torch
 from torch import nn
+from tests.script.scripts import open_end
 
 class Slow(nn.Tanh):
     def forward(self, x):
@@ -37,7 +39,7 @@ def make(*layers, lr=0.1):
 
 def train(model, optimizer, steps=20, rows=16, scale=1, sign=1, after_backward=lambda step: None):
     generator = torch.Generator().manual_seed(1)
-    for step in range(steps):
+    for step in range(steps) if steps else open_end.steps():
         x = torch.randn(rows, 4, generator=generator)
         optimizer.zero_grad()
         (model(scale * x) - sign * x[:, :1] * x[:, 1:2]).square().mean().backward()
@@ -76,7 +78,7 @@ how = sys.argv[1]
 model, optimizer = make(lr=0.2 if how == "rate" else 0.1)
 if how == "checkpoint":
     model.load_state_dict(torch.load("last.pt"))
-train(model, optimizer, scale=3 if how == "data" else 1,)
+train(model, optimizer, steps=None, scale=3 if how == "data" else 1)
 torch.save(model.state_dict(), how + ".pt")
 """
 
@@ -86,16 +88,19 @@ torch.save(model.state_dict(), how + ".pt")
     [("data", "different data"), ("rate", "learning rate"), ("checkpoint", "a checkpoint")],
 )
 def test_a_machine_that_differs_is_named_everywhere_and_contributes_nothing(
-    how: str, cause: str, machine: Start, tmp_path: Path
+    how: str, cause: str, machine: Start, open_end: OpenEnd, tmp_path: Path
 ) -> None:
     """It reaches the result of its own script, so a checkpoint that only it has is not lost."""
     (tmp_path / "train.py").write_text(SEEDED + DIFFERING)
     layers = torch.nn.Linear(4, 8), torch.nn.Tanh(), torch.nn.Linear(8, 1)
     torch.save(torch.nn.Sequential(*layers).state_dict(), tmp_path / "last.pt")
-    outputs = [each.finish() for each in start_cluster(machine, "usual", how)]
-    for output, argument in zip(outputs, ("usual", how), strict=True):
-        assert re.search(f"machine 1 has .*{cause}", output), outputs
-        assert_as_alone(machine, output, argument)
+    started = start_cluster(machine, "usual", how)
+    for each in started:
+        each.wait_for(f"machine 1 has .*{cause}")
+        each.wait_for_more("^step ", 5)
+    open_end.end()
+    for each, argument in zip(started, ("usual", how), strict=True):
+        assert_as_alone(machine, each.finish(), argument)
 
 
 FAULTY: Final = """
@@ -105,19 +110,21 @@ def spoil(step):
     if sys.argv[1] == "NaN" and step >= 8:
         model[0].weight.grad[0, 0] = float("nan")
 
-train(model, optimizer, steps=40, sign=-1 if sys.argv[1] == "other labels" else 1, after_backward=spoil)
+train(model, optimizer, steps=None, sign=-1 if sys.argv[1] == "other labels" else 1, after_backward=spoil)
 """
 
 
 @pytest.mark.parametrize(("number", "cause"), [(0, "NaN"), (1, "other labels")])
 def test_a_machine_whose_weights_go_astray_is_named_and_left_out(
-    number: int, cause: str, machine: Start, tmp_path: Path
+    number: int, cause: str, machine: Start, open_end: OpenEnd, tmp_path: Path
 ) -> None:
     (tmp_path / "train.py").write_text(SEEDED + FAULTY)
     started = start_cluster(machine, *(cause if each == number else "" for each in (0, 1)))
-    assert_as_alone(machine, started[1 - number].finish(), "")
     for each in started:
         each.wait_for(f"machine {number} has .*{cause}")
+    started[1 - number].wait_for_more("^step ", 25)
+    open_end.end()
+    assert_as_alone(machine, started[1 - number].finish(), "")
 
 
 def test_a_script_gets_no_rank_and_batch_norm_gets_whole_small_batches(machine: Start, tmp_path: Path) -> None:
@@ -160,28 +167,30 @@ def test_the_page_and_the_metrics_show_the_progress(machine: Start, tmp_path: Pa
     first = machine("run", "--metrics-port", page.rpartition(":")[2], *words, PAUSE="0.01")
     first.wait_for("as peer")
     machine(*QUIET, *words, PAUSE="0.01")
-    first.wait_for("^step 40 ")
-    for _ in range(50):  # the figures of the other machine arrive with a delay
+    first.wait_for("^step 20 ")
+    for _ in range(200):  # the figures of the other machine arrive with a delay
         with urlopen(f"http://{page}/state", timeout=30) as state:
             rows = json.load(state)["peers"]
-        if all(row.get(name) for row in rows for name in ("round", "samples", "train_loss", "gain", "part")):
+        is_complete = all(row.get(name) for row in rows for name in ("round", "samples", "train_loss", "gain", "part"))
+        if is_complete and sum(row["part"] for row in rows) == pytest.approx(1, abs=0.01):
             break
         time.sleep(0.3)
     else:
-        pytest.fail(f"a figure is missing: {rows}")
+        pytest.fail(f"a figure is missing, or the parts do not add up to 1: {rows}")
     assert [row["peer"] for row in rows] == [0, 1]
-    assert sum(row["part"] for row in rows) == pytest.approx(1, abs=0.01)
     with urlopen(f"http://{page}/metrics", timeout=30) as metrics:
         text = metrics.read().decode()
     for name in ("round", "samples_total", "train_loss", "gain_ratio"):
         assert any(float(value) > 0 for value in re.findall(rf"^grapevine_{name}{{.* (.*)", text, re.MULTILINE)), name
 
 
-def test_the_others_go_on_if_the_leader_freezes(machine: Start, tmp_path: Path) -> None:
-    (tmp_path / "train.py").write_text(SEEDED + "train(*make(), steps=40, rows=24)")
+def test_the_others_go_on_if_the_leader_freezes(machine: Start, open_end: OpenEnd, tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(SEEDED + "train(*make(), steps=None, rows=24)")
     leader, *others = start_cluster(machine, "", "", "", options=("--preset", "lan"))
     leader.wait_for("^step 15 ")
     os.killpg(leader.pid, signal.SIGSTOP)
+    others[0].wait_for_more("^step ", 20)
+    open_end.end()
     for each in others:
         each.wait_for("^weights")
         times = [float(line.split()[2]) for line in each.output.splitlines() if line.startswith("step ")]
@@ -253,26 +262,29 @@ def test_programs_with_unseeded_models_share_their_calls_and_can_join_again(mach
     assert [share < 90 for share in shares] == [True] * 4, outputs
 
 
-#: Saves its model after each step. The second machine begins when the first one is far ahead.
+#: Saves its model after each step. The late machine begins when the first one is far ahead.
 SAVING: Final = """
 model, optimizer = make()
-while sys.argv[1] == "late" and not os.path.exists("../first/50.pt"):
+while sys.argv[1] == "late" and not os.path.exists("../first/30.pt"):
     time.sleep(0.05)
-train(model, optimizer, steps=90, after_backward=lambda step: torch.save(model.state_dict(), f"{step}.pt"))
+train(model, optimizer, steps=None, after_backward=lambda step: torch.save(model.state_dict(), f"{step}.pt"))
 """
 
 
-def test_the_files_of_a_late_machine_are_right_or_absent(machine: Start, tmp_path: Path) -> None:
+def test_the_files_of_a_late_machine_are_right_or_absent(machine: Start, open_end: OpenEnd, tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(SEEDED + SAVING)
     words, started = [*QUIET, "--join", free_address(), "../train.py"], []
     for name in ("first", "late"):
         (tmp_path / name).mkdir()
         started.append(machine(*words, name, folder=tmp_path / name))
         started[-1].wait_for("as peer")
+    started[1].wait_for("has fast-forwarded")
+    started[1].wait_for_more("^step ", 5)
+    open_end.end()
     first, late = (each.finish() for each in started)
     assert weights(late)[0] == pytest.approx(weights(first)[0], abs=1e-5)
     assert re.search(r"not written, .* absent: \d+\.pt", late), late
     files = [*(tmp_path / "late").iterdir()]
-    assert 0 < len(files) < 90
+    assert 0 < len(files) < len([*(tmp_path / "first").iterdir()])
     for file in files:
         torch.testing.assert_close(torch.load(file), torch.load(tmp_path / "first" / file.name))

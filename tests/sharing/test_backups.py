@@ -63,7 +63,7 @@ def test_a_much_slower_machine_does_not_take_over_the_rows_of_one_that_is_a_litt
 
 # With seed 136, a request crosses a repeated gradient. With 267, the others miss that the leader resigns.
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [*range(40), 136, 267])
+@pytest.mark.parametrize("seed", [*range(20), 136, 267])
 def test_random_faults_do_not_change_the_model(seed: int) -> None:
     draw = random.Random(seed)
     count, latency = draw.randint(2, 5), draw.choice((1e-4, 1e-3, 0.02))

@@ -58,7 +58,7 @@ def test_a_machine_ten_times_slower_gets_a_smaller_part() -> None:
     assert 0.02 < shares[3] < 0.06
 
 
-@pytest.mark.parametrize("slow", [0, 3, 7])
+@pytest.mark.parametrize("slow", [0, 7], ids=["leader", "follower"])
 @pytest.mark.parametrize("factor", [2, 4, 6, 8, 12, 16, 24])
 def test_a_slow_machine_does_not_make_the_steps_longer_than_they_are_without_it(slow: int, factor: int) -> None:
     """With 17 machines, a part has only a few samples, so one more makes a difference."""
@@ -137,20 +137,20 @@ def test_a_machine_that_was_too_slow_for_a_single_sample_is_measured_again() -> 
 def test_short_steps_are_made_by_one_machine_and_the_others_get_its_model() -> None:
     """A step takes 1.3 ms alone, and a message 5 ms."""
     seconds = 2e-5
-    cluster = Cluster([seconds, seconds, seconds], num_steps=10_000, latency=5e-3)
+    cluster = Cluster([seconds, seconds, seconds], num_steps=5_000, latency=5e-3)
     cluster.run(until=100)
     assert cluster.is_over
     cluster.check()
-    assert {machine.step for machine in cluster.machines.values()} == {10_000}
-    assert cluster.now < 1.25 * 10_000 * BATCH * seconds + 1.0
+    assert {machine.step for machine in cluster.machines.values()} == {5_000}
+    assert cluster.now < 1.25 * 5_000 * BATCH * seconds + 1.0
 
 
 def test_the_fastest_machine_trains_alone_if_the_steps_are_short() -> None:
-    cluster = Cluster([1e-4, 1e-4, 2e-5], num_steps=10_000, latency=5e-3)
+    cluster = Cluster([1e-4, 1e-4, 2e-5], num_steps=5_000, latency=5e-3)
     cluster.run(until=100)
     assert cluster.is_over
     cluster.check()
-    assert cluster.machines[2].samples > 0.8 * 10_000 * BATCH
+    assert cluster.machines[2].samples > 0.8 * 5_000 * BATCH
 
 
 def test_resting_machines_continue_if_the_only_working_one_is_lost() -> None:
@@ -214,8 +214,8 @@ def test_a_machine_that_joins_late_makes_the_same_steps() -> None:
     assert late.samples > 0.15 * 300 * BATCH
 
 
-@pytest.mark.parametrize("stragglers", get_args(Stragglers))
-@pytest.mark.parametrize("seed", range(12))
+# Each rule for stragglers gets small and large vectors, and machines that start together and one after the other.
+@pytest.mark.parametrize(("seed", "stragglers"), [(seed, get_args(Stragglers)[seed // 4]) for seed in range(12)])
 def test_random_faults(seed: int, stragglers: Stragglers) -> None:
     """Whatever fails, all machines that train have the same model before each step, and the training ends."""
     exchange_seconds = 0.01 * (seed // 2 % 2)

@@ -5,8 +5,9 @@ import random
 
 import torch
 from emulation import Slow
+from open_end import has_ended
 from tokenizers import Tokenizer, models, pre_tokenizers
-from transformers import GPT2Config, GPT2LMHeadModel, PreTrainedTokenizerFast
+from transformers import GPT2Config, GPT2LMHeadModel, PreTrainedTokenizerFast, TrainerCallback
 
 WORDS = ["<pad>", "<end>", "<unknown>", *"abcdefghijklmnopqrstuvwxyz"]
 OPTIONS = {
@@ -21,6 +22,14 @@ OPTIONS = {
     "use_cpu": True,
     "bf16": False,
 }
+
+
+class OpenEnd(TrainerCallback):
+    """Stops the training when the test wants it, if the test has an open end."""
+
+    def on_step_end(self, args, state, control, **_):
+        if "OPEN_END" in os.environ and has_ended(state.global_step):
+            control.should_training_stop = True
 
 
 def texts(count, seed=0):

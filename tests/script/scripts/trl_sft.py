@@ -2,7 +2,7 @@
 
 from datasets import Dataset
 from emulation import report
-from tiny_transformers import OPTIONS, gpt, logged, texts, tokenizer
+from tiny_transformers import OPTIONS, OpenEnd, gpt, logged, texts, tokenizer
 from trl import SFTConfig, SFTTrainer
 
 trainer = SFTTrainer(
@@ -13,6 +13,7 @@ trainer = SFTTrainer(
     train_dataset=Dataset.from_dict({"text": texts(64)}),
     eval_dataset=Dataset.from_dict({"text": texts(16, seed=1)}),
     processing_class=tokenizer(),
+    callbacks=[OpenEnd()],
 )
 trainer.train()
 report("trl_sft", trainer.model, logged(trainer))

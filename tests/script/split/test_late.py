@@ -153,7 +153,8 @@ def test_a_script_that_counts_too_few_batches_does_not_end_the_training_too_earl
     assert "has made the last step: True" in machine(*QUIET, *words).finish()
 
 
-#: Two optimizers with one clipping, and a layer that is frozen at first. Process 1 begins late.
+#: Two optimizers with one clipping, and a layer that is frozen at first. Process 1 begins late. Process 0 trains until it has got
+#: parts of 15 batches.
 TWO_OPTIMIZERS = """
 import os
 import sys
@@ -169,13 +170,17 @@ optimizers = [torch.optim.SGD(model[i].parameters(), lr=0.01, momentum=0.9) for 
 loader = DataLoader(torch.randn(160, 5), batch_size=16)
 while sys.argv[1] == "1" and not os.path.exists("far"):
     time.sleep(0.05)
-for epoch in range(8):
+num_parts = 0
+for epoch in range(1000):
+    if sys.argv[1] == "0" and num_parts >= 15:
+        break
     if epoch == 1:
         model.requires_grad_(True)
     if epoch == 2:
         os.makedirs("far", exist_ok=True)
     for batch in loader:
-        time.sleep(0.03 * len(batch))
+        num_parts += len(batch) < 16
+        time.sleep((0.015 if epoch > 1 else 0.001) * len(batch))
         model.zero_grad()
         (model(batch) - 1).square().mean().backward()
         torch.nn.utils.clip_grad_norm_(model.parameters(), 0.5)
@@ -189,14 +194,16 @@ for epoch in range(8):
 def test_a_late_machine_with_two_optimizers_takes_part(local_steps: str, machine: Start, tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(TWO_OPTIMIZERS)
     words = [*QUIET, "--join", free_address(), "--local-steps", local_steps, "train.py"]
-    first, second = (each.finish() for each in [machine(*words, number) for number in "01"])
+    leader = machine(*words, "0")
+    leader.wait_for("started a cluster")
+    first, second = (each.finish() for each in (leader, machine(*words, "1")))
     assert re.search(r"this one computed [5-9]\d% of the samples", first), first + second
     assert "counts too few epochs" in second
     assert "different orders" not in first + second
     assert re.findall("weights .*", first)[-1] in re.findall("weights .*", second)
 
 
-#: Ends with exit code 0 when it is preempted, as Lightning does. Machine `sys.argv[1]` ends by itself instead, or has one costly part.
+#: Ends with exit code 0 when it is preempted, as Lightning does. The argument lets it exit, wait for the signal, or have a costly part.
 PREEMPTED = """
 import signal
 import sys
@@ -209,9 +216,11 @@ signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
 torch.manual_seed(0)
 model = torch.nn.Linear(5, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-for step, batch in enumerate(DataLoader(torch.randn(60 * 8, 5), batch_size=8)):
+for step, batch in enumerate(DataLoader(torch.randn(30 * 8, 5), batch_size=8)):
     if step == 20 and sys.argv[1] == "exit":
         sys.exit(0)
+    if step == 21 and sys.argv[1] == "signal":
+        time.sleep(100)
     time.sleep(0.015 * len(batch) + 2.5 * (step == 20 and sys.argv[1] == "costly"))
     optimizer.zero_grad()
     (model(batch) - 1).square().mean().backward()
@@ -239,7 +248,7 @@ def test_a_script_that_exits_does_not_end_the_training_of_the_other(
         machines[gone].wait_for("^step 20")
         os.kill(machines[gone].pid, signal.SIGTERM)
     outputs = [each.finish() for each in machines]
-    assert re.findall(r"^step (\d+)", outputs[1 - gone], re.MULTILINE) == [*map(str, range(60))], outputs
+    assert re.findall(r"^step (\d+)", outputs[1 - gone], re.MULTILINE) == [*map(str, range(30))], outputs
 
 
 def test_a_step_waits_for_a_costly_part(machine: Start, tmp_path: Path) -> None:

@@ -1,0 +1,39 @@
+"""Lets a test decide when a training ends. So it can wait for an event, and need not guess how many steps a busy computer makes until then.
+
+The first machine that reaches a step decides whether the training ends there, and records this in a folder. All other machines and later
+runs read the decision. The environment variable OPEN_END has the path of the folder."""
+
+from __future__ import annotations
+
+import os
+import posix  # Grapevine replaces `os.symlink` during a fast-forward
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import count, takewhile
+from pathlib import Path
+
+
+def has_ended(num_steps: int) -> bool:
+    """Return whether the training ends after so many steps."""
+    folder = Path(os.environ["OPEN_END"])
+    decision = folder / str(num_steps)
+    with suppress(FileExistsError):  # a link gets its name and its content at once
+        posix.symlink("end" if (folder / "enough").exists() else "continue", decision)
+    return os.readlink(decision) == "end"
+
+
+def steps() -> Iterator[int]:
+    """Count from 0 until the training ends."""
+    return takewhile(lambda step: not has_ended(step), count())
+
+
+class OpenEnd:
+    """The side of the test."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        folder.mkdir()
+
+    def end(self) -> None:
+        """End the training before the first step that no machine has begun."""
+        (self.folder / "enough").touch()
