@@ -37,7 +37,7 @@ unit-fast: $(VENV)/test-ready
 # TESTS=FILE runs only the tests of one file
 TESTS ?= tests
 test-scripts: $(VENV)/scripts-ready
-	$(BIN)/pytest -n 2 -m scripts --ignore tests/script/test_trackers.py $(TESTS)
+	$(BIN)/pytest -n 3 -m scripts --ignore tests/script/test_trackers.py $(TESTS)
 
 # --track with the real TensorBoard, Weights & Biases and MLflow. Installs them
 test-trackers: $(VENV)/test-ready

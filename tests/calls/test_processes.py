@@ -21,7 +21,7 @@ from tests.script.scripts.open_end import OpenEnd
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 #: The gradient has 1 MB. The model takes some time for each sample, as on an accelerator. Without a number of steps, the test
-#: ends the training. A machine with STALL stops after step 11 until that file exists.
+#: ends the training, after an evaluation. A machine with STALL stops after step 11 until that file exists.
 SCRIPT: Final = """
 import copy, json, os, sys, time
 import torch
@@ -41,7 +41,7 @@ average = copy.deepcopy(model).requires_grad_(False)
 optimizer = torch.optim.AdamW(model.parameters(), 1e-3, eps=1e-4)
 scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 7, 0.8)
 test, history, best = torch.randn(24, 16), [], None
-for step in range(int(sys.argv[1])) if sys.argv[1:] else open_end.steps():
+for step in range(int(sys.argv[1])) if sys.argv[1:] else open_end.steps(5):
     while step == 12 and not os.path.exists(os.environ.get("STALL", ".")):
         time.sleep(0.05)
     x = torch.randn(24, 16)

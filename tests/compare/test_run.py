@@ -167,6 +167,7 @@ def test_only_completely_saved_cells_are_loaded(tmp_path: Path) -> None:
     assert load(cell, tmp_path) is None
 
 
+@pytest.mark.slow
 def test_an_interrupted_comparison_continues_with_resume(tmp_path: Path) -> None:
     base = validated({**BASE, "target_loss": 1e-9})
     cells = matrix(["none"], ["dpsgd", "matcha"], ["first"], 2)
@@ -307,6 +308,7 @@ def test_an_interrupt_is_recognized_if_a_library_replaces_it_with_another_except
     assert signal.getsignal(sign) is handler
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_terminated_comparison_leaves_no_process_and_mentions_resume(tmp_path: Path) -> None:
     words = ["compare", "--simulate", "--peers", "3", "--max-rounds", "400", "--seeds", "2", "--closings", "first"]

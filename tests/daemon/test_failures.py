@@ -164,6 +164,7 @@ async def test_a_barrier_does_not_wait_for_a_killed_peer_without_a_link() -> Non
         assert (summaries[i].edges_lost != {}) == (i in (1, 3))
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_barrier_does_not_wait_for_peers_behind_two_cut_links() -> None:
     """Two connections of a ring of 6 break. After the first one, all peers can still reach each other the other way round. After the second

@@ -89,6 +89,7 @@ async def test_ring_all_reduce_is_the_mean_of_independently_trained_copies(optim
     assert all(s.finished_fraction == 1.0 for s in summaries)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options", [{"algorithm": "dpsgd"}, {"algorithm": "matcha", "topology": "complete", "budget": 0.4}]
 )
@@ -185,6 +186,7 @@ async def test_the_simulator_ends_with_the_same_bits(algorithm: str, variant: st
             assert mine[name] == getattr(theirs, name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["slowmo", "diloco"])
 @pytest.mark.parametrize("steps", [1, 3])
 def test_an_outer_step_with_learning_rate_one_and_no_momentum_is_local_sgd(algorithm: str, steps: int) -> None:

@@ -100,6 +100,7 @@ async def test_every_declared_metric_is_exported() -> None:
     assert sum(page["grapevine_neighbor_state"].values()) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [

@@ -39,6 +39,7 @@ async def run_and_kill(rig: Rig, victim: int) -> dict[int, PeerSummary | BaseExc
     return dict(enumerate(results))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("closing", ["first", "barrier"])
 async def test_every_worker_reports_a_dead_parameter_server(closing: str) -> None:
     results = await run_and_kill(
@@ -124,6 +125,7 @@ async def test_async_sgd_applies_every_gradient_once_also_if_a_worker_dies() -> 
     assert rig.peers[1].stop_reason.endswith("async-sgd needs its parameter server")
 
 
+@pytest.mark.slow
 async def test_every_worker_of_async_sgd_reports_a_dead_parameter_server() -> None:
     results = await run_and_kill(Rig(config(algorithm="async-sgd", max_rounds=None, chunks=1, chunk_seconds=0.008)), 0)
     for worker in (1, 2, 3):
@@ -200,6 +202,7 @@ def test_an_sgd_optimizer_of_the_task_supports_the_staleness_aware_learning_rate
     assert make_optimizer(options, task, model, model.vector).scales_with_gradient
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_ad_psgd_averages_again_with_a_peer_that_was_suspended(monkeypatch: pytest.MonkeyPatch) -> None:
     """Peer 1 is suspended for a while, so peer 0 stops sending requests to it. With AD-PSGD, peer 1 only replies to requests. So peer 0

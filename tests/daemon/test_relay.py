@@ -156,6 +156,7 @@ def test_the_survivors_of_a_divided_ring_connect_again() -> None:
     run_in_virtual_time(scene())
 
 
+@pytest.mark.slow
 def test_a_machine_that_accepts_no_connections_takes_part() -> None:
     async def scene() -> None:
         machines = Machines(algorithm="relay", peers=3, min_peers=2, chunk_seconds=0.02)

@@ -111,6 +111,7 @@ async def test_without_common_rounds_a_restarted_peer_does_not_repeat_its_data()
     await run.stop(task)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("algorithm", "optimizer"), [("dpsgd", "adamw"), ("qg-dsgdm", "sgd")])
 async def test_a_joining_peer_has_the_optimizer_and_the_algorithm_state_of_a_neighbour(
     algorithm: str, optimizer: str, monkeypatch: pytest.MonkeyPatch

@@ -11,6 +11,7 @@ from tests.daemon.test_joining import Machines, run_in_virtual_time
 from tests.transport.memory import MemoryDonor
 
 
+@pytest.mark.slow
 def test_a_peer_that_copies_too_slowly_ends_and_the_others_continue(monkeypatch: pytest.MonkeyPatch) -> None:
     at_once = MemoryDonor.complete_snapshot
 

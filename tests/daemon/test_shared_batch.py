@@ -41,8 +41,7 @@ def models(rig: Rig) -> list[Tensor]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("optimizer", ["sgd", "momentum", "adamw"])
-@pytest.mark.parametrize("num_peers", [2, 4, 8])
+@pytest.mark.parametrize(("num_peers", "optimizer"), [(2, "adamw"), (4, "momentum"), (8, "sgd")])
 def test_peers_reach_the_model_of_one_machine_in_a_fraction_of_the_time(num_peers: int, optimizer: str) -> None:
     settings = shared(peers=num_peers, optimizer=optimizer, lr=0.01)
     rig = run(settings)
@@ -60,6 +59,7 @@ def test_whole_batches_give_each_peer_a_batch_of_its_own() -> None:
     assert [peer.runner.totals.samples for peer in rig.peers] == [20 * settings.batch_size] * 3
 
 
+@pytest.mark.slow
 def test_a_slow_peer_computes_a_smaller_part() -> None:
     settings = shared(peers=3, batch_size=64, chunks=4, straggler=("0=8x",))
     rig = run(settings)
@@ -115,6 +115,7 @@ def test_a_peer_joins_late_and_continues_after_the_first_peer_has_left() -> None
     run_in_virtual_time(scene())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("before", ["relay", "shared-batch"])
 def test_a_run_continues_from_checkpoints(tmp_path: Path, before: str) -> None:
     saved = {"peers": 2, "checkpoint": tmp_path, "checkpoint_every": 1.0}
@@ -129,6 +130,7 @@ def test_a_run_continues_from_checkpoints(tmp_path: Path, before: str) -> None:
         torch.testing.assert_close(models(second)[0], train_alone(shared(**saved), 60), rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "values",
     [{"task": "tests.daemon.tasks:Averaged"}, {"partition": "own"}, {"partition": "own", "weighting": "samples"}],

@@ -149,6 +149,7 @@ def build_rig() -> Rig:
     return created
 
 
+@pytest.mark.slow
 async def test_exchanges_with_a_slow_sender_are_dropped_until_it_is_fast_again(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(PRESETS, "local", DeadlineBounds(least=0.5, most=0.5))
     rig = build_rig()

@@ -287,6 +287,7 @@ def collector() -> Iterator[tuple[str, list[ExportTraceServiceRequest]]]:
             thread.join()
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_cluster_of_processes_sends_its_spans_to_a_collector() -> None:
     arguments = ["up", "--peers", "2", "--algorithm", "dpsgd", "--tracing", "--max-rounds", "4", "--metrics-port", "-1"]

@@ -203,6 +203,7 @@ def has_a_child() -> bool:
     return False
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize(
     "task", [Large, FailsInAnotherProcess, CrashesInAnotherProcess, HangsInAnotherProcess, StartsThreadsOfALibrary]
@@ -268,6 +269,7 @@ def warm_up_without_data() -> None:
     parts.trainer.stop(10.0)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize(
     "check",

@@ -58,6 +58,7 @@ def mixing(settings: Config, round: int) -> Array:
     return matrix
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [

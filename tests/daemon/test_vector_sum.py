@@ -63,6 +63,7 @@ async def test_a_late_machine_gets_the_mean_of_the_others() -> None:
     torch.testing.assert_close(computed, true)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("num_segments", "receivers"), [(1, ()), (4, (0,))])
 @in_virtual_time
 async def test_eight_bits_are_nearly_exact_over_many_steps(

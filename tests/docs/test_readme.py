@@ -73,6 +73,7 @@ def test_the_example_of_an_own_model_has_at_most_15_lines() -> None:
     assert len([line for line in block(TASK_GUIDE, "python", "class Circle").splitlines() if line]) <= 15
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_the_example_of_an_own_model_trains(folder: Path) -> None:
     done = start(block(TASK_GUIDE, "sh", "--task circle:Circle"), folder)
@@ -81,6 +82,7 @@ def test_the_example_of_an_own_model_trains(folder: Path) -> None:
     assert "target loss 0.1 reached" in output
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_the_two_machines_of_the_guide_train_together(folder: Path) -> None:
     """Both peers run on this machine. The commands and the config file are those of the guide, except for addresses and duration."""
@@ -98,6 +100,7 @@ def test_the_two_machines_of_the_guide_train_together(folder: Path) -> None:
         assert "all 2 peers are ready" in output
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_the_standalone_peers_of_the_readme_train_together(folder: Path) -> None:
     """The commands are those of the README, except for ports and duration."""
@@ -124,6 +127,7 @@ def test_every_option_in_the_documentation_exists() -> None:
         assert named <= known, document
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("words", [c for c in COMMANDS if c[0] == "up"], ids=" ".join)
 def test_the_cluster_examples_run(

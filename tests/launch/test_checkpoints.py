@@ -12,6 +12,7 @@ from tests.launch.test_up import DONE_WITHIN, start_command
 from tests.ports import free_ports
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_cluster_continues_after_all_its_processes_were_killed(tmp_path: Path) -> None:
     command = [

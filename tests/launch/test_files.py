@@ -50,6 +50,7 @@ def num_batches(model: Stateful) -> int:
     return int(model.state_dict()["norm.num_batches_tracked"])
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("trainer", ["thread", "process"])
 def test_the_printed_lines_load_the_model_whose_loss_the_summary_reports(

@@ -24,6 +24,7 @@ from tests.launch.test_up import DONE_WITHIN, wait_for
 from tests.ports import free_ports
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_machine_joins_with_only_an_address(tmp_path: Path) -> None:
     """The run is for three peers, but the third one never starts. So a new process can take its place. It needs no secret, because all

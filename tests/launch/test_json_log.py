@@ -91,6 +91,7 @@ def test_the_log_is_json_and_top_shows_the_cluster() -> None:
         assert lost[0]["neighbor"] == 2
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(150)
 @pytest.mark.parametrize("listen", ["0.0.0.0:0", "[::]:0"])
 def test_the_command_that_up_prints_for_top_works_in_another_terminal(listen: str) -> None:

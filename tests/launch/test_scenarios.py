@@ -24,6 +24,7 @@ def up(grapevine: Grapevine, folder: Path, scenario: str, *words: str) -> dict[s
     return loaded
 
 
+@pytest.mark.slow
 def test_a_peer_is_killed_at_the_set_time_and_the_others_continue(grapevine: Grapevine, tmp_path: Path) -> None:
     crash = "[[crash]]\npeer = 2\nat = '500ms'\n"
     report = up(
@@ -46,6 +47,7 @@ def test_a_peer_is_killed_at_the_set_time_and_the_others_continue(grapevine: Gra
         assert bool(peer["edges_lost"]) == (peer["peer"] in (1, 3))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("wire", "steps"), [("fp32", 2), ("bf16", 6)])
 def test_each_step_of_a_ring_all_reduce_takes_the_latency_of_the_network(
     grapevine: Grapevine, tmp_path: Path, wire: str, steps: int

@@ -25,6 +25,7 @@ from tests.launch.test_up import DONE_WITHIN, assert_no_orphans, start_command, 
 STOP_SECONDS = 25.0
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("loading", ["launcher", "peers"])
 def test_ctrl_c_ends_a_run_that_loads_its_data(loading: str, tmp_path: Path) -> None:
@@ -41,6 +42,7 @@ def test_ctrl_c_ends_a_run_that_loads_its_data(loading: str, tmp_path: Path) -> 
         assert_no_orphans(process.pid)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_ctrl_c_ends_a_run_during_an_evaluation(tmp_path: Path) -> None:
     report, model = tmp_path / "r.json", tmp_path / "m.safetensors"
@@ -59,6 +61,7 @@ def test_ctrl_c_ends_a_run_during_an_evaluation(tmp_path: Path) -> None:
     assert model.exists() or "no round was finished" in " ".join(out.split()), "a busy machine may not finish a round"
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_second_ctrl_c_still_saves_the_newest_model(tmp_path: Path) -> None:
     model = tmp_path / "m.safetensors"

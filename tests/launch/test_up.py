@@ -164,6 +164,7 @@ def test_up_trains_to_a_target_and_reports(tmp_path: Path) -> None:
         assert f"`{name}`" in documented, f"docs/reference/report.md does not document {name}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["ring-all-reduce", "matcha"])
 def test_up_ends_after_the_set_number_of_rounds(algorithm: str, grapevine: Grapevine, tmp_path: Path) -> None:
     report = tmp_path / "report.json"
@@ -256,6 +257,7 @@ def niceness(pid: int) -> set[int]:
     return {os.getpriority(os.PRIO_PROCESS, int(thread)) for thread in os.listdir(f"/proc/{pid}/task")}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "task", "trainer"),
     [("relay", "tests.daemon.tasks:Large", "process"), ("relay", "digits", "thread"), ("dpsgd", "digits", "thread")],

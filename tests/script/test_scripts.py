@@ -37,6 +37,8 @@ FRAMEWORKS = [
 #: This script runs in new interpreters. So it imports its framework after Grapevine has replaced functions of torch, as it does for users.
 NOT_FORKED = "trainer_accumulation"
 LIMIT_SECONDS = 500.0
+#: The habits run in so many groups, side by side.
+NUM_GROUPS = 3
 #: A machine computes at most this fraction of the samples. The first calls are whole, because they are measured.
 MOST_ROWS = 0.8
 
@@ -61,11 +63,13 @@ def results(output: str) -> Results:
     return {each["name"]: each for each in found}
 
 
-def alone_and_shared(machine: Start, folder: Path, script: str, pause: float) -> tuple[Results, list[Results]]:
+def alone_and_shared(
+    machine: Start, folder: Path, script: str, pause: float, *arguments: str
+) -> tuple[Results, list[Results]]:
     """Return (the results of `python`, those of two processes). pause: the seconds for each sample."""
     path = str(SCRIPTS / f"{script}.py")
-    alone = start_in(machine, folder / "alone", path, PAUSE="0").finish(seconds=LIMIT_SECONDS)
-    words = *RUN, "--local", "2", "--log-dir", "logs", path
+    alone = start_in(machine, folder / "alone", path, *arguments, PAUSE="0").finish(seconds=LIMIT_SECONDS)
+    words = *RUN, "--local", "2", "--log-dir", "logs", path, *arguments
     interpreter = (sys.executable, "-m", "grapevine") if script == NOT_FORKED else ()
     start_in(machine, folder / "shared", *interpreter, *words, PAUSE=str(pause)).finish(seconds=LIMIT_SECONDS)
     logs = [folder / "shared" / "logs" / f"peer-{number}.log" for number in range(2)]
@@ -89,17 +93,23 @@ def test_two_processes_share_the_work_and_have_the_result_of_one(script: str, ma
     assert first[script]["rows"] <= MOST_ROWS * alone[script]["rows"]
 
 
-def test_each_habit_has_the_result_of_one_process(machine: Start, tmp_path: Path) -> None:
-    alone, (first, second) = alone_and_shared(machine, tmp_path, "habits", 0.008)
-    assert first.keys() == habits.HABITS.keys()
+@pytest.mark.parametrize("group", range(NUM_GROUPS))
+def test_each_habit_has_the_result_of_one_process(group: int, machine: Start, tmp_path: Path) -> None:
+    names = [*habits.HABITS]
+    chosen = {
+        name: habits.HABITS[name]
+        for name in names[group * len(names) // NUM_GROUPS : (group + 1) * len(names) // NUM_GROUPS]
+    }
+    alone, (first, second) = alone_and_shared(machine, tmp_path, "habits", 0.008, *chosen)
+    assert first.keys() == chosen.keys()
     # On a busy computer the second process falls behind. The models that it drops during its fast-forward have old weights.
     is_in_step = "fast-forward" not in (tmp_path / "shared" / "logs" / "peer-1.log").read_text()
-    for name, habit in habits.HABITS.items():
+    for name, habit in chosen.items():
         if habit.tolerance is not None:
             assert_same(first[name], alone[name], habit.tolerance)
         if name in second and is_in_step:
             assert_same(second[name], first[name], habit.tolerance or 1e-6)
-    shared = [name for name, habit in habits.HABITS.items() if habit.shares]
+    shared = [name for name, habit in chosen.items() if habit.shares]
     assert sum(first[name]["rows"] for name in shared) < sum(alone[name]["rows"] for name in shared)
 
 

@@ -25,6 +25,7 @@ def check_model(cluster: Cluster, num_steps: int) -> None:
         assert [step for step, x in states if abs(x[0].item() - alone[step][0].item()) > 1e-5] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exchange_seconds", [0.0, 0.002])
 @pytest.mark.parametrize("paused", [0, 3])
 def test_a_pause_costs_only_the_work_of_the_paused_machine(paused: int, exchange_seconds: float) -> None:

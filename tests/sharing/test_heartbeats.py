@@ -76,6 +76,7 @@ def test_a_script_that_ends_early_only_leaves(ending: tuple[int, ...]) -> None:
     assert {machine.step for machine in cluster.machines.values() if not machine.is_dead} == {100}
 
 
+@pytest.mark.slow
 def test_the_resting_machines_get_the_model_of_the_last_script() -> None:
     cluster = Cluster([2e-5] * 3, num_steps=2000, latency=5e-3, stragglers="wait")
     cluster.run(until=100)

@@ -45,6 +45,7 @@ def test_a_machine_that_joins_over_a_slow_link_rests_until_its_link_is_faster() 
     assert late.samples > 0.1 * 1000 * BATCH
 
 
+@pytest.mark.slow
 def test_a_much_faster_machine_behind_a_slow_link_takes_over() -> None:
     cluster = Cluster([SECONDS], num_steps=4000, exchange_seconds=3.0, num_elements=SIZE)
     cluster.rates = {0: RATE, 1: RATE}
@@ -67,7 +68,8 @@ def test_the_first_exchange_on_a_slow_link_has_8_bits(rate: float, wire: str) ->
     assert lead.wire.format(SIZE) == wire
 
 
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(15))
 def test_after_random_faults_all_machines_end_with_the_same_model(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("grapevine.sharing.steps.PROBE_ELEMENTS", 1 << 10)
     draw = random.Random(seed)

@@ -58,6 +58,7 @@ def test_a_machine_ten_times_slower_gets_a_smaller_part() -> None:
     assert 0.02 < shares[3] < 0.06
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slow", [0, 7], ids=["leader", "follower"])
 @pytest.mark.parametrize("factor", [2, 4, 6, 8, 12, 16, 24])
 def test_a_slow_machine_does_not_make_the_steps_longer_than_they_are_without_it(slow: int, factor: int) -> None:
@@ -72,6 +73,7 @@ def test_a_slow_machine_does_not_make_the_steps_longer_than_they_are_without_it(
     assert cluster.now < measuring + 59 * 4 * 0.01 * 1.05
 
 
+@pytest.mark.slow
 def test_machines_whose_best_part_is_one_sample_do_not_rest() -> None:
     cluster = Cluster([0.01] + [0.025] * 62, num_steps=30)
     cluster.run(until=100)
@@ -134,6 +136,7 @@ def test_a_machine_that_was_too_slow_for_a_single_sample_is_measured_again() -> 
     assert sizes[-1] == BATCH // 2
 
 
+@pytest.mark.slow
 def test_short_steps_are_made_by_one_machine_and_the_others_get_its_model() -> None:
     """A step takes 1.3 ms alone, and a message 5 ms."""
     seconds = 2e-5
@@ -145,6 +148,7 @@ def test_short_steps_are_made_by_one_machine_and_the_others_get_its_model() -> N
     assert cluster.now < 1.25 * 5_000 * BATCH * seconds + 1.0
 
 
+@pytest.mark.slow
 def test_the_fastest_machine_trains_alone_if_the_steps_are_short() -> None:
     cluster = Cluster([1e-4, 1e-4, 2e-5], num_steps=5_000, latency=5e-3)
     cluster.run(until=100)
@@ -153,6 +157,7 @@ def test_the_fastest_machine_trains_alone_if_the_steps_are_short() -> None:
     assert cluster.machines[2].samples > 0.8 * 5_000 * BATCH
 
 
+@pytest.mark.slow
 def test_resting_machines_continue_if_the_only_working_one_is_lost() -> None:
     cluster = Cluster([2e-5] * 3, num_steps=5_000, latency=5e-3)
     cluster.run(until=4)
@@ -162,6 +167,7 @@ def test_resting_machines_continue_if_the_only_working_one_is_lost() -> None:
     cluster.check()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("paused", [0, 3])
 def test_a_paused_machine_costs_the_others_little_and_makes_the_same_steps(paused: int) -> None:
     cluster = Cluster([SECONDS] * 4, num_steps=400)
@@ -193,6 +199,7 @@ def test_only_machines_that_begin_with_another_state_copy_that_of_the_lead() -> 
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("killed", [0, 2])
 def test_the_others_continue_without_a_killed_machine(killed: int) -> None:
     cluster = Cluster([SECONDS] * 4, num_steps=300)
@@ -215,6 +222,7 @@ def test_a_machine_that_joins_late_makes_the_same_steps() -> None:
 
 
 # Each rule for stragglers gets small and large vectors, and machines that start together and one after the other.
+@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "stragglers"), [(seed, get_args(Stragglers)[seed // 4]) for seed in range(12)])
 def test_random_faults(seed: int, stragglers: Stragglers) -> None:
     """Whatever fails, all machines that train have the same model before each step, and the training ends."""
@@ -496,6 +504,7 @@ def test_further_processes_rest_from_the_start_if_the_steps_are_short(seconds: f
     assert isinstance(dict(lead.outbox)[1], Rest if rests else Welcome)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slow", [0.03, 0.045, 0.1])
 def test_a_machine_that_is_too_slow_for_one_sample_does_not_stop_the_others_again_and_again(slow: float) -> None:
     cluster = Cluster([0.001] * 3 + [slow], num_steps=1500)

@@ -26,6 +26,7 @@ def scatter(run: Simulation) -> torch.Tensor:
     return run._params.double().mean(0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("topology", "peers"), [("ring", 5), ("star", 6)])
 def test_averaging_keeps_the_mean_and_the_models_converge_to_it(topology: str, peers: int) -> None:
     run = play(topology=topology, peers=peers, lr=NO_STEP, straggler=("all=exp:1",), scenario="wan")
@@ -52,6 +53,7 @@ def test_cuts_and_pauses_do_not_change_the_mean(tmp_path: Path) -> None:
     assert torch.allclose(run.models().double().mean(0), mean, atol=1e-5)
 
 
+@pytest.mark.slow
 def test_no_peer_waits_for_a_slow_one() -> None:
     """One of six peers is ten times slower. The others must compute as many gradients as without it."""
     rounds = []
@@ -78,6 +80,7 @@ def test_peers_average_with_others_after_a_crash(tmp_path: Path) -> None:
     assert run.peers[0].algorithm._averagings >= 58  # type: ignore[attr-defined]
 
 
+@pytest.mark.slow
 def test_the_loss_decreases() -> None:
     run = play(peers=4, topology="ring", task="digits", lr=0.3, batch_size=16, max_rounds=40)
     run.run()

@@ -46,6 +46,7 @@ def one_machine(settings: dict[str, object], rounds: int) -> Tensor:
     return x
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("extra", [{}, {"head": 2, "head_computes": False}, {"optimizer": "momentum"}])
 def test_sync_sgd_equals_sgd_in_one_process(extra: dict[str, object]) -> None:
     settings: dict[str, object] = {"algorithm": "sync-sgd", "closing": "barrier", **extra}

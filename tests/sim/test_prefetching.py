@@ -69,6 +69,7 @@ def check_the_second_process() -> None:
     assert prefetcher._process is None
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_the_second_process_computes_the_same_bits_and_the_simulation_continues_without_it() -> None:
     run_in_new_process(check_the_second_process)

@@ -40,6 +40,7 @@ def test_peers_of_different_speeds_together_reach_the_sum_of_their_speeds(num_pe
     assert report["samples"] / report["wall_seconds"] > 0.85 * total
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("optimizer", ["sgd", "adamw"])
 def test_simulated_peers_reach_the_model_of_one_machine(optimizer: str) -> None:
     settings = shared(peers=4, optimizer=optimizer, lr=0.01)
@@ -50,6 +51,7 @@ def test_simulated_peers_reach_the_model_of_one_machine(optimizer: str) -> None:
         torch.testing.assert_close(params, train_alone(settings, 100), rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "event",
     [
@@ -72,6 +74,7 @@ def test_the_others_continue_without_a_peer(tmp_path: Path, event: str) -> None:
     torch.testing.assert_close(others[0], train_alone(shared(peers=4), 100), rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_stragglers_and_faults_do_not_change_the_model(
     seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -67,6 +67,7 @@ def test_processes_of_grapevine_ignore_the_modules_in_the_current_folder(folder:
         assert python(folder, *command).startswith("grapevine ")
 
 
+@pytest.mark.slow
 def test_a_joined_program_imports_no_other_modules_of_python_than_torch_and_numpy_do() -> None:
     """The program of the user searches its own folder first. So such a module could be a file of the user. torch imports numpy.random as
     soon as the program makes an optimizer."""
@@ -78,6 +79,7 @@ def test_a_joined_program_imports_no_other_modules_of_python_than_torch_and_nump
     assert json.loads(python(Path.cwd(), "-c", program)) == []
 
 
+@pytest.mark.slow
 def test_the_names_of_version_0_1_lead_to_the_same_modules(tmp_path: Path) -> None:
     program = """
 import peer.exit_codes, topology.graph

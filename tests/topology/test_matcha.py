@@ -90,6 +90,7 @@ def test_rho_is_the_expected_contraction(topology: Topology) -> None:
     assert np.linalg.norm(expected - np.full((n, n), 1 / n), 2) == pytest.approx(plan.rho, abs=1e-9)
 
 
+@pytest.mark.slow
 @settings(max_examples=12, deadline=None)
 @given(st.sampled_from(sorted(TOPOLOGIES)), st.integers(4, 10), st.floats(0.02, 0.98), st.integers(0, 99))
 def test_probabilities_are_optimal(name: str, n: int, budget: float, seed: int) -> None:

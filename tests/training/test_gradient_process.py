@@ -10,6 +10,7 @@ from grapevine.launch.forkserver import context
 from tests.training import gradient_process_checks as checks
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize(
     "check",

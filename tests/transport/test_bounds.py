@@ -42,6 +42,7 @@ def sent(member: Member) -> int:
     return member.transport.traffic()[1].bytes_sent
 
 
+@pytest.mark.slow
 async def test_a_slow_reader_does_not_grow_a_fast_writer(rig: Rig) -> None:
     """Both peers run in this process. So its memory contains the buffers of the sender and of the reader."""
     a, b = await rig.pair()

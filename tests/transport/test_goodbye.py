@@ -34,6 +34,7 @@ def receive(b: Member, phase: int) -> tuple[ExchangeHandle, torch.Tensor]:
     return b.open(0, K(0, phase), None, inbox, atomic=False), inbox
 
 
+@pytest.mark.slow
 async def test_a_slow_reader_receives_all_vectors_of_a_stopping_peer(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(base, "READ_SECONDS", 10.0)  # the pauses below use most of the default of 2 s
     a, b = await rig.pair()

@@ -123,6 +123,7 @@ async def test_a_restarted_peer_replaces_a_link_that_does_not_answer(grpc_rig: R
     await proxy.stop()
 
 
+@pytest.mark.slow
 async def test_keepalive_detects_a_link_that_does_not_answer(grpc_rig: Rig) -> None:
     a, b = await grpc_rig.start(identity(0)), await grpc_rig.start(identity(1))
     proxy = Proxy(b.address)

@@ -400,6 +400,7 @@ async def test_a_peer_that_ends_in_order_waits_for_prometheus(how: str, waits: b
         monitor.end = lambda: None
 
 
+@pytest.mark.slow
 async def test_stop_sends_the_final_state_and_takes_a_limited_time(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -22,9 +22,9 @@ def has_ended(num_steps: int) -> bool:
     return os.readlink(decision) == "end"
 
 
-def steps() -> Iterator[int]:
-    """Count from 0 until the training ends."""
-    return takewhile(lambda step: not has_ended(step), count())
+def steps(multiple: int = 1) -> Iterator[int]:
+    """Count from 0 until the training ends. The number of steps is a multiple of the argument."""
+    return takewhile(lambda step: step % multiple or not has_ended(step), count())
 
 
 class OpenEnd:

@@ -61,6 +61,7 @@ def test_workers_that_are_new_processes_load_the_parts(start: str, samples: Data
     assert train(start) == train("fork")
 
 
+@pytest.mark.slow
 def test_samplers_of_transformers() -> None:
     trainer = pytest.importorskip("transformers.trainer_pt_utils")
     lengths = [1 + number % 7 for number in range(50)]
@@ -80,6 +81,7 @@ def accelerated(**options: Any) -> Loaders:
     return make
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("use_seedable_sampler", [False, True])
 def test_a_loader_of_accelerate_receives_batches_in_advance(use_seedable_sampler: bool) -> None:
     steps = check_shared(accelerated(use_seedable_sampler=use_seedable_sampler), num_whole=3)
@@ -256,6 +258,7 @@ def test_batches_are_not_divided_twice() -> None:
     assert found == [(4, 4)] * 5
 
 
+@pytest.mark.slow
 def test_the_tokens_of_transformers_can_be_divided() -> None:
     transformers = pytest.importorskip("transformers")
     loop = Loop()

@@ -11,6 +11,8 @@ from torch.utils.data import DataLoader
 
 from tests.script.split.two_processes import STEPS, Machine, Share, batches, check, make_model, train
 
+pytestmark = pytest.mark.slow
+
 
 def train_with_accelerate(machine: Machine) -> list[Tensor]:
     Accelerator = pytest.importorskip("accelerate").Accelerator
@@ -42,7 +44,6 @@ def train_with_adafactor(machine: Machine) -> list[Tensor]:
     return train(machine, Adafactor, lr=None)
 
 
-@pytest.mark.slow
 def test_an_optimizer_without_a_learning_rate(share: Share) -> None:
     check(share, train_with_adafactor)
 
@@ -77,7 +78,6 @@ def train_with_lightning(machine: Machine) -> list[Tensor]:
 
 
 @pytest.mark.filterwarnings("ignore")
-@pytest.mark.slow
 def test_lightning(share: Share) -> None:
     result = check(share, train_with_lightning)
     assert result.num_sums == result.num_steps == STEPS // 2

@@ -173,6 +173,8 @@ while sys.argv[1] == "1" and not os.path.exists("far"):
 num_parts = 0
 for epoch in range(1000):
     if sys.argv[1] == "0" and num_parts >= 15:
+        os.makedirs("ended")
+    if os.path.exists("ended"):
         break
     if epoch == 1:
         model.requires_grad_(True)
@@ -180,7 +182,7 @@ for epoch in range(1000):
         os.makedirs("far", exist_ok=True)
     for batch in loader:
         num_parts += len(batch) < 16
-        time.sleep((0.015 if epoch > 1 else 0.001) * len(batch))
+        time.sleep((0.015 if os.path.exists("far") else 0.001) * len(batch))
         model.zero_grad()
         (model(batch) - 1).square().mean().backward()
         torch.nn.utils.clip_grad_norm_(model.parameters(), 0.5)
