@@ -1,6 +1,6 @@
 # make run    eight peers train the digits on this machine while peer 0 is four times slower, and one machine alone beside them
 # make test   ruff, mypy, import contracts, generated code, pytest
-# make test-fast   the same without the tests marked slow
+# make test-fast   the same without the tests marked slow or processes
 # make test-docker   the image and the compose cluster on the Docker engine that answers
 PYTHON ?= python3
 VENV := .venv
@@ -31,7 +31,7 @@ unit: $(VENV)/test-ready
 	$(BIN)/pytest
 
 unit-fast: $(VENV)/test-ready
-	$(BIN)/pytest -m "not slow and not scripts"
+	$(BIN)/pytest -m "not slow and not processes and not scripts"
 
 # training scripts of ten other frameworks, and rare situations of `grapevine run`: about 7 minutes. Installs the frameworks.
 # TESTS=FILE runs only the tests of one file

@@ -322,6 +322,7 @@ def test_a_terminated_comparison_leaves_no_process_and_mentions_resume(tmp_path:
     assert process.returncode == ExitCode.INTERRUPTED
 
 
+@pytest.mark.slow
 def test_repeated_names_run_once_and_an_empty_list_is_an_error(grapevine: Grapevine, tmp_path: Path) -> None:
     words = [
         "compare",
@@ -374,6 +375,7 @@ def test_a_failed_run_is_reported_in_the_terminal_and_on_the_page(grapevine: Gra
     assert "methods missed the target" not in page
 
 
+@pytest.mark.slow
 def test_the_cost_of_backup_workers_is_reported(grapevine: Grapevine, tmp_path: Path) -> None:
     words = ["compare", "--simulate", "--peers", "4", "--seeds", "1", "--max-rounds", "5", "--closings", "barrier"]
     done = grapevine(*words, "--algorithms", "sync-sgd", "--backup-workers", "1", "--out", str(tmp_path / "backups"))

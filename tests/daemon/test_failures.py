@@ -281,6 +281,7 @@ async def test_a_ring_waits_for_a_slow_peer_as_long_as_a_round_may_last(monkeypa
     assert summaries[0].seconds >= 3 * 150 * 0.008
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "closing"),
     [

@@ -140,6 +140,7 @@ def test_the_cluster_examples_run(
     assert "wall time" in done.out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "words", [c for c in COMMANDS if c[0] in ("plan", "init", "simulate", "compare")], ids=" ".join
 )

@@ -85,6 +85,7 @@ def test_slow_link_is_avoided() -> None:
     assert network.nodes[0].broadcast.counts[origin] - neighbour.counts[origin] <= 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_states_are_equal_after_random_faults(seed: int) -> None:
     """Connections break or become slow for some time. Processes stop, and restart with the state of another process."""

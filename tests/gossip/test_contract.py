@@ -166,6 +166,7 @@ def test_arrival_order_changes_no_bit(algorithm: type[Algorithm]) -> None:
     assert torch.equal(played[0], played[1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "n", "with_displacements"),
     [

@@ -194,6 +194,7 @@ def test_after_deaths_and_restarts_each_contribution_of_a_survivor_counts_once(n
         assert set(host.counted_contributions) <= set(host.state)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_peers", [2, 5])
 @pytest.mark.parametrize("seed", [*range(6), 33])
 def test_after_broken_links_all_peers_have_the_same_state_and_no_contribution_counts_twice(

@@ -85,7 +85,7 @@ def test_each_make_target_in_the_documentation_exists() -> None:
 
 def has_fast_test(path: Path) -> bool:
     """Return whether `make test-fast` runs a test of this file."""
-    omitted, body = re.compile(r"mark\.(slow|scripts)"), ast.parse(path.read_text()).body
+    omitted, body = re.compile(r"mark\.(slow|processes|scripts)"), ast.parse(path.read_text()).body
     if any(omitted.search(ast.unparse(node)) for node in body if isinstance(node, ast.Assign)):  # pytestmark
         return False
     functions = [node for node in body if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
@@ -96,8 +96,8 @@ def has_fast_test(path: Path) -> bool:
 
 
 def test_make_test_fast_omits_only_slow_tests_and_covers_every_folder() -> None:
-    """`make test-fast` must run the same linters as `make test`, and all tests except slow ones. `make -n` prints the commands of a target
-    without executing them."""
+    """`make test-fast` must run the same linters as `make test`, and all tests except slow ones and those that start peers.
+    `make -n` prints the commands of a target without executing them."""
     lines, own = {}, {name: value for name, value in os.environ.items() if not re.match(r"M(AKE|FLAGS)", name)}
     for target in ("test", "test-fast"):
         done = subprocess.run(
@@ -105,6 +105,6 @@ def test_make_test_fast_omits_only_slow_tests_and_covers_every_folder() -> None:
         )
         lines[target] = [line for line in done.stdout.splitlines() if not re.search(r"python|touch", line)]
     assert lines["test"][:-1] == lines["test-fast"][:-1], "lint, types and contracts"
-    assert lines["test-fast"][-1] == lines["test"][-1] + ' -m "not slow and not scripts"'
+    assert lines["test-fast"][-1] == lines["test"][-1] + ' -m "not slow and not processes and not scripts"'
     for folder in {path.parent for path in (ROOT / "tests").rglob("test_*.py")}:
         assert any(map(has_fast_test, folder.glob("test_*.py"))), folder

@@ -40,6 +40,7 @@ def test_a_pause_costs_only_the_work_of_the_paused_machine(paused: int, exchange
     assert duration(5.0) - duration(0.0) < 5 / 4 + 0.8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("factor", [2, 10, 100])
 @pytest.mark.parametrize("num_machines", [2, 4])
 def test_a_machine_that_becomes_slower_loses_no_row(num_machines: int, factor: int) -> None:

@@ -30,6 +30,7 @@ def test_the_fastest_machine_trains_alone_without_a_single_exchange(fastest: int
     assert cluster.machines[fastest].steps.share.link_seconds == pytest.approx([2.0] * 3, rel=0.7)
 
 
+@pytest.mark.slow
 def test_a_machine_that_joins_over_a_slow_link_rests_until_its_link_is_faster() -> None:
     cluster = Cluster([SECONDS] * 2, num_steps=1000, exchange_seconds=0.01, num_elements=SIZE)
     cluster.run(until=10)

@@ -471,6 +471,7 @@ def test_the_others_wait_once_for_a_machine_whose_small_batches_are_too_slow_to_
     assert late.samples > 15 * BATCH
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("paused_at", [3.0, 4.0, 5.0, 6.0, 7.0])
 @pytest.mark.parametrize("num_machines", [2, 3])
 def test_a_machine_that_was_paused_for_a_few_long_steps_takes_part_again_at_once(

@@ -39,6 +39,7 @@ async def run_both(settings: Config) -> tuple[Tensor, list[PeerSummary]]:
     return models, real
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", [name for name, kind in ALGORITHMS.items() if kind.has_rounds])
 async def test_every_algorithm_ends_with_the_same_bits_as_the_daemon(algorithm: str) -> None:
     """Here, most options differ from their defaults. The other tests use the default optimizer, weighting and data."""

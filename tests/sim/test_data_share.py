@@ -19,6 +19,7 @@ def _share(slow: float, other: float) -> float:
     return slow / ((slow + OTHERS * other) / (1 + OTHERS))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "weighting", "share"),
     [

@@ -88,6 +88,7 @@ def test_a_crash_drops_the_exchanges_of_that_peer_and_delays_no_other(
     assert summary["stop_reason"] == "crashed"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("closing", ["first", "barrier"])
 @pytest.mark.parametrize("algorithm", ["ring-all-reduce", "slowmo", "diloco"])
 def test_a_ring_continues_without_a_crashed_peer(tmp_path: Path, algorithm: str, closing: str) -> None:
@@ -170,6 +171,7 @@ def test_a_peer_takes_part_again_after_a_long_pause(tmp_path: Path, closing: str
         assert resting.finished_fraction == 1.0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("closing", "in_flight"), [("first", "redo"), ("barrier", "carry"), ("quorum", "drain"), ("deadline", "carry")]
 )

@@ -105,6 +105,7 @@ def test_on_slow_links_simulated_peers_send_8_bits(tmp_path: Path) -> None:
     assert report["wall_seconds"] / 200 == pytest.approx(2.0 + 0.2, abs=0.02)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(40))
 def test_a_large_model_is_trained_to_the_end_after_a_partition_and_a_crash(seed: int, tmp_path: Path) -> None:
     draw, file = random.Random(seed), tmp_path / "scenario.toml"

@@ -102,6 +102,7 @@ def _log_lines(peer: int, end: Connection) -> None:
     os._exit(0)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_lines_of_several_processes_on_one_pipe_do_not_mix() -> None:
     server = context()

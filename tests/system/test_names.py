@@ -62,6 +62,7 @@ def test_a_task_imports_the_modules_beside_it_and_grapevine_those_of_python(fold
     assert import_module("queue").Queue
 
 
+@pytest.mark.slow
 def test_processes_of_grapevine_ignore_the_modules_in_the_current_folder(folder: Path) -> None:
     for command in (own_process.command("grapevine", "--version")[1:], ["-m", "grapevine", "--version"]):
         assert python(folder, *command).startswith("grapevine ")

@@ -57,6 +57,7 @@ async def test_a_slow_reader_does_not_grow_a_fast_writer(rig: Rig) -> None:
     assert await loss_reasons(*handles) == [None] * AHEAD
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cancelled_by", ["writer", "reader"])
 async def test_cancelled_exchanges_release_their_memory(rig: Rig, cancelled_by: str) -> None:
     """Exchanges are cancelled again and again in the middle of a vector. No peer may keep the part that has arrived."""

@@ -87,6 +87,7 @@ def test_all_members_begin_with_the_same_state(seed: int, checkpoints: Path, tmp
         assert clocks == {choose_start(offers, common=True, parameter_server=None).samples_clock}
 
 
+@pytest.mark.slow
 def test_a_newer_checkpoint_that_appears_later_is_kept_and_reported(
     checkpoints: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -42,6 +42,7 @@ def test_machines_use_each_sample_once(name: str) -> None:
     assert (first == second) == (name == "in order")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_persistent", [False, True])
 def test_worker_processes_load_the_parts(is_persistent: bool) -> None:
     make = lambda: DataLoader(SAMPLES, 5, shuffle=True, num_workers=1, persistent_workers=is_persistent)  # noqa: E731
@@ -89,6 +90,7 @@ def test_a_loader_of_accelerate_receives_batches_in_advance(use_seedable_sampler
     assert batches[1:] == [2, 3, 4, 5, 6, 7, *range(1, 8), *range(1, 8)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [

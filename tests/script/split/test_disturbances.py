@@ -57,6 +57,7 @@ def train_differently(machine: Machine, difference: str) -> list[Tensor]:
     return [torch.tensor([sum(word in warning for warning in warnings) for word in ("read their data", "weights")])]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("difference", "warnings"), [("", [0, 0]), ("data", [1, 0]), ("weights", [0, 1])])
 def test_machines_notice_if_they_differ(share: Share, difference: str, warnings: list[int]) -> None:
     assert [result.values for result in share(partial(train_differently, difference=difference))] == [[warnings]] * 2
