@@ -227,6 +227,7 @@ def test_the_error_of_a_failed_run_is_reported() -> None:
     assert fatal.value.code is ExitCode.CONFIG
 
 
+@pytest.mark.slow
 def test_a_failed_simulation_ends_the_comparison_with_one_sentence(tmp_path: Path) -> None:
     trace = tmp_path / "trace.txt"
     trace.write_text("0.01\n0.01\n")
@@ -249,6 +250,7 @@ def test_a_real_run_that_fails_during_the_training_is_a_saved_result(tmp_path: P
     assert load(cell, tmp_path) == result
 
 
+@pytest.mark.slow
 def test_an_interrupt_between_two_results_ends_all_simulation_processes(tmp_path: Path) -> None:
     """The traceback of the interrupt refers to the process pool, so Python does not delete the pool while the traceback exists. The
     processes must end nevertheless."""
@@ -263,6 +265,7 @@ def test_an_interrupt_between_two_results_ends_all_simulation_processes(tmp_path
     assert interrupt.tb is not None
 
 
+@pytest.mark.slow
 def test_an_interrupted_comparison_does_not_wait_for_the_rest_of_a_report(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

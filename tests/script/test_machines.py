@@ -28,8 +28,12 @@ import torch
 from torch import nn
 from tests.script.scripts import open_end
 
+rows_computed = 0
+
 class Slow(nn.Tanh):
     def forward(self, x):
+        global rows_computed
+        rows_computed += len(x)
         time.sleep(float(os.environ.get("PAUSE", 0.004)) * len(x))
         return super().forward(x)
 
@@ -103,11 +107,15 @@ def test_a_machine_that_differs_is_named_everywhere_and_contributes_nothing(
         assert_as_alone(machine, each.finish(), argument)
 
 
+#: The fault begins after four shards in a row, because machines that compute whole calls need not compare their weights.
 FAULTY: Final = """
 model, optimizer = make()
+num_shards = 0
 
 def spoil(step):
-    if sys.argv[1] == "NaN" and step >= 8:
+    global num_shards, rows_computed
+    num_shards, rows_computed = num_shards + 1 if 0 < rows_computed < 16 else 0, 0
+    if sys.argv[1] == "NaN" and num_shards >= 4:
         model[0].weight.grad[0, 0] = float("nan")
 
 train(model, optimizer, steps=None, sign=-1 if sys.argv[1] == "other labels" else 1, after_backward=spoil)

@@ -18,6 +18,7 @@ from torch.utils.data import (
 )
 from torch.utils.data._utils.pin_memory import pin_memory
 
+from grapevine.launch import forkserver
 from grapevine.script.split.batches import take_part
 from grapevine.script.split.streams import StreamBatch
 from grapevine.sharing.parts import WHOLE, Part
@@ -53,6 +54,8 @@ def test_worker_processes_load_the_parts(is_persistent: bool) -> None:
 @pytest.mark.parametrize("start", ["forkserver", "spawn"])
 @pytest.mark.parametrize("samples", [SAMPLES, Stream()], ids=["samples", "stream"])
 def test_workers_that_are_new_processes_load_the_parts(start: str, samples: Dataset[Any]) -> None:
+    forkserver.context()  # otherwise the loader would start a fork server without torch, which all later tests would use
+
     def train(start: str) -> list[list[int]]:
         make = lambda: DataLoader(  # noqa: E731
             samples, 5, num_workers=1, persistent_workers=True, multiprocessing_context=start

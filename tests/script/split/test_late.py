@@ -12,7 +12,7 @@ import torch
 
 from tests.ports import free_address
 from tests.script.machines import Machine, Start
-from tests.script.split.commands import RUN
+from tests.script.split.commands import PATIENT, RUN
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
@@ -195,7 +195,7 @@ for epoch in range(1000):
 @pytest.mark.parametrize("local_steps", ["1", pytest.param("2", marks=pytest.mark.scripts)])
 def test_a_late_machine_with_two_optimizers_takes_part(local_steps: str, machine: Start, tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(TWO_OPTIMIZERS)
-    words = [*QUIET, "--join", free_address(), "--local-steps", local_steps, "train.py"]
+    words = [PATIENT, *QUIET, "--join", free_address(), "--local-steps", local_steps, "train.py"]
     leader = machine(*words, "0")
     leader.wait_for("started a cluster")
     first, second = (each.finish() for each in (leader, machine(*words, "1")))
@@ -232,10 +232,10 @@ print("bias", model.bias.item())
 """
 
 
-def start_two(machine: Start, folder: Path, *arguments: str) -> list[Machine]:
+def start_two(machine: Start, folder: Path, *arguments: str, command: tuple[str, ...] = QUIET) -> list[Machine]:
     """Start the script PREEMPTED on two machines. The first one is the leader."""
     (folder / "train.py").write_text(PREEMPTED)
-    words = [*QUIET, "--join", free_address(), "--min-peers", "2", "train.py"]
+    words = [*command, "--join", free_address(), "--min-peers", "2", "train.py"]
     first = machine(*words, arguments[0])
     first.wait_for("started a cluster")
     return [first, machine(*words, arguments[1])]
@@ -245,7 +245,8 @@ def start_two(machine: Start, folder: Path, *arguments: str) -> list[Machine]:
 def test_a_script_that_exits_does_not_end_the_training_of_the_other(
     gone: int, how: str, machine: Start, tmp_path: Path
 ) -> None:
-    machines = start_two(machine, tmp_path, *(how if number == gone else "" for number in (0, 1)))
+    arguments = (how if number == gone else "" for number in (0, 1))
+    machines = start_two(machine, tmp_path, *arguments, command=(PATIENT, *QUIET))
     if how == "signal":
         machines[gone].wait_for("^step 20")
         os.kill(machines[gone].pid, signal.SIGTERM)

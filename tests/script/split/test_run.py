@@ -21,7 +21,7 @@ from grapevine.options.request import ClusterRequest
 from tests.launch.test_finding import find
 from tests.ports import free_address
 from tests.script.machines import Start
-from tests.script.split.commands import RUN
+from tests.script.split.commands import PATIENT, RUN
 from tests.transport.proxy import Proxy
 
 HOME = Path(__file__).parents[3]
@@ -107,12 +107,6 @@ while True:
     time.sleep(0.02)
 """
 
-#: The command `grapevine`, whose leader leaves no copy out on a busy computer.
-PATIENT = (
-    "import runpy, grapevine.sharing.lead as lead; lead.NO_HEARTBEAT_SECONDS = 30.0; "
-    "runpy.run_module('grapevine', run_name='__main__')"
-)
-
 
 @contextmanager
 def started(folder: Path, script: str, *words: str) -> Iterator[subprocess.Popen[str]]:
@@ -139,7 +133,7 @@ def started(folder: Path, script: str, *words: str) -> Iterator[subprocess.Popen
 
 def run(folder: Path, **variables: str) -> tuple[str, str]:
     """Run two copies of the script, and return what it has printed, and the lines of Grapevine."""
-    command = [sys.executable, "-c", PATIENT, *RUN, "--local", "2", "train.py", "model.pt", "0.004"]
+    command = [sys.executable, "-P", PATIENT, *RUN, "--local", "2", "train.py", "model.pt", "0.004"]
     environment = {**os.environ, "PYTHONPATH": str(HOME), **variables}
     done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=150)
     assert done.returncode == 0, done.stderr
