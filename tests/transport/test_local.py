@@ -184,6 +184,9 @@ async def test_an_invalid_message_ends_the_connection(pair: Pair, message: bytes
 
 
 async def test_peers_on_one_machine_use_shared_memory_and_close_all_files(rig: Rig) -> None:
+    for first in await rig.pair():  # gRPC opens two files at its first use in a process, and keeps them
+        await first.transport.stop()
+    gc.collect()
     before = open_files()
     a, b = await rig.pair()
     assert data_planes(a, b) == {"local"}
