@@ -167,6 +167,7 @@ def test_only_completely_saved_cells_are_loaded(tmp_path: Path) -> None:
     assert load(cell, tmp_path) is None
 
 
+@pytest.mark.slow
 def test_an_interrupted_comparison_continues_with_resume(tmp_path: Path) -> None:
     base = validated({**BASE, "target_loss": 1e-9})
     cells = matrix(["none"], ["dpsgd", "matcha"], ["first"], 2)
@@ -226,6 +227,7 @@ def test_the_error_of_a_failed_run_is_reported() -> None:
     assert fatal.value.code is ExitCode.CONFIG
 
 
+@pytest.mark.slow
 def test_a_failed_simulation_ends_the_comparison_with_one_sentence(tmp_path: Path) -> None:
     trace = tmp_path / "trace.txt"
     trace.write_text("0.01\n0.01\n")
@@ -248,6 +250,7 @@ def test_a_real_run_that_fails_during_the_training_is_a_saved_result(tmp_path: P
     assert load(cell, tmp_path) == result
 
 
+@pytest.mark.slow
 def test_an_interrupt_between_two_results_ends_all_simulation_processes(tmp_path: Path) -> None:
     """The traceback of the interrupt refers to the process pool, so Python does not delete the pool while the traceback exists. The
     processes must end nevertheless."""
@@ -262,6 +265,7 @@ def test_an_interrupt_between_two_results_ends_all_simulation_processes(tmp_path
     assert interrupt.tb is not None
 
 
+@pytest.mark.slow
 def test_an_interrupted_comparison_does_not_wait_for_the_rest_of_a_report(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -307,6 +311,7 @@ def test_an_interrupt_is_recognized_if_a_library_replaces_it_with_another_except
     assert signal.getsignal(sign) is handler
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_terminated_comparison_leaves_no_process_and_mentions_resume(tmp_path: Path) -> None:
     words = ["compare", "--simulate", "--peers", "3", "--max-rounds", "400", "--seeds", "2", "--closings", "first"]
@@ -320,6 +325,7 @@ def test_a_terminated_comparison_leaves_no_process_and_mentions_resume(tmp_path:
     assert process.returncode == ExitCode.INTERRUPTED
 
 
+@pytest.mark.slow
 def test_repeated_names_run_once_and_an_empty_list_is_an_error(grapevine: Grapevine, tmp_path: Path) -> None:
     words = [
         "compare",
@@ -372,6 +378,7 @@ def test_a_failed_run_is_reported_in_the_terminal_and_on_the_page(grapevine: Gra
     assert "methods missed the target" not in page
 
 
+@pytest.mark.slow
 def test_the_cost_of_backup_workers_is_reported(grapevine: Grapevine, tmp_path: Path) -> None:
     words = ["compare", "--simulate", "--peers", "4", "--seeds", "1", "--max-rounds", "5", "--closings", "barrier"]
     done = grapevine(*words, "--algorithms", "sync-sgd", "--backup-workers", "1", "--out", str(tmp_path / "backups"))

@@ -164,6 +164,7 @@ async def test_a_barrier_does_not_wait_for_a_killed_peer_without_a_link() -> Non
         assert (summaries[i].edges_lost != {}) == (i in (1, 3))
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_barrier_does_not_wait_for_peers_behind_two_cut_links() -> None:
     """Two connections of a ring of 6 break. After the first one, all peers can still reach each other the other way round. After the second
@@ -280,6 +281,7 @@ async def test_a_ring_waits_for_a_slow_peer_as_long_as_a_round_may_last(monkeypa
     assert summaries[0].seconds >= 3 * 150 * 0.008
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "closing"),
     [

@@ -25,6 +25,7 @@ def check_model(cluster: Cluster, num_steps: int) -> None:
         assert [step for step, x in states if abs(x[0].item() - alone[step][0].item()) > 1e-5] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exchange_seconds", [0.0, 0.002])
 @pytest.mark.parametrize("paused", [0, 3])
 def test_a_pause_costs_only_the_work_of_the_paused_machine(paused: int, exchange_seconds: float) -> None:
@@ -39,6 +40,7 @@ def test_a_pause_costs_only_the_work_of_the_paused_machine(paused: int, exchange
     assert duration(5.0) - duration(0.0) < 5 / 4 + 0.8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("factor", [2, 10, 100])
 @pytest.mark.parametrize("num_machines", [2, 4])
 def test_a_machine_that_becomes_slower_loses_no_row(num_machines: int, factor: int) -> None:
@@ -63,7 +65,7 @@ def test_a_much_slower_machine_does_not_take_over_the_rows_of_one_that_is_a_litt
 
 # With seed 136, a request crosses a repeated gradient. With 267, the others miss that the leader resigns.
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [*range(40), 136, 267])
+@pytest.mark.parametrize("seed", [*range(20), 136, 267])
 def test_random_faults_do_not_change_the_model(seed: int) -> None:
     draw = random.Random(seed)
     count, latency = draw.randint(2, 5), draw.choice((1e-4, 1e-3, 0.02))

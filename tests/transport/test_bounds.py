@@ -42,6 +42,7 @@ def sent(member: Member) -> int:
     return member.transport.traffic()[1].bytes_sent
 
 
+@pytest.mark.slow
 async def test_a_slow_reader_does_not_grow_a_fast_writer(rig: Rig) -> None:
     """Both peers run in this process. So its memory contains the buffers of the sender and of the reader."""
     a, b = await rig.pair()
@@ -56,6 +57,7 @@ async def test_a_slow_reader_does_not_grow_a_fast_writer(rig: Rig) -> None:
     assert await loss_reasons(*handles) == [None] * AHEAD
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cancelled_by", ["writer", "reader"])
 async def test_cancelled_exchanges_release_their_memory(rig: Rig, cancelled_by: str) -> None:
     """Exchanges are cancelled again and again in the middle of a vector. No peer may keep the part that has arrived."""
