@@ -20,6 +20,7 @@ def outcomes(simulation: Simulation) -> list[str]:
     return [each.outcome for each in simulation.processes]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_random_faults_leave_the_weights_and_figures_of_one_machine(seed: int) -> None:
     simulate(draw(seed))
@@ -35,6 +36,7 @@ def test_three_machines_are_more_than_twice_as_fast(job: Job) -> None:
 
 
 @sizes
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["pause", "pause script"])
 @pytest.mark.parametrize("slot", [0, 2], ids=["leader", "follower"])
 def test_a_pause_costs_the_others_less_than_the_pause(job: Job, kind: str, slot: int) -> None:

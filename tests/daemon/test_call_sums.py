@@ -145,6 +145,19 @@ async def test_a_sum_fails_for_all_if_a_script_does_not_complete_its_vector(host
             await adding
 
 
+async def test_a_receiver_does_not_wait_for_a_sum_that_the_others_never_made(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A machine that was paused still gets the old decisions."""
+    monkeypatch.setattr("grapevine.daemon.call_sums.OVERTAKEN_SECONDS", 0.0)
+    async with scripts(0, 1) as cluster, asyncio.timeout(20):
+        late, old = cluster.sums[1], decide((0, 1), (0,))
+        assert (host := late.join(*old)) is not None
+        waiting = asyncio.ensure_future(late.add_up(host, (1,), *old))
+        adding = cluster.begin(*decide((0, 1), (0,), step=3), torch.ones(2, SIZE))
+        cluster.sums[0].fill(Progress(SIZE))
+        await asyncio.gather(waiting, adding)
+        assert (late.has((1,)), late.has((3,))) == (False, True)
+
+
 async def test_an_overflow_with_eight_bits_does_not_reach_the_next_sum() -> None:
     async with scripts(0, 1) as cluster:
         for step, value in ((1, torch.inf), (3, 1.0)):

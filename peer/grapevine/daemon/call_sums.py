@@ -24,6 +24,8 @@ from grapevine.transport.base import ExchangeKey, Transport
 MAX_KEPT_BYTES: Final = 1 << 29
 #: A gate remembers so many sums, because the other scripts of its daemon can get their decisions later.
 MAX_SUMS: Final = 8
+#: A sum fails if it has not ended so many seconds after the decision for a later one.
+OVERTAKEN_SECONDS: Final = 2.0
 #: Inside one host, the scripts get the sum in ranges of at most so many elements.
 MAX_RANGE: Final = 1 << 21
 
@@ -147,9 +149,10 @@ class CallSums:
     async def _lead(self, host: HostSum, close: Close, route: Route) -> None:
         size, between = close.size[0], between_gates(route, close)
         host.begin(time_limit(4 * size) + 10 * close.grace)
-        if self._lock.locked() and not self._owners <= {*close.owners}:
-            # An earlier sum may wait for a machine that the others have given up, and its time limit can be long.
-            self._transport.advance(ExchangeKey(close.step + 1, 0))
+        if self._lock.locked():
+            # An earlier sum may have failed elsewhere, or wait for a machine that the others have given up. Its time limit can be long.
+            seconds = OVERTAKEN_SECONDS + close.grace if self._owners <= {*close.owners} else 0.0
+            asyncio.get_running_loop().call_later(seconds, self._transport.advance, ExchangeKey(close.step + 1, 0))
         async with self._lock:
             self._owners = {*close.owners}
             await self._free_memory()

@@ -16,6 +16,7 @@ def weights(model: nn.Module) -> Tensor:
     return torch.cat([each.flatten().double() for each in model.state_dict().values()])
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")  # torch's compiler warns, and fails if warnings are errors
 @pytest.mark.parametrize("name", [name for name in habits.HABITS if name not in STALE])
 def test_a_habit_has_the_result_of_one_machine(name: str) -> None:
