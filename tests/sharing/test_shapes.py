@@ -31,7 +31,7 @@ def of_batches(batch: int) -> Planner:
     def plan(speeds: dict[int, float]) -> Sizes:
         nonlocal parts
         best = divide(speeds, batch)
-        parts = divisions.choose(parts, best, lambda each: imbalance(each, best, speeds))
+        parts = divisions.choose(parts, best, lambda each: imbalance(each, best, speeds, batch))
         return sizes_of(parts, batch)
 
     return plan

@@ -633,7 +633,9 @@ class Lead:
         too_far = dict(self.resting.too_far)
         batch_size = max(0, *(gradient.about.batch_size for gradient in gradients.values()))
         best = divide(speeds, batch_size, self.min_samples, self._speeds.to_measure(speeds))
-        chosen = self._divisions.choose(parts, best, partial(imbalance, best=best, speeds=speeds))
+        chosen = self._divisions.choose(
+            parts, best, partial(imbalance, best=best, speeds=speeds, batch_size=batch_size)
+        )
         if not resting and self.plan is not None and self.plan.too_far == too_far and chosen == parts:
             return None
         delay, fastest = max(gradient.num_ahead for gradient in gradients.values()), max(speeds.values())

@@ -176,12 +176,18 @@ class Links:
         self._rates.pop(machine, None)
 
 
-def imbalance(parts: Mapping[int, Part], best: Mapping[int, Part], speeds: Mapping[int, float]) -> float:
+def imbalance(
+    parts: Mapping[int, Part], best: Mapping[int, Part], speeds: Mapping[int, float], batch_size: int
+) -> float:
     """Return how much longer a step takes with these parts than with the best ones, as a fraction. Infinite: they give samples to other
-    machines."""
-    if parts.keys() != best.keys() or any(bool(parts[i].size) != bool(best[i].size) for i in parts):
+    machines. batch_size: 0 if it is unknown. Otherwise whole samples count, because the parts may be made for another size."""
+    own, wanted = (
+        {i: len(range(batch_size)[part.of(batch_size)]) if batch_size else part.size for i, part in each.items()}
+        for each in (parts, best)
+    )
+    if own.keys() != wanted.keys() or any(bool(own[i]) != bool(wanted[i]) for i in own):
         return math.inf
-    present, shortest = (max(part.size / speeds[i] for i, part in each.items()) for each in (parts, best))
+    present, shortest = (max(size / speeds[i] for i, size in each.items()) for each in (own, wanted))
     return present / shortest - 1
 
 
