@@ -130,3 +130,20 @@ $(VENV)/docs-ready: pyproject.toml constraints.txt | $(VENV)/made
 
 clean:
 	rm -rf $(VENV) build .pytest_cache .mypy_cache .ruff_cache .import_linter_cache
+
+# the tests of tests/devices on the accelerator that torch finds, instead of the fake device
+.PHONY: test-gpu
+test-gpu: $(VENV)/test-ready
+	TEST_DEVICE=accelerator $(BIN)/pytest -n 0 -m "" tests/devices
+
+# the tests of scripts with the oldest torch that pyproject.toml names, in an environment of its own.
+# PIP_EXTRA_INDEX_URL=https://download.pytorch.org/whl/cpu avoids the several GB of the CUDA build
+OLDEST := build/oldest-torch
+.PHONY: test-oldest-torch
+test-oldest-torch: $(OLDEST)/ready
+	$(OLDEST)/bin/python -m pytest -n 2 tests/script
+
+$(OLDEST)/ready: pyproject.toml
+	test -x $(OLDEST)/bin/python || $(PYTHON) -m venv $(OLDEST)
+	$(OLDEST)/bin/python -m pip install --quiet --no-compile -e '.[dev]' "torch==$$(sed -n 's/^ *"torch>=\(.*\)",$$/\1/p' $<).*"
+	touch $@

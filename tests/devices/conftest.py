@@ -1,5 +1,19 @@
 """Fixtures for the tests on a device."""
 
+from __future__ import annotations
+
+import pytest
+import torch
+
+from tests.devices.device import device_type
 from tests.script.conftest import machine
 
 __all__ = ["machine"]
+
+
+@pytest.fixture(scope="session", autouse=True)
+def has_device() -> None:
+    if device_type() is None:
+        pytest.exit(
+            f"torch {torch.__version__} finds no accelerator; install its build for your GPU, and the driver", 1
+        )

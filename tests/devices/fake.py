@@ -234,7 +234,7 @@ class _Memory:
 
 
 def _is_on_device(tensor: Tensor) -> bool:
-    return tensor.device.type == NAME
+    return not (tensor.is_cpu or tensor.is_meta)
 
 
 def _memory_of(tensor: Tensor) -> _Memory | None:

@@ -1,4 +1,4 @@
-"""Checks that the fake device behaves like a GPU. test_fake.py runs this program, because it needs a process of its own."""
+"""Checks that the fake device behaves like a GPU. test_checks.py runs this program, because it needs a process of its own."""
 
 from __future__ import annotations
 

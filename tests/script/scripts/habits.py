@@ -547,6 +547,12 @@ def gradient_of_a_large_result():
 # trials that could pass by chance
 
 
+@habit()
+def mean_inside_the_model():
+    model = Around(lambda self, x, y: F.cross_entropy(self.net(x), y))
+    return train(model, model)
+
+
 def padded_later():
     for step in range(STEPS):
         x = torch.randn(ROWS, 5, 4)

@@ -1,0 +1,44 @@
+"""A task that refuses to be computed on the CPU. As a program, this is the command `grapevine` with the device."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils.data import TensorDataset
+
+from grapevine.cli import main
+from grapevine.training.task import Task
+from tests.devices.device import open_device
+
+DEVICE = open_device()
+
+
+class Signs(Task):
+    """`accuracy` and `evaluate` work only on the CPU."""
+
+    def model(self) -> nn.Module:
+        return nn.Sequential(nn.BatchNorm1d(2), nn.Dropout(0.02), nn.Linear(2, 2))
+
+    def train_data(self) -> TensorDataset:
+        x = torch.randn(128, 2, generator=torch.Generator().manual_seed(0))
+        return TensorDataset(x, (x[:, 0] > 0).long())
+
+    def test_data(self) -> TensorDataset:
+        return self.train_data()
+
+    def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        assert len(outputs) == 2 or outputs.device.type == DEVICE.type, "only the check of a task uses the CPU"
+        return nn.functional.cross_entropy(outputs, targets)
+
+    def accuracy(self, outputs: Any, targets: Any) -> float:
+        return float((outputs.numpy().argmax(1) == targets.numpy()).mean())
+
+    def evaluate(self, model: nn.Module) -> Mapping[str, float]:
+        return {"class of one": float(model(torch.ones(1, 2)).argmax())}
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,16 @@
+"""Runs the programs with short checks, each in a process of its own."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.devices.device import IS_FAKE
+from tests.script.machines import Start
+
+
+@pytest.mark.parametrize("name", ["fake_checks.py", "state_checks.py"] if IS_FAKE else ["state_checks.py"])
+def test_all_checks_pass(name: str, machine: Start) -> None:
+    program = Path(__file__).with_name(name)
+    assert machine(str(program)).finish().count("passed check_") == program.read_text().count("def check_")

@@ -1,0 +1,45 @@
+"""Tests the habits of training scripts with divided calls on the device."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from tests.devices.device import IS_FAKE
+from tests.script.calls.imagined import habits
+from tests.script.calls.test_divided import STALE
+from tests.script.machines import Start
+
+#: The fake device has no sparse tensors.
+ALL: Final = [name for name in habits.HABITS if name not in STALE and not (IS_FAKE and name == "sparse_gradients")]
+#: A habit takes a third of a second on the fake device. So `make test` runs one for each place where Grapevine creates or moves tensors.
+USUAL: Final = {
+    "explicit": [
+        *("bfloat16_weights", "scaler_with_overflow", "accumulation_with_a_penalty", "adversarial_examples"),
+        *("gradients_that_the_script_holds", "dropout_in_a_checkpoint", "batch_norm", "leak_through_a_buffer"),
+        *("large_results_in_cross_entropy", "large_results_in_other_functions"),
+    ],
+    "default": ["experts_that_few_rows_use", "masked_mean_without_padding_at_first", "mean_inside_the_model"],
+}
+
+
+def check(machine: Start, placement: str, names: list[str]) -> None:
+    output = machine(str(Path(__file__).with_name("run_habits.py")), placement, *names).finish()
+    assert [line for line in output.splitlines() if line.startswith(("passed", "failed"))] == [
+        f"passed {name}" for name in names
+    ], output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("placement", USUAL)
+def test_the_usual_habits_have_the_result_of_one_machine(placement: str, machine: Start) -> None:
+    check(machine, placement, USUAL[placement])
+
+
+@pytest.mark.scripts
+@pytest.mark.parametrize("placement", USUAL)
+@pytest.mark.parametrize("part", range(3))
+def test_all_other_habits_have_the_result_of_one_machine(part: int, placement: str, machine: Start) -> None:
+    check(machine, placement, [name for name in ALL if name not in USUAL[placement]][part::3])

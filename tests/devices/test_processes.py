@@ -1,0 +1,99 @@
+"""Tests scripts and tasks on the device with real processes."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+from statistics import median
+from typing import Any, Final
+
+import pytest
+
+from tests.devices.device import IS_FAKE, device_type
+from tests.ports import free_address
+from tests.script.machines import Start
+
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
+
+TRAIN, TASK = (str(Path(__file__).with_name(name)) for name in ("train.py", "task.py"))
+QUIET: Final = ("run", "--metrics-port", "-1")
+#: Of the frozen layer of train.py, and of its constant buffer.
+CONSTANT_BYTES: Final = 4 * 16 << 13
+
+
+def printed(name: str, output: str) -> Any:
+    found = re.search(f"^{name} (.*)", output, re.MULTILINE)
+    assert found, output
+    return json.loads(found[1])
+
+
+def run_two(machine: Start, folder: Path, *words: str, **variables: str) -> list[str]:
+    """Return the outputs of two processes of `grapevine run`."""
+    machine(*QUIET, "--local", "2", "--log-dir", "logs", *words, **variables).finish()
+    return [(folder / "logs" / f"peer-{number}.log").read_text() for number in range(2)]
+
+
+def assert_as_alone(machine: Start, outputs: list[str], steps: str) -> None:
+    alone = printed("weights", machine(TRAIN, steps).finish())
+    for output in outputs:
+        assert printed("weights", output) == pytest.approx(alone, abs=1e-4), outputs
+
+
+def test_a_late_machine_fast_forwards_copies_the_state_and_then_shares_calls(machine: Start) -> None:
+    """A machine fast-forwards if it is more than two seconds behind."""
+    words = [*QUIET, "--join", free_address(), TRAIN, "steps=30", "sample=0.015", "blocking"]
+    first = machine(*words, "after=awaits-step-12")
+    first.wait_for("as peer")
+    outputs = [machine(*words, "after=step-12").finish(), first.finish()]
+    assert "has fast-forwarded to step" in outputs[0], outputs
+    assert_as_alone(machine, outputs, "steps=30")
+    assert "computed 100%" not in outputs[1], outputs
+    assert printed("noise", outputs[0]) == printed("noise", outputs[1])
+    assert printed("to_host_bytes", outputs[1]) < CONSTANT_BYTES
+
+
+def test_a_split_loader_has_the_result_of_one_machine_with_few_copies_and_its_own_noise(
+    machine: Start, tmp_path: Path
+) -> None:
+    outputs = run_two(machine, tmp_path, "--split", "loader", TRAIN, "steps=10", "sample=0.005")
+    assert_as_alone(machine, outputs, "steps=10")
+    first, second = (printed("noise", output)[4:] for output in outputs)
+    assert not {*first} & {*second}
+    for output in outputs:
+        assert median(printed("syncs", output)) <= 5
+        assert printed("to_host_bytes", output) < CONSTANT_BYTES
+
+
+def test_a_late_machine_with_a_split_loader_copies_only_what_has_changed(machine: Start) -> None:
+    words = [*QUIET, "--split", "loader", "--join", free_address(), TRAIN, "sample=0.005"]
+    first = machine(*words, "steps=30", "after=awaits-step-4")
+    first.wait_for("as peer")
+    outputs = [machine(*words, "steps=30", "after=step-4").finish(), first.finish()]
+    assert "as a copy of another machine's model" in outputs[0], outputs
+    assert not any("different weights" in output for output in outputs), outputs
+    assert printed("to_host_bytes", outputs[1]) < CONSTANT_BYTES
+
+
+@pytest.mark.skipif(not IS_FAKE, reason="needs slow copies")
+def test_the_reported_gain_does_not_count_copies_as_work(machine: Start, tmp_path: Path) -> None:
+    """A step takes 160 ms alone. With two processes, it takes 80 ms and two copies of 212 bytes, each of 40 ms."""
+    words = ["--split", "loader", TRAIN, "steps=10", "sample=0.01", "slow_gradients"]
+    found = re.search(r"2 machines: (\S+) times as fast", run_two(machine, tmp_path, *words)[0])
+    assert found
+    assert float(found[1]) <= 1.1
+
+
+def test_local_steps_work_with_a_default_device(machine: Start, tmp_path: Path) -> None:
+    outputs = run_two(machine, tmp_path, "--local-steps", "2", TRAIN, "steps=8", "sample=0.005", "default_device")
+    assert printed("weights", outputs[0]) == printed("weights", outputs[1])
+    assert "2 machines" in outputs[0]
+
+
+def test_peers_train_and_evaluate_a_task_on_the_device(machine: Start) -> None:
+    words = [TASK, "peer", "--task", "tests.devices.task:Signs", "--device", str(device_type()), "--peers", "2"]
+    words += ["--address", free_address(), "--address", free_address(), "--metrics-port", "-1", "--lr", "0.5"]
+    words += ["--target-loss", "0.3", "--eval-every", "0.1", "--max-seconds", "60", "--checkpoint", "checkpoints"]
+    peers = [machine(*words, "--peer", str(peer), "--save", f"{peer}.safetensors") for peer in range(2)]
+    outputs = [peer.finish() for peer in peers]
+    assert any("target loss 0.3 reached" in output for output in outputs), outputs
