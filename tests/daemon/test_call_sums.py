@@ -116,7 +116,7 @@ async def test_each_host_sends_one_vector_of_the_type_of_the_gradients_and_adds_
         await adding
         await cluster.until(range(6), SIZE)
         sent = sum(link.bytes_sent for member in cluster.rig.members for link in member.transport.traffic().values())
-    assert vectors.unique().tolist() == [258]
+    assert (vectors == 258).all()
     assert sent == pytest.approx(2 * SIZE * dtype.itemsize, rel=0.1)
 
 
@@ -132,7 +132,7 @@ async def test_a_sum_fails_for_all_if_a_script_does_not_complete_its_vector(host
             if step != 3:
                 await adding
                 await cluster.until(range(3), SIZE)
-                assert vectors.unique().tolist() == [3]
+                assert (vectors == 3).all()
                 continue
             if fault == "gives up":
                 cluster.sums[1].fill(Progress(FAILED))
@@ -150,7 +150,8 @@ async def test_a_receiver_does_not_wait_for_a_sum_that_the_others_never_made(mon
     monkeypatch.setattr("grapevine.daemon.call_sums.OVERTAKEN_SECONDS", 0.0)
     async with scripts(0, 1) as cluster, asyncio.timeout(20):
         late, old = cluster.sums[1], decide((0, 1), (0,))
-        assert (host := late.join(*old)) is not None
+        host = late.join(*old)
+        assert host is not None
         waiting = asyncio.ensure_future(late.add_up(host, (1,), *old))
         adding = cluster.begin(*decide((0, 1), (0,), step=3), torch.ones(2, SIZE))
         cluster.sums[0].fill(Progress(SIZE))

@@ -1,7 +1,8 @@
 """A training script whose gradients are large enough for buckets. It prints its results as lines "NAME JSON".
 
-Usage: deep.py [cpu] [bfloat16] [tied] [sample=SECONDS] [steps=N] [overflow=STEP] [stall=STEP:{peer}] [memory=BYTES]
+Usage: deep.py [cpu] [gloo] [bfloat16] [tied] [sample=SECONDS] [steps=N] [overflow=STEP] [stall=STEP:{peer}] [memory=BYTES]
 
+gloo: stands for the backend of the fake device.
 tied: a layer gets its gradient twice in a backward pass. overflow: the loss is infinite in this step. stall: process 1 stands still for 8 s
 in its first sum with buckets from this step on. memory: each row needs 0.5 MB, and the fake device has so much room beside the weights.
 The script accumulates two batches in its first steps, and has a penalty on the weights and a parameter without a gradient."""
@@ -12,13 +13,17 @@ import json
 import sys
 import time
 from collections import Counter
+from functools import partialmethod
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 from grapevine.script.calls.buckets import Buckets
+from grapevine.script.calls.group import Group
 from tests.devices import fake
 from tests.devices.device import IS_FAKE, open_device, work
 
@@ -46,12 +51,31 @@ class Model(nn.Module):
         return x[:, :1]
 
 
+class GlooOnDevice:
+    """A backend of torch.distributed for the fake device. Its works have ended when they are returned."""
+
+    Options = SimpleNamespace
+
+    def __init__(self, store: Any, rank: int, size: int, options: object) -> None:
+        gloo: Any = torch.distributed.ProcessGroupGloo
+        own = gloo._Options()
+        own._devices = [gloo.create_device(hostname="127.0.0.1")]
+        self._gloo = gloo(store, rank, size, own)
+
+    def _run(self, name: str, tensors: list[Tensor]) -> Any:
+        (ended := getattr(self._gloo, name)([values := tensors[0].cpu()])).wait()
+        tensors[0].copy_(values).sum().item()
+        return ended
+
+    allreduce, broadcast = partialmethod(_run, "allreduce"), partialmethod(_run, "broadcast")
+
+
 def observe(stalls: list[bool]) -> None:
     finish = Buckets.finish
 
     def counted(buckets: Buckets, gradients: dict[Tensor, Tensor]) -> bool:
         role, is_early = buckets._role, buckets._num_flattened > 0
-        if stalls and stalls.pop():
+        if stalls and buckets._patience < 7 and stalls.pop():
             time.sleep(8)
         has_sum = finish(buckets, gradients)
         sums.update([role, "early" if is_early else "late", "done" if has_sum else "failed"])
@@ -73,10 +97,12 @@ def main() -> None:
     device, stalls = torch.device("cpu") if "cpu" in OPTIONS else open_device(), list[bool]()
     dtype = torch.bfloat16 if "bfloat16" in OPTIONS else torch.float32
     vars(sys.modules[Buckets.__module__])["MIN_CPU_BYTES"] = 1 << 18
+    if "gloo" in OPTIONS:
+        vars(sys.modules[Group.__module__])["_backend_class"] = lambda _: GlooOnDevice
     observe(stalls)
     torch.manual_seed(0)
     model = Model(float(OPTIONS.get("sample", 0.006))).to(device, dtype)
-    optimizer, syncs, losses = torch.optim.SGD(model.parameters(), 0.05, weight_decay=0.01), [], []
+    optimizer, syncs, losses = torch.optim.SGD(model.parameters(), 0.05, weight_decay=0.01), list[int](), list[float]()
     if IS_FAKE and OPTIONS.get("memory"):
         fake.settings.max_bytes = fake.counts["bytes"] + int(OPTIONS["memory"])
     for step in range(int(OPTIONS.get("steps", 14))):
@@ -84,8 +110,8 @@ def main() -> None:
         stalls += [True] if f"{step}:1" == OPTIONS.get("stall") else []
         optimizer.zero_grad()
         for x in batches:
-            loss = (model(x) - x[:, :1]).square().mean() + 1e-3 * model.layers[0].weight.square().sum()
-            (loss * (torch.inf if str(step) == OPTIONS.get("overflow") else 1)).backward()
+            loss = (model(x) - x[:, :1]).square().mean() + 1e-3 * model.get_parameter("layers.0.weight").square().sum()
+            (loss * torch.inf if str(step) == OPTIONS.get("overflow") else loss).backward()
         gradients = [each.grad for each in model.parameters() if each.grad is not None]
         syncs.append(fake.counts["syncs"] - before)
         norm = nn.utils.get_total_norm(gradients)

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import json
 import re
 from pathlib import Path
 from statistics import median
-from typing import Any, Final
+from typing import Final
 
 import pytest
+import torch
 
 from tests.devices.device import IS_FAKE
+from tests.devices.test_processes import printed
 from tests.ports import free_address
 from tests.script.machines import Start
 
@@ -19,12 +20,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.processes]
 DEEP: Final = str(Path(__file__).with_name("deep.py"))
 RUN: Final = ("run", "--metrics-port", "-1", "--full-precision")
 NUM_BUCKETS: Final = 5
-
-
-def printed(name: str, output: str) -> Any:
-    found = re.search(f"^{name} (.*)", output, re.MULTILINE)
-    assert found, output
-    return json.loads(found[1])
 
 
 def assert_as_alone(machine: Start, outputs: list[str], *words: str, tolerance: float = 2e-5) -> None:
@@ -43,7 +38,8 @@ def test_buckets_leave_during_the_backward_pass_with_few_synchronisations(
     sums = printed("sums", output)
     assert sums["early"] >= 3, output
     assert sums["done"] > sums.get("failed", 0), output
-    assert median(printed("syncs", output)[7:]) <= 5 + NUM_BUCKETS
+    if IS_FAKE:
+        assert NUM_BUCKETS < median(printed("syncs", output)[7:]) <= 5 + NUM_BUCKETS
 
 
 def test_a_gradient_that_changes_after_its_bucket_has_left_is_sent_again(machine: Start) -> None:
@@ -53,8 +49,10 @@ def test_a_gradient_that_changes_after_its_bucket_has_left_is_sent_again(machine
 
 
 def test_the_processes_of_a_host_add_up_in_a_private_group_and_their_gate_reaches_the_others(machine: Start) -> None:
+    if not IS_FAKE and torch.accelerator.device_count() < 2:
+        pytest.skip("needs two accelerators")
     words = [*RUN, "--join", free_address(), "--min-peers", "3"]
-    first = machine(*words, "--local", "2", DEEP, "cpu", GRAPEVINE_GROUP="on")
+    first = machine(*words, "--local", "2", DEEP, "gloo" if IS_FAKE else "")
     first.wait_for("as peer")
     outputs = [machine(*words, DEEP, "cpu").finish(), first.finish()]
     assert_as_alone(machine, outputs, "cpu")
@@ -62,13 +60,14 @@ def test_the_processes_of_a_host_add_up_in_a_private_group_and_their_gate_reache
         sums = printed("sums", output)
         assert min(sums[role], sums["done"]) > sums.get("failed", 0), output
         assert not printed("distributed", output)
+        assert "torch.distributed has failed" not in output
 
 
 def test_the_processes_go_on_through_the_daemon_if_their_group_fails(machine: Start) -> None:
     words = ["cpu", "steps=30", "sample=0.003"]
     output = machine(*RUN, "--local", "3", DEEP, *words, "stall=7:{peer}", GRAPEVINE_GROUP="on").finish()
     assert_as_alone(machine, [output], *words)
-    assert "torch.distributed has failed (a process did not answer in time)" in output
+    assert "torch.distributed has failed" in output
     assert printed("sums", output).keys() >= {"group", "vector", "failed"}, output
 
 

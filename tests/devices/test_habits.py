@@ -19,7 +19,7 @@ USUAL: Final = {
     "explicit": [
         *("bfloat16_weights", "scaler_with_overflow", "accumulation_with_a_penalty", "adversarial_examples"),
         *("gradients_that_the_script_holds", "dropout_in_a_checkpoint", "batch_norm", "leak_through_a_buffer"),
-        *("large_results_in_cross_entropy", "large_results_in_other_functions"),
+        *("large_results_in_cross_entropy", "large_results_in_other_functions", "two_calls_in_one_backward_pass"),
     ],
     "default": ["experts_that_few_rows_use", "masked_mean_without_padding_at_first", "mean_inside_the_model"],
 }

@@ -81,7 +81,7 @@ def test_the_reported_gain_does_not_count_copies_as_work(machine: Start, tmp_pat
     words = ["--split", "loader", TRAIN, "steps=10", "sample=0.01", "slow_gradients"]
     found = re.search(r"2 machines: (\S+) times as fast", run_two(machine, tmp_path, *words)[0])
     assert found
-    assert float(found[1]) <= 1.1
+    assert 0.5 < float(found[1]) <= 1.1
 
 
 def test_local_steps_work_with_a_default_device(machine: Start, tmp_path: Path) -> None:

@@ -70,8 +70,8 @@ class CallSums:
         host = self._host_sum(close, route)
         if host is None or (self._slot in host.senders and len(self._vector) < size):
             self.refuse(close, route)
-            if role:
-                self._writer.submit(self._report, Progress(FAILED))
+            if role:  # the script must get its role first
+                asyncio.get_running_loop().call_soon(self._writer.submit, self._report, Progress(FAILED))
             return None
         if role:
             self._join_stream(host, size, has_vector=role != "member")
@@ -90,7 +90,9 @@ class CallSums:
             if role or self._slot in (*host.senders, route.gates[self._slot]):
                 host.fail()
         kept_bytes = sum(kept.nbytes for kept, _ in self._kept.values())
-        if result is not None and not role and (not kept_bytes or kept_bytes + 4 * size <= MAX_KEPT_BYTES):
+        gate = self._neighbors().get(route.gates[self._slot])
+        is_valid = gate is None or gate._sums.get(close.step) is host  # otherwise the next sum has its memory
+        if result is not None and is_valid and not role and (not kept_bytes or kept_bytes + 4 * size <= MAX_KEPT_BYTES):
             self._kept[position] = result
 
     def _join_stream(self, host: HostSum, size: int, *, has_vector: bool) -> None:

@@ -1,2 +1,3 @@
-"""Connects the training loop of a user to a cluster. The process of the user runs shared_loop.py, for `grapevine.join` and for
-`grapevine run`. Another process, the daemon, communicates with the other machines (loop_daemon.py)."""
+"""The side of a script: what runs in the user's process, for `grapevine run` and `grapevine.join`. `Cluster` in cluster.py shares the calls
+of the model (calls/), or splits the loader (split/). Another process, the daemon, communicates with other machines (launch/loop_daemon.py).
+"""

@@ -67,7 +67,7 @@ class Imagined(Exchanges):
             total.fill([machine], vectors[machine])
         return vectors.sum(0)
 
-    def open_stream(self, *_: Any) -> None:
+    def open_stream(self, *_: Any, **__: Any) -> None:
         return None
 
 

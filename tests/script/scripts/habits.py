@@ -232,6 +232,12 @@ def accumulation_with_a_penalty():
 
 
 @habit()
+def two_calls_in_one_backward_pass():
+    model = net()
+    return train(model, lambda x, y: F.cross_entropy(model(x) * model(x.flip(1)), y))
+
+
+@habit()
 def several_optimizers():
     model = nn.ModuleList([net(outputs=4), net()])
     optimizers = [sgd(model[0]), torch.optim.Adam(model[1].parameters(), 0.01)]

@@ -25,30 +25,29 @@ NUM_BUCKETS: Final = 16
 MIN_BYTES, MAX_BYTES = 1 << 18, 25 << 20
 #: On the CPU, a bucket only saves the time of its own transfer, so it is larger.
 MIN_CPU_BYTES: Final = 1 << 22
-#: The other processes of the group may be late by so many seconds, and by so many times the duration of the stream so far.
-GROUP_SECONDS: Final = 2.0
-GROUP_FACTOR: Final = 3.0
 
 
 class Buckets:
-    """One streamed sum. vector: the memory that this process shares with its daemon. staging: None if it needs none.
+    """One streamed sum. vectors: (one on the device, the one that this process shares with its daemon); on the CPU they can be the same.
+    staging, group: None if the role needs none. patience: how many seconds it waits for the group.
 
-    is_spoiled: whether a gradient has changed after it had left. hook_seconds: how long the backward pass has waited for this class."""
+    is_spoiled: whether a gradient has changed after it had left. hook_seconds: how long this class has delayed a backward pass on the CPU.
+    """
 
     def __init__(
-        self, layout: Layout, role: Role, link: Link, vector: Tensor, staging: Staging | None, group: Group
+        self,
+        layout: Layout,
+        role: Role,
+        link: Link,
+        vectors: tuple[Tensor, Tensor],
+        staging: Staging | None,
+        group: Group | None,
+        patience: float,
     ) -> None:
-        assert layout.device is not None
         self.is_spoiled, self.hook_seconds = False, 0.0
-        self._layout, self._role, self._link, self._vector = layout, role, link, vector
-        self._staging, self._device = staging, layout.device
-        self._group = None if role == "vector" else group
+        self._layout, self._role, self._link, (self._flat, self._vector) = layout, role, link, vectors
+        self._staging, self._group, self._patience = staging, group, patience
         self._has_failed = False
-        if layout.device.type == "cpu" and self._group is None:
-            self._flat = vector
-        else:  # a backend would add in the type of the vector
-            dtype = layout.dtype if self._group is None else torch.float32
-            self._flat = torch.empty(layout.size, dtype=dtype, device=layout.device)
         self._waiting = deque(_cut(layout, MIN_CPU_BYTES if self._flat.is_cpu else MIN_BYTES))  # not flattened yet
         self._reducing: deque[tuple[slice, Any]] = deque()
         self._copying: deque[tuple[slice, Any]] = deque()
@@ -58,8 +57,7 @@ class Buckets:
         self._num_returned = 0  # elements
         with self._guarded():
             if self._group is not None:
-                self._group.start(layout.device)
-        self._began_at = time.monotonic()
+                self._group.start(self._flat.device)
 
     @contextmanager
     def _guarded(self) -> Iterator[None]:
@@ -68,12 +66,21 @@ class Buckets:
         except GroupFailed:
             self._has_failed = True
 
+    @contextmanager
+    def aborting(self) -> Iterator[None]:
+        """Give the sum up if a `with` block raises an exception."""
+        try:
+            yield
+        except BaseException:
+            self._abort()
+            raise
+
     # the backward pass
 
     @contextmanager
     def watching(self) -> Iterator[None]:
         """Send each bucket as soon as the backward pass inside a `with` block has computed it."""
-        with ExitStack() as hooks:
+        with self.aborting(), ExitStack() as hooks:
             for each in self._layout.parameters:
                 hooks.callback(each.register_post_accumulate_grad_hook(self._see).remove)  # type: ignore[no-untyped-call]
             yield
@@ -90,7 +97,7 @@ class Buckets:
                 self._flatten(self._ready, self._num_ready)
                 self._send(layout.stops[self._num_ready - 1])
                 self._pass_on(waits=False)
-        self.hook_seconds += time.monotonic() - began
+        self.hook_seconds += time.monotonic() - began if self._flat.is_cpu else 0.0
 
     # the stages
 
@@ -119,13 +126,9 @@ class Buckets:
             elif self._copying and (waits or self._copying[0][1] is None or self._copying[0][1].query()):
                 self._hand_over(*self._copying.popleft())
             elif self._group is not None and self._reducing and waits:
-                self._group.wait(self._reducing[0][1], self._deadline)
+                self._group.wait(self._reducing[0][1], self._patience)
             else:
                 return
-
-    @property
-    def _deadline(self) -> float:
-        return (now := time.monotonic()) + GROUP_SECONDS + GROUP_FACTOR * (now - self._began_at)
 
     def _hand_over(self, part: slice, copy: Any) -> None:
         if self._staging is not None:
@@ -158,17 +161,18 @@ class Buckets:
             if not self._has_failed:
                 self._flatten(gradients, len(layout.parameters))
                 flags = layout.flags_for(gradients) * (torch.nan if self.is_spoiled else 1)
-                layout.flags(self._flat).copy_(upload(flags, self._device))
+                layout.flags(self._flat).copy_(upload(flags, self._flat.device))
                 self._send(layout.size)
                 self._pass_on(waits=True)
                 self._receive()
         if self._has_failed:
-            self.abort()
+            self._abort()
             return False
         if self._staging is not None:
             self._staging.join()
         check = torch.cat([self._flat.sum(0, keepdim=True).float(), layout.flags(self._flat).float()]).cpu()
-        if is_finite := bool(check.isfinite().all()):
+        # After an abort in another process, a backend may end its works with any values.
+        if is_finite := bool(check.isfinite().all()) and (self._group is None or self._group.is_intact()):
             layout.add_to_grad(self._flat, check[1:].tolist(), gradients)
         return is_finite
 
@@ -179,9 +183,9 @@ class Buckets:
         if self._group is not None and self._role != "group" and not self._has_failed:
             if self._staging is not None:
                 self._staging.join()
-            self._group.wait(self._group.broadcast(self._flat), self._deadline)
+            self._group.wait(self._group.broadcast(self._flat), self._patience)
 
-    def abort(self) -> None:
+    def _abort(self) -> None:
         """Give the sum up, and wait until nothing uses its memory."""
         if self._group is not None and (self._waiting or self._reducing):  # the others wait for these buckets
             self._group.fail("a process has left a sum")

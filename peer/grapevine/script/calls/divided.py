@@ -128,7 +128,7 @@ class DividedCall:
 
         num_bytes = self.shards.num_bytes + sum(seed.nbytes for _, seed in seeds)
         whole = Backward(self.kind, trained, self._rows, [seed for _, seed in seeds], num_bytes, add)
-        seconds = self._pending.run(whole, compute, self.shards.device, may_stream=len(own) == 1 and not inputs)
+        seconds = self._pending.run(whole, compute, self.shards.device, may_stream=len(own) < 2 and not inputs)
         if own:
             self.kind.costs.backward += seconds
             exchanges.gain.add_shard(self.kind, sum(map(len, own)) / self.shards.size, seconds)

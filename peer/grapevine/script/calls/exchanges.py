@@ -259,15 +259,15 @@ class Exchanges:
             total.fill(tuple(total.rows), vector)
         return vector if self.is_exact else None
 
-    def open_stream(self, total: Sum, group_size: int) -> tuple[Role, Tensor] | None:
+    def open_stream(self, total: Sum, group_size: int, *, takes_part: bool = True) -> tuple[Role, Tensor] | None:
         """Begin an all-reduce before the vector is complete. Return (the role of this machine, the vector). Without a role, the vector has
-        the sum already. None: the machines must use `add_up`. group_size: as in `Shards`."""
+        the sum already. None: the machines must use `add_up`. group_size: as in `Shards`. takes_part: False refuses it."""
         position = self._next_sum()
         entry = self.lookup(position, will_exchange=True)
         is_decided = entry is not None and entry.name == total.name and self.is_exact
         if not (is_decided or self.is_open(position)) or (vector := self._shared_vector(total)) is None:
             return None
-        own = (self.slot,) if self.slot in total.rows and not is_decided else ()
+        own = (self.slot,) if self.slot in total.rows and takes_part and not is_decided else ()
         self.ask("", position, total.shards(position)._replace(shards=own, is_streamed=True, group_size=group_size))
         self.gain.gap()
         view, entry = self.link.view, self.link.entry(position)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from itertools import accumulate
 from typing import Any, Final, TypeAlias
@@ -9,7 +10,7 @@ from typing import Any, Final, TypeAlias
 import torch
 from torch import Tensor
 
-from grapevine.calls.messages import SMALL_BYTES
+from grapevine.calls.messages import SMALL_BYTES, STREAMED_BYTES
 
 #: `Tensor.grad`, also while `Parameter.grad` is replaced.
 GRAD: Final[Any] = Tensor.grad
@@ -21,7 +22,7 @@ class Layout:
     """The parameters come in reverse order, which is about that of the backward pass. Then follows one flag for each: it is above 0 if
     the parameter has a gradient.
 
-    stops: where each parameter ends. device: of all parameters; None if they have several."""
+    stops: where each parameter ends. device: of all parameters; None if they have several. is_streamed: whether buckets pay."""
 
     def __init__(self, parameters: Sequence[Tensor]) -> None:
         self.parameters = parameters[::-1]
@@ -31,6 +32,7 @@ class Layout:
         self.dtype = torch.bfloat16 if is_half else torch.float32
         devices = {each.device for each in parameters}
         self.device = devices.pop() if len(devices) == 1 else None
+        self.is_streamed = 4 * self.size > STREAMED_BYTES and self.device is not None
 
     def _view(self, vector: Tensor, number: int) -> Tensor:
         parameter = self.parameters[number]
@@ -70,8 +72,12 @@ class Layout:
 
 
 def _copy(targets: list[Tensor], sources: list[Tensor]) -> None:
-    if targets and len({each.device for each in (*targets, *sources)}) == 1:
-        torch._foreach_copy_(targets, sources)  # one kernel for many tensors
-        return
-    for target, source in zip(targets, sources, strict=True):
-        target.copy_(source)
+    """Copy many tensors with few kernels. On CUDA, each of these needs a single type for its targets and one for its sources."""
+    groups = defaultdict[object, list[int]](list)
+    for number, (target, source) in enumerate(zip(targets, sources, strict=True)):
+        if target.device == source.device:
+            groups[target.device, target.dtype, source.dtype].append(number)
+        else:
+            target.copy_(source)
+    for numbers in groups.values():
+        torch._foreach_copy_([targets[each] for each in numbers], [sources[each] for each in numbers])

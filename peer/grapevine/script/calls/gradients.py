@@ -7,10 +7,9 @@ gradients overlaps with it (buckets.py). A wrong guess costs one all-reduce."""
 
 from __future__ import annotations
 
-import math
 import sys
 import time
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import Final, NamedTuple
@@ -18,14 +17,15 @@ from typing import Final, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from grapevine.calls.messages import STREAMED_BYTES, Division
+from grapevine.calls.messages import Division
 from grapevine.script.calls.buckets import Buckets
 from grapevine.script.calls.digests import fingerprint, number_of
 from grapevine.script.calls.exchanges import Exchanges, Sum
 from grapevine.script.calls.gradient_layout import GRAD, Gradients, Layout
 from grapevine.script.calls.group import Group
 from grapevine.script.calls.kinds import Kind
-from grapevine.script.calls.transfers import Staging, Stopwatch, has_streams, upload
+from grapevine.script.calls.streaming import Streaming
+from grapevine.script.calls.transfers import Stopwatch, upload
 
 #: Backward passes are kept until the all-reduce, so that the shards of a lost machine can be computed again. They take at most so many
 #: bytes, and there are at most so many.
@@ -90,14 +90,11 @@ class PendingGradients:
     def __init__(self, exchanges: Exchanges, group: Group) -> None:
         self.own: Gradients = {}
         self.is_eager = False
-        self._exchanges, self._group = exchanges, group
+        self._exchanges, self._streaming = exchanges, Streaming(exchanges, group)
         self._passes: list[Backward] = []
         self._seconds = 0.0  # of this machine's shards in them
         self._last_seconds = 0.0  # of the last one
         self._has_streamed = False  # in vain, for these passes
-        self._counts = deque([-1, -1, 0], maxlen=3)  # the passes in the last two steps, and in the present one
-        self._may_overlap = True
-        self._staging: Staging | None = None
 
     def __bool__(self) -> bool:
         return bool(self._passes)
@@ -115,53 +112,38 @@ class PendingGradients:
         """Compute this machine's shards of a pass into `own`, and record it. Return how long the device has needed.
 
         may_stream: whether no other exchange follows in this pass, and each gradient is computed once."""
-        buckets, exchanges = None, self._exchanges
-        self._counts[-1] += bool(backward.parameters)
+        exchanges, passes = self._exchanges, [*self._passes, backward]
+        self._streaming.num_passes += bool(backward.parameters)
         with exchanges.inside("shards"):
-            began = time.monotonic()
-            if may_stream and self._is_last(backward, device):
-                layout, total = self._sum([*self._passes, backward], self._seconds + self._last_seconds)
-                if (is_streamed := _is_streamed(layout)) and isinstance(opened := self._open(layout, total), Buckets):
-                    buckets = opened
+            began, opened = time.monotonic(), None
+            # Other parameters could get gradients from another thread while their sum is added.
+            layout = (
+                _layout_of(passes)
+                if may_stream and backward.parameters and self._streaming.is_last_pass(device)
+                else None
+            )
+            if layout is not None and layout.is_streamed and len(layout.parameters) == len(backward.parameters):
+                opened = self._streaming.open(layout, self._sum(passes, layout, self._seconds + self._last_seconds))
             else:
-                is_streamed = False
+                layout = None
             stopwatch = Stopwatch(device)
-            try:
-                with nullcontext() if buckets is None else buckets.watching():
-                    compute()
-            except BaseException:
-                if buckets is not None:
-                    buckets.abort()
-                raise
+            with opened.watching() if isinstance(opened, Buckets) else nullcontext():
+                compute()
             stopwatch.stop()
             if backward.parameters:
                 self.add(backward)
-                self._has_streamed = is_streamed
-            has_sum = buckets is not None and self._finish(buckets)
-            seconds = stopwatch.seconds() - (buckets.hook_seconds if buckets and device.type == "cpu" else 0.0)
+                self._has_streamed = layout is not None
+            has_sum = layout is not None and opened is not None and self._streaming.finish(opened, layout, self.own)
+            seconds = stopwatch.seconds() - (opened.hook_seconds if isinstance(opened, Buckets) else 0.0)
             self._seconds, self._last_seconds = self._seconds + seconds, seconds
-            if has_sum:
-                exchanges.gain.add_wait("gradients", waited := max(time.monotonic() - began - seconds, 1e-6))
-                self._end(layout, (waited, waited + seconds))
+            if has_sum and layout is not None:
+                self._end(layout, began if isinstance(opened, Buckets) else None, seconds)
         return seconds
-
-    def _is_last(self, backward: Backward, device: torch.device) -> bool:
-        """Return whether the all-reduce should overlap with this pass. Other parameters could get gradients in the meantime."""
-        before, last, count = self._counts
-        return (
-            bool(backward.parameters)
-            and before == last == count
-            and self._may_overlap
-            and 4 * sum(each.numel() for each in backward.parameters) > STREAMED_BYTES
-            and all({*map(id, one.parameters)} == {*map(id, backward.parameters)} for one in self._passes)
-            and (device.type == "cpu" or has_streams(device))
-        )
 
     def step(self) -> None:
         """Add up before the step of an optimizer."""
         self.add_up()
-        if self._counts[-1]:
-            self._counts.append(0)
+        self._streaming.step()
 
     def _get(self, parameter: Tensor) -> Tensor | None:
         self._add_up_if_seen()
@@ -196,28 +178,25 @@ class PendingGradients:
             return
         exchanges, began = self._exchanges, time.monotonic()
         with exchanges.inside("gradients"), torch.inference_mode(False), torch.no_grad():
-            layout, total = self._sum(self._passes, self._seconds)
             try:
-                opened = self._open(layout, total) if _is_streamed(layout) and not self._has_streamed else None
-                if isinstance(opened, Buckets) and self._finish(opened):
-                    exchanges.gain.add_wait("gradients", waited := time.monotonic() - began)
-                    self._end(layout, (waited, waited))
+                total = self._sum(self._passes, layout := _layout_of(self._passes), self._seconds)
+                opened = self._streaming.open(layout, total) if layout.is_streamed and not self._has_streamed else None
+                if opened is not None and self._streaming.finish(opened, layout, self.own):
+                    self._end(layout, began if isinstance(opened, Buckets) else None)
                     return
-                vector = opened if isinstance(opened, Tensor) else exchanges.add_up(total)
-                if vector is None:
+                if (vector := exchanges.add_up(total)) is None:
                     add_zeros(layout.parameters)
                 else:
                     flags = layout.flags(vector).tolist()
-                    if layout.device is not None and not _is_streamed(layout):
+                    if layout.device is not None and not layout.is_streamed:
                         vector = upload(vector, layout.device)
                     layout.add_to_grad(vector, flags, self.own)
                 self._end(layout)
             finally:
                 self.discard()
 
-    def _sum(self, passes: Sequence[Backward], seconds: float) -> tuple[Layout, Sum]:
+    def _sum(self, passes: Sequence[Backward], layout: Layout, seconds: float) -> Sum:
         """Describe the all-reduce of these passes."""
-        layout = Layout(list({id(each): each for one in passes for each in one.parameters}.values()))
         rows, gradients = Counter[int](), self.own
         for one in passes:
             rows.update(one.rows)
@@ -232,7 +211,7 @@ class PendingGradients:
                     one.add(machine, gradients)
                 done.add(machine)
             # Large gradients get here only after a failure. They are copied one by one, which needs no memory on the device.
-            is_direct = _is_streamed(layout) or layout.device in (None, vector.device)
+            is_direct = layout.is_streamed or layout.device in (None, vector.device)
             flat = vector if is_direct else torch.empty_like(vector, device=layout.device)
             layout.write(gradients, flat, range(len(layout.parameters)))
             if not is_direct:
@@ -242,40 +221,20 @@ class PendingGradients:
         name = f"gradients {number_of([(one.kind.number, one.rows) for one in passes], layout.stops)}"
         mark = fingerprint(self._exchanges.settings, (), [seed for one in passes for seed in one.seeds])
         division, kind, num_flags = dict(sorted(rows.items())), passes[0].kind.number, len(layout.parameters)
-        return layout, Sum(name, kind, mark, division, layout.size, fill, seconds, True, num_flags, layout.dtype)
+        return Sum(name, kind, mark, division, layout.size, fill, seconds, True, num_flags, layout.dtype)
 
-    def _open(self, layout: Layout, total: Sum) -> Buckets | Tensor | None:
-        """Begin a streamed sum. Return its buckets, or the sum if this machine has no part in it. None: there is no such sum."""
-        assert layout.device is not None
-        if (opened := self._exchanges.open_stream(total, self._group.size_for(layout.device))) is None:
-            return None
-        role, vector = opened
-        if not role:
-            return vector if math.isfinite(vector.sum()) else None
-        staging = self._staging
-        if layout.device.type == "cpu" or role in ("group", "member"):
-            staging = None
-        elif staging is None or staging.device != layout.device or not staging.use_for(vector):
-            staging = self._staging = Staging(layout.device, vector.nbytes)
-            staging.use_for(vector)
-        return Buckets(layout, role, self._exchanges.link, vector, staging, self._group)
-
-    def _finish(self, buckets: Buckets) -> bool:
-        with torch.no_grad():
-            has_sum = buckets.finish(self.own)
-        self._may_overlap &= not buckets.is_spoiled
-        return has_sum
-
-    def _end(self, layout: Layout, seconds: tuple[float, float] | None = None) -> None:
-        """Record that `.grad` has the sum of all passes. seconds: how long the script has waited for a stream, and its duration."""
+    def _end(self, layout: Layout, began: float | None = None, computing: float = 0.0) -> None:
+        """Record that `.grad` has the sum of all passes. began: when its buckets began. computing: the seconds of a pass since then."""
         passes, num_bytes = self._passes, layout.size * layout.dtype.itemsize
         for one in passes:
             one.kind.costs.num_sums += 1 / len(passes)
             one.kind.costs.gradient_bytes += num_bytes / len(passes)
-        if seconds is not None:
-            passes[-1].kind.costs.add_stream(seconds[0] / len(passes), num_bytes, seconds[1])
+        if began is not None:
+            waited = max(time.monotonic() - began - computing, 1e-6)
+            self._exchanges.gain.add_wait("gradients", waited)
+            passes[-1].kind.costs.add_stream(waited / len(passes), num_bytes, waited + computing)
         self.discard()
 
 
-def _is_streamed(layout: Layout) -> bool:
-    return 4 * layout.size > STREAMED_BYTES and layout.device is not None
+def _layout_of(passes: Sequence[Backward]) -> Layout:
+    return Layout(list({id(each): each for one in passes for each in one.parameters}.values()))

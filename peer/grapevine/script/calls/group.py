@@ -5,6 +5,7 @@ It is no default group, so the script and its frameworks do not see it. The lead
 from __future__ import annotations
 
 import os
+import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -26,6 +27,7 @@ START_SECONDS: Final = 30.0
 #: The time limit of the backend itself. It is longer than any wait here, because NCCL would end the process.
 BACKEND_SECONDS: Final = 600.0
 POLL_SECONDS: Final = 2e-4
+LATE: Final = "a process did not answer in time"
 
 
 class GroupFailed(Exception):
@@ -43,7 +45,7 @@ class Group:
 
     def size_for(self, device: torch.device) -> int:
         """Return the number of processes, or 0 if the group can't add up gradients on this device."""
-        if self._has_failed or self._device not in (None, device):
+        if not self.is_intact() or self._device not in (None, device):
             return 0
         has_backend = os.environ.get(SWITCH) == "on" if device.type == "cpu" else _backend_class(device) is not None
         return self._size if has_backend else 0
@@ -52,11 +54,21 @@ class Group:
         """Connect the processes unless they are, and prove the group with a small sum. Raises GroupFailed."""
         if self._device is not None:
             return
-        self._device, self._backend = device, self._guarded(partial(self._connect, device))
-        proof = torch.full((self._size,), self._rank + 1.0, dtype=torch.float32, device=device)
-        self.wait(self.all_reduce(proof), time.monotonic() + START_SECONDS)
-        if proof.tolist() != [self._size * (self._size + 1) / 2] * self._size:
-            self.fail("its first sum was wrong")
+        self._device, proofs = device, list[Any]()
+
+        def begin() -> None:
+            with suppress(GroupFailed):
+                self._backend = self._guarded(partial(self._connect, device))
+                proof = torch.full((self._size,), self._rank + 1.0, dtype=torch.float32, device=device)
+                self.wait(self.all_reduce(proof), START_SECONDS)
+                proofs.extend(proof.tolist())
+
+        # NCCL connects in its first operation, and has no time limit there.
+        thread = threading.Thread(target=begin, name="start the group", daemon=True)
+        thread.start()
+        thread.join(START_SECONDS)
+        if proofs != [self._size * (self._size + 1) / 2] * self._size:
+            self.fail("its first sum was wrong" if proofs else LATE)
             raise GroupFailed
 
     def _connect(self, device: torch.device) -> Any:
@@ -69,7 +81,7 @@ class Group:
             options._devices = [make.create_device(hostname="127.0.0.1")]
             options._timeout = timedelta(seconds=START_SECONDS)
         else:
-            os.environ.setdefault("TORCH_NCCL_ASYNC_ERROR_HANDLING", "0")  # otherwise an error ends the process
+            os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = "0"  # otherwise an error ends the process
             options = make.Options()
             options._timeout = timedelta(seconds=BACKEND_SECONDS)
         return make(store, self._rank, self._size, options)
@@ -82,11 +94,13 @@ class Group:
         """Begin to copy the tensor of the gate, and return the work. Raises GroupFailed."""
         return self._guarded(lambda: self._backend.broadcast([tensor]))
 
-    def wait(self, work: Any, deadline: float) -> None:
+    def wait(self, work: Any, seconds: float) -> None:
         """Wait for the end of a work. Raises GroupFailed."""
+        deadline = time.monotonic() + seconds
         while not self.has_ended(work):
             if time.monotonic() > deadline:
-                self.fail("a process did not answer in time")
+                self.fail(LATE)
+            if not self.is_intact():
                 raise GroupFailed
             time.sleep(POLL_SECONDS)
 
@@ -108,9 +122,22 @@ class Group:
             self.fail(str(error).partition("\n")[0][:200])
             raise GroupFailed from None
 
+    def is_intact(self) -> bool:
+        """Return whether no process has given the group up."""
+        if not self._has_failed and self._device is not None and self._failure.exists():
+            self.fail("another process has given it up")
+        return not self._has_failed
+
+    @property
+    def _failure(self) -> Path:
+        assert self._folder is not None
+        return self._folder / "group-failed"
+
     def fail(self, why: str) -> None:
         if not self._has_failed:
             self._has_failed = True
+            with suppress(OSError):
+                self._failure.touch()
             print_notice(
                 f"warning: torch.distributed has failed ({why}); the processes of this machine now add up gradients through the daemon"
             )

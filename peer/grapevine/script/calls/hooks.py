@@ -215,7 +215,7 @@ class Hooks:
 
     def _log_loss(self, loss: Any) -> None:
         """A loss can contain a penalty on the weights, which are old in a fast-forward."""
-        if type(loss) is Tensor and not loss.dim() and not loss.is_meta:
+        if type(loss) is Tensor and not (loss.dim() or loss.is_meta or is_transformed()):
             exchanges = self.parts[0]
             self._loss = fetch([loss.detach()])[0] if exchanges.is_exact else loss.detach()
             if self.has_trained and self._is_outside():
@@ -239,7 +239,7 @@ class Hooks:
 
         def new(*args: Any, **options: Any) -> Any:
             norm = compute(*args, **options)
-            if torch.compiler.is_compiling() or not self.has_trained or not self._is_outside():
+            if torch.compiler.is_compiling() or not self.has_trained or not self._is_outside() or is_transformed():
                 return norm
             exchanges = self.parts[0]
             return log(exchanges, exchanges.next_position(), "norm", norm, is_training=True)

@@ -244,7 +244,7 @@ class ModuleCall(Work):
     ) -> Tensor:
         first = column[0]
         device, token = (
-            torch.device("cpu") if first.is_cpu else call.shards.device,
+            torch.device("cpu") if number in self._recipe.on_host else call.shards.device,
             token if first.requires_grad else None,
         )
 

@@ -30,7 +30,6 @@ class Packed(NamedTuple):
     dtype: torch.dtype
     shape: tuple[int, ...]
     requires_grad: bool
-    is_cpu: bool
     dim: int
     weight: float
     travels: bool
@@ -46,7 +45,6 @@ def describe(tensor: Tensor, *, travels: bool, dim: int = SAME, weight: float = 
         tensor.dtype,
         tuple(tensor.shape),
         tensor.requires_grad,
-        tensor.is_cpu,
         dim,
         weight,
         travels,
@@ -78,7 +76,7 @@ def pack(results: Sequence[Packed], extra: Any = None) -> bytes:
     """Return the bytes of results. extra: further values, as JSON can store them."""
     rows, values = [], ([], [])  # type: list[Any], tuple[list[bytes], list[bytes]]
     for each in on_host(results):
-        rows.append([str(each.dtype)[6:], *each[1:7]])
+        rows.append([str(each.dtype)[6:], *each[1:6]])
         if each.value is not None:
             values[each.value.numel() > FEW].append(bytes_of(each.value).numpy().tobytes())
     return join([json.dumps([rows, extra]).encode(), *map(b"".join, values)])
@@ -90,7 +88,7 @@ def unpack(data: bytes) -> tuple[list[Packed], Any]:
         header, *values = split(data)
         rows, extra = json.loads(header)
         results, starts = [], [0, 0]
-        for name, shape, requires_grad, is_cpu, dim, weight, has_value in rows:
+        for name, shape, requires_grad, dim, weight, has_value in rows:
             dtype, count, value = getattr(torch, name), math.prod(map(int, shape)), None
             if not isinstance(dtype, torch.dtype) or min(shape, default=0) < 0 or not SAME <= dim < len(shape):
                 raise ValueError("invalid results")
@@ -103,7 +101,6 @@ def unpack(data: bytes) -> tuple[list[Packed], Any]:
                     dtype,
                     tuple(shape),
                     bool(requires_grad),
-                    bool(is_cpu),
                     int(dim),
                     float(weight),
                     bool(has_value),

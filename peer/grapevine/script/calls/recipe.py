@@ -24,7 +24,8 @@ class Recipe(NamedTuple):
     """obstacle: why the call can't be divided; empty if it can. form: of its results; None unless it does nothing but compute them.
     draws: whether it draws random numbers. normalizes: whether it uses the statistics of its batch. cuts: the dimension of the rows of each
     argument that has one. min_rows: of a shard. switches: the values of `Watch.switches` with which trials have found this recipe.
-    fills: whether it writes its results into the dict that is its first argument, and returns that."""
+    fills: whether it writes its results into the dict that is its first argument, and returns that. on_host: the numbers of the
+    results that are on the CPU although the module is not. Other machines can have other devices."""
 
     obstacle: str
     form: Form | None = None
@@ -36,3 +37,4 @@ class Recipe(NamedTuple):
     min_rows: int = 1
     switches: frozenset[int] = frozenset()
     fills: bool = False
+    on_host: frozenset[int] = frozenset()

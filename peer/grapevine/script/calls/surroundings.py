@@ -56,12 +56,13 @@ class Precision:
 
 
 def is_transformed() -> bool:
-    """Return whether torch traces or transforms the present code, or repeats it for activation checkpointing."""
+    """Return whether torch traces, captures or transforms the present code, or repeats it for activation checkpointing."""
     return bool(
         torch._C._current_graph_task_id() >= 0
         or torch._C._functorch.maybe_current_level() is not None
         or torch._C._len_torch_dispatch_stack()
         or torch.jit.is_tracing()  # type: ignore[attr-defined,no-untyped-call]
+        or (torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing())  # type: ignore[no-untyped-call]
         or torch._C._autograd._top_saved_tensors_default_hooks(True) is not None
     )
 

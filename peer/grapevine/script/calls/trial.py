@@ -108,7 +108,8 @@ class Trial:
     def _try(self, leaves: list[Any], cuts: dict[int, int], size: int, before: Recipe | None) -> Recipe:
         whole = self._run(leaves)
         recipe = Recipe(ONE_ROW if size < 2 else MIXES, whole.form, whole.seen.draws, whole.seen.normalizes, cuts)
-        recipe = recipe._replace(fills=whole.fills)
+        on_host = (number for number, each in enumerate(whole.results) if each.is_cpu > self._parameters[0].is_cpu)
+        recipe = recipe._replace(fills=whole.fills, on_host=frozenset(on_host))
         for split in range(1, min(size // 2, 2) + 1):
             halves = range(split), range(split, size)
             try:
@@ -262,10 +263,12 @@ def backward(results: Sequence[Tensor], gradients: Sequence[Tensor | None]) -> N
         if each is not None and result.requires_grad
     ]
     if pairs:
-        torch.autograd.backward(
-            [result.as_subclass(Tensor) if type(result) is not Tensor else result for result, _ in pairs],
-            [each for _, each in pairs],
-        )
+        # While this thread waited for that of a device, it would go on with the script's own backward pass, inside `captured`.
+        with torch.autograd.set_multithreading_enabled(False):
+            torch.autograd.backward(
+                [result.as_subclass(Tensor) if type(result) is not Tensor else result for result, _ in pairs],
+                [each for _, each in pairs],
+            )
 
 
 def is_filled(arguments: Any, result: Any) -> bool:

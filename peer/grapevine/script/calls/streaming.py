@@ -1,0 +1,89 @@
+"""Decides when the all-reduce of large gradients is streamed in buckets (buckets.py), and provides the memory for it."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from typing import Final
+
+import torch
+from torch import Tensor
+
+from grapevine.calls.messages import Role
+from grapevine.script.calls.buckets import Buckets
+from grapevine.script.calls.exchanges import Exchanges, Sum
+from grapevine.script.calls.gradient_layout import Gradients, Layout
+from grapevine.script.calls.group import START_SECONDS, Group
+from grapevine.script.calls.transfers import Staging, has_streams
+
+#: The other processes of the group may be late by so many seconds, and by so many times the duration of the backward passes.
+GROUP_SECONDS: Final = 2.0
+GROUP_FACTOR: Final = 3.0
+#: The names of so many sums are remembered.
+NUM_NAMES: Final = 64
+
+
+class Streaming:
+    """num_passes: the backward passes of the present step so far; the caller counts them."""
+
+    def __init__(self, exchanges: Exchanges, group: Group) -> None:
+        self.num_passes = 0
+        self._exchanges, self._group = exchanges, group
+        self._last_passes = deque([0, 0], maxlen=2)  # of the last steps
+        self._may_overlap = True
+        self._names: deque[str] = deque(maxlen=NUM_NAMES)
+        self._staging: Staging | None = None
+
+    def step(self) -> None:
+        """Record the step of an optimizer."""
+        if self.num_passes:
+            self._last_passes.append(self.num_passes)
+        self.num_passes = 0
+
+    def is_last_pass(self, device: torch.device) -> bool:
+        """Return whether the all-reduce should overlap with the present backward pass."""
+        is_usual = self._last_passes.count(self.num_passes) == 2
+        return is_usual and self._may_overlap and (device.type == "cpu" or has_streams(device))
+
+    def open(self, layout: Layout, total: Sum) -> Buckets | Tensor | None:
+        """Begin a streamed sum. Return its buckets, or the sum if this machine has no part in it. None: there is no such sum."""
+        assert layout.device is not None
+        group_size, flat, has_room = self._group.size_for(layout.device), None, True
+        if self._exchanges.slot in total.rows and (group_size or layout.device.type != "cpu"):
+            try:  # a backend would add in the type of the vector
+                flat = torch.empty(
+                    layout.size, dtype=torch.float32 if group_size else layout.dtype, device=layout.device
+                )
+            except torch.OutOfMemoryError:
+                self._may_overlap = has_room = False
+        if (opened := self._exchanges.open_stream(total, group_size, takes_part=has_room)) is None:
+            return None
+        role, vector = opened
+        if not role:
+            return vector if math.isfinite(vector.sum()) else None
+        # The name has the sizes of the shards. With new ones, a compiler or cuDNN may need long in one of the processes.
+        patience = (GROUP_SECONDS if total.name in self._names else START_SECONDS) + GROUP_FACTOR * total.seconds
+        self._names += [] if total.name in self._names else [total.name]
+        staging, group = self._staging_for(layout.device, role, vector), None if role == "vector" else self._group
+        return Buckets(
+            layout, role, self._exchanges.link, (vector if flat is None else flat, vector), staging, group, patience
+        )
+
+    def _staging_for(self, device: torch.device, role: Role, vector: Tensor) -> Staging | None:
+        if device.type == "cpu" or role in ("group", "member"):
+            return None
+        if self._staging is None or self._staging.device != device or not self._staging.use_for(vector):
+            self._staging = Staging(device, vector.nbytes)
+            self._staging.use_for(vector)
+        return self._staging
+
+    def finish(self, opened: Buckets | Tensor, layout: Layout, gradients: Gradients) -> bool:
+        """Add the result of `open` to `.grad`, and return whether that has worked. gradients: as in `Buckets.finish`."""
+        with torch.no_grad():
+            if isinstance(opened, Tensor):
+                layout.add_to_grad(opened, layout.flags(opened).tolist(), gradients)
+                return True
+            with opened.aborting():
+                has_sum = opened.finish(gradients)
+        self._may_overlap &= not opened.is_spoiled
+        return has_sum
