@@ -91,6 +91,8 @@ class Observer(TorchDispatchMode):
             yield
 
     def normalize(self, running: Sequence[Tensor | None]) -> None:
+        # If a checkpoint repeats the layer in the backward pass, each machine would update the running statistics with its own shard.
+        self.has_written |= torch._C._current_graph_task_id() >= 0
         self.normalizes = True
         self.has_written |= any(each is not None and _memory(each) not in self._statistics for each in running)
 

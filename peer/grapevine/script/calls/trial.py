@@ -227,6 +227,8 @@ class Trial:
                     repeating = seen.observing() if seen.draws or seen.normalizes else nullcontext()
                     with self._precision.restored(autocast=False), repeating:
                         backward(results, seeds(results))
+                    if seen.normalizes and seen.has_written:
+                        raise Keeps
         finally:
             watch.restore()
         if (gradients and seeds is None) or any(each.is_sparse or each.is_complex() for each in gradients.values()):
