@@ -13,7 +13,7 @@ A race has the same result however fast the device is, because only synchronisat
 - The next synchronisation raises RuntimeError if the host has changed the source of a running copy, or if it has freed a tensor that
   another stream still uses, without `record_stream`.
 
-Unlike on a GPU, a backward pass always uses the default stream, and there are no sparse tensors."""
+Unlike on a GPU, a backward pass always uses the default stream, an exception in it aborts the process, and there are no sparse tensors."""
 
 from __future__ import annotations
 

@@ -25,9 +25,9 @@ class DeviceOfScript(DeviceContext):
 
     def __torch_function__(self, function: Callable[..., Any], types: Any, args: Any = (), options: Any = None) -> Any:
         frame = sys._getframe(1)
-        while frame.f_back and frame.f_globals["__name__"] == "tests.devices.fake":
+        while frame.f_back and frame.f_globals.get("__name__") == "tests.devices.fake":
             frame = frame.f_back
-        if frame.f_globals["__name__"].startswith(("habits", "torch.nn.")):
+        if frame.f_globals.get("__name__", "").startswith(("habits", "torch.nn.")):
             return super().__torch_function__(function, types, args, options)  # type: ignore[no-untyped-call]
         return function(*args, **options or {})
 
