@@ -21,7 +21,7 @@ from scripts import Result, Run, execute
 
 #: (the case, the figure of Grapevine, the reference, how many times as fast as the reference)
 Rows = Iterator[tuple[str, str, str, float | None]]
-FAKE = "layers.py --device fake --parameters 2000000"
+FAKE = "layers.py --device fake --parameters 1048000"
 
 
 def measure(run: Run) -> Result:
@@ -39,17 +39,13 @@ def synchronisations() -> Rows:
     yield "fake device, 200 parameter tensors in 16 buckets", f"{found['syncs']:.0f} synchronisations", "", None
 
 
-def overlap() -> Rows:
-    run = Run("", f"{FAKE} --layers 8 --step-ms 480 --copy-ms 60 --steps 50", machines=4)
+def overlap(machines: int) -> Rows:
+    run = Run("", f"{FAKE} --layers 4 --step-ms {120 * machines} --copy-ms 60 --steps 40", machines=machines)
     alone, found = measure(replace(run, method="alone")), measure(run)
-    case = "fake device, 4 processes: forward 40 ms, backward 80 ms, each copy 60 ms"
+    case = f"fake device, {machines} processes, each with forward 40 ms, backward 80 ms, and copies of 60 ms"
     yield case, milliseconds(found), f"alone {milliseconds(alone)}", alone["step"] / found["step"]
-    yield (
-        "the same, the gain in the summary",
-        f"{found['gain']:.1f}",
-        f"stopwatch {alone['all'] / found['all']:.2f}",
-        None,
-    )
+    stopwatch = f"stopwatch {alone['all'] / found['all']:.2f}"
+    yield "the same, the gain in the summary", f"{found['gain']:.1f}", stopwatch, None
 
 
 def against_ddp(case: str, run: Run) -> Rows:
@@ -92,7 +88,8 @@ def on_accelerators() -> Rows:
 
 CASES: dict[str, Callable[[], Rows]] = {
     "synchronisations": synchronisations,
-    "overlap": overlap,
+    "overlap-4": partial(overlap, 4),
+    "overlap-2": partial(overlap, 2),
     "cpu-25m": partial(on_cpu, 25),
     "cpu-100m": partial(on_cpu, 100),
     "links": partial(on_links, 2, "--full-precision", "full precision"),
