@@ -13,7 +13,7 @@ from typing import Final, TypeAlias
 
 import torch
 from torch import Tensor, nn
-from torch.nn.parameter import UninitializedTensorMixin
+from torch.nn.parameter import UninitializedBuffer, UninitializedParameter
 from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 from torch.utils.weak import WeakTensorKeyDictionary
 
@@ -37,7 +37,7 @@ _checksums: Final = WeakTensorKeyDictionary()
 def is_large(tensor: Tensor) -> bool:
     """Return whether a tensor has a checksum, and is large enough for it."""
     if (
-        isinstance(tensor, UninitializedTensorMixin)
+        isinstance(tensor, UninitializedParameter | UninitializedBuffer)
         or tensor.is_meta
         or tensor.is_quantized
         or is_traceable_wrapper_subclass(tensor)
