@@ -202,7 +202,9 @@ class Hooks:
             if not self._is_scaled and type(tensors) is Tensor and not tensors.dim():
                 self._loss = tensors.detach()
             self._is_scaled = False
-            backward(tensors, *args, **options)
+            # A divided call replaces `.grad` during its own pass. A device's thread must not run other nodes of the graph meanwhile.
+            with torch.autograd.set_multithreading_enabled(False):
+                backward(tensors, *args, **options)
             return self._parts[1].after_backward()
 
         return new
