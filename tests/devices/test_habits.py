@@ -20,7 +20,7 @@ USUAL: Final = {
     "explicit": [
         *("bfloat16_weights", "scaler_with_overflow", "accumulation_with_a_penalty", "adversarial_examples"),
         *("gradients_that_the_script_holds", "dropout_in_a_checkpoint", "batch_norm", "leak_through_a_buffer"),
-        *("large_results_in_cross_entropy", "large_results_in_other_functions"),
+        *("large_results_in_cross_entropy", "large_results_in_other_functions", "sizes_equal_by_chance"),
     ],
     "default": ["experts_that_few_rows_use", "masked_mean_without_padding_at_first", "mean_inside_the_model"],
 }
@@ -43,4 +43,6 @@ def test_the_usual_habits_have_the_result_of_one_machine(placement: str, machine
 @pytest.mark.parametrize("placement", USUAL)
 @pytest.mark.parametrize("part", range(3))
 def test_all_other_habits_have_the_result_of_one_machine(part: int, placement: str, machine: Start) -> None:
-    check(machine, placement, [name for name in ALL if name not in USUAL[placement]][part::3])
+    """The compiler can't trace how run_habits.py places tensors explicitly."""
+    names = [name for name in ALL if placement == "default" or not name.startswith("compiled")]
+    check(machine, placement, [name for name in names if name not in USUAL[placement]][part::3])
