@@ -208,7 +208,9 @@ class Hooks:
             if not self._is_scaled:
                 self._log_loss(tensors)
             self._is_scaled = False
-            backward(tensors, *args, **options)
+            # A divided call replaces `.grad` during its own pass. A device's thread must not run other nodes of the graph meanwhile.
+            with torch.autograd.set_multithreading_enabled(False):
+                backward(tensors, *args, **options)
             return self._parts[1].after_backward()
 
         return new

@@ -265,12 +265,10 @@ def backward(results: Sequence[Tensor], gradients: Sequence[Tensor | None]) -> N
         if each is not None and result.requires_grad
     ]
     if pairs:
-        # While this thread waited for that of a device, it would go on with the script's own backward pass, inside `captured`.
-        with torch.autograd.set_multithreading_enabled(False):
-            torch.autograd.backward(
-                [result.as_subclass(Tensor) if type(result) is not Tensor else result for result, _ in pairs],
-                [each for _, each in pairs],
-            )
+        torch.autograd.backward(
+            [result.as_subclass(Tensor) if type(result) is not Tensor else result for result, _ in pairs],
+            [each for _, each in pairs],
+        )
 
 
 def is_filled(arguments: Any, result: Any) -> bool:
