@@ -21,6 +21,8 @@ MEASURED_BYTES: Final = 1 << 22
 FOR_RATE, FOR_SECONDS = 2, 5
 #: If they were too slow for sharing, they are tried again after so many times their duration.
 RETRY: Final = 200
+#: The trial of a call with more operators takes seconds, so every second one is left out.
+MANY_OPERATORS: Final = 1000
 #: Before it is measured, a backward pass counts as so many forward passes.
 BACKWARD: Final = 2.0
 
@@ -132,10 +134,9 @@ class Kind:
 
     def learn(self, recipe: Recipe) -> None:
         """Record the result of a trial. Later ones follow at growing intervals."""
-        self.recipe, self.due = (
-            recipe,
-            self.costs.num_calls * (32 if recipe.obstacle == ONE_ROW else 2 if recipe.obstacle else 4),
-        )
+        factor = 2 if recipe.obstacle else 4
+        factor = 32 if recipe.obstacle == ONE_ROW else factor**2 if recipe.num_operators > MANY_OPERATORS else factor
+        self.recipe, self.due = recipe, self.costs.num_calls * factor
 
     def refuse(self, obstacle: str) -> None:
         """Divide no call until the next trial, because a shard has contradicted the last one."""

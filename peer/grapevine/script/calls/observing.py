@@ -64,6 +64,7 @@ class Observer(TorchDispatchMode):
         super().__init__()  # type: ignore[no-untyped-call]
         self.denominators: list[float] = []
         self.compared: set[int] = set()
+        self.num_operators = 0
         self.draws = self.normalizes = self.has_written = self.is_half = False
         self._statistics = {_memory(each) for each in statistics}
         self._saved = [(each, each.clone()) for each in statistics]
@@ -100,6 +101,7 @@ class Observer(TorchDispatchMode):
         facts, args, options = _facts_of(operator), list(args), dict(options or {})
         named = facts.defaults | dict(zip(facts.arguments, args, strict=False)) | options
         given = set(map(_memory, _tensors(named.values())))
+        self.num_operators += 1
         is_of_rows = not self._of_rows.isdisjoint(given)
         if facts.name == "_local_scalar_dense" and is_of_rows and args[0].is_floating_point():
             raise Keeps  # such a number usually goes to a log, and nothing could take it out again

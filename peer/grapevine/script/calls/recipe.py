@@ -25,7 +25,7 @@ class Recipe(NamedTuple):
     draws: whether it draws random numbers. normalizes: whether it uses the statistics of its batch. cuts: the dimension of the rows of each
     argument that has one. min_rows: of a shard. switches: the values of `Watch.switches` with which trials have found this recipe.
     fills: whether it writes its results into the dict that is its first argument, and returns that. on_host: the numbers of the
-    results that are on the CPU although the module is not. Other machines can have other devices."""
+    results that are on the CPU although the module is not. Other machines can have other devices. num_operators: in one call."""
 
     obstacle: str
     form: Form | None = None
@@ -38,3 +38,4 @@ class Recipe(NamedTuple):
     switches: frozenset[int] = frozenset()
     fills: bool = False
     on_host: frozenset[int] = frozenset()
+    num_operators: int = 0

@@ -109,7 +109,7 @@ class Trial:
         whole = self._run(leaves)
         recipe = Recipe(ONE_ROW if size < 2 else MIXES, whole.form, whole.seen.draws, whole.seen.normalizes, cuts)
         on_host = (number for number, each in enumerate(whole.results) if each.is_cpu > self._parameters[0].is_cpu)
-        recipe = recipe._replace(fills=whole.fills, on_host=frozenset(on_host))
+        recipe = recipe._replace(fills=whole.fills, on_host=frozenset(on_host), num_operators=whole.seen.num_operators)
         for split in range(1, min(size // 2, 2) + 1):
             halves = range(split), range(split, size)
             try:
