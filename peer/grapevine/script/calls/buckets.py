@@ -18,7 +18,7 @@ from grapevine.calls.messages import FAILED, Role
 from grapevine.script.calls.gradient_layout import GRAD, Gradients, Layout
 from grapevine.script.calls.group import Group, GroupFailed
 from grapevine.script.calls.link import Link
-from grapevine.script.calls.transfers import Staging, upload
+from grapevine.script.calls.transfers import Staging
 
 #: A vector has so many buckets, unless they would be smaller or larger than these numbers of bytes.
 NUM_BUCKETS: Final = 16
@@ -160,8 +160,7 @@ class Buckets:
         with self._guarded():
             if not self._has_failed:
                 self._flatten(gradients, len(layout.parameters))
-                flags = layout.flags_for(gradients) * (torch.nan if self.is_spoiled else 1)
-                layout.flags(self._flat).copy_(upload(flags, self._flat.device))
+                layout.write_flags(gradients, self._flat, torch.nan if self.is_spoiled else 1.0)
                 self._send(layout.size)
                 self._pass_on(waits=True)
                 self._receive()

@@ -41,9 +41,12 @@ class Layout:
     def flags(self, vector: Tensor) -> Tensor:
         return vector[self.stops[-1] :]
 
-    def flags_for(self, gradients: Mapping[Tensor, Tensor]) -> Tensor:
-        """Return the flags of these gradients, on the CPU."""
-        return torch.tensor([each in gradients for each in self.parameters], dtype=torch.float32, device="cpu")
+    def write_flags(self, gradients: Mapping[Tensor, Tensor], vector: Tensor, value: float = 1.0) -> None:
+        """It copies nothing from the host, because later copies would wait behind that one until the backward pass has ended."""
+        flags = self.flags(vector).fill_(value)
+        for number, each in enumerate(self.parameters):
+            if each not in gradients:
+                flags[number].zero_()
 
     def write(self, gradients: Mapping[Tensor, Tensor], vector: Tensor, numbers: range) -> None:
         """Copy the gradients of the parameters with these numbers into a vector. A missing one is zero."""

@@ -216,7 +216,7 @@ class PendingGradients:
             layout.write(gradients, flat, range(len(layout.parameters)))
             if not is_direct:
                 vector.copy_(flat)
-            layout.flags(vector).copy_(layout.flags_for(gradients))
+            layout.write_flags(gradients, vector)
 
         name = f"gradients {number_of([(one.kind.number, one.rows) for one in passes], layout.stops)}"
         mark = fingerprint(self._exchanges.settings, (), [seed for one in passes for seed in one.seeds])
