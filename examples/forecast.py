@@ -1,6 +1,6 @@
-"""An ordinary PyTorch script: a recurrent network learns to predict the next value of noisy waves. It generates its own data.
+"""An ordinary PyTorch script: a Gaussian process with a learned kernel predicts the next value of noisy waves. It generates its own data.
 
-python examples/forecast.py                     # about half a minute
+python examples/forecast.py                     # about 40 seconds
 grapevine run --local 2 examples/forecast.py    # the same steps, with half of each batch in each process
 """
 
@@ -11,33 +11,39 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 parser = argparse.ArgumentParser()
-parser.add_argument("--epochs", type=int, default=4)
+parser.add_argument("--epochs", type=int, default=10)
 given = parser.parse_args()
 
 
-def waves(number: int, length: int = 160) -> TensorDataset:
-    """Return sums of three sine waves. The target of each value is the one after it."""
+def waves(number: int, length: int = 72) -> TensorDataset:
+    """Return sums of three sine waves, and the value that follows each."""
     frequency, phase = torch.rand(2, number, 1, 3)
     time = torch.arange(length + 1).view(1, -1, 1)
-    values = torch.sin(frequency * time + 2 * torch.pi * phase).sum(dim=2, keepdim=True)
+    values = torch.sin(frequency * time + 2 * torch.pi * phase).sum(dim=2)
     values += 0.05 * torch.randn_like(values)
-    return TensorDataset(values[:, :-1], values[:, 1:])
+    return TensorDataset(values[:, :-1], values[:, -1])
 
 
 class Forecaster(nn.Module):
-    def __init__(self, width: int = 40) -> None:
+    """A network embeds each window of a series. The prediction combines the values that followed similar windows."""
+
+    def __init__(self, window: int = 8) -> None:
         super().__init__()
-        self.recurrent = nn.GRU(1, width, batch_first=True)
-        self.head = nn.Linear(width, 1)
+        self.window = window
+        self.embed = nn.Sequential(nn.Linear(window, 16), nn.Tanh(), nn.Linear(16, 8))
 
     def forward(self, values: torch.Tensor) -> torch.Tensor:
-        prediction: torch.Tensor = self.head(self.recurrent(values)[0])
+        features = self.embed(values.unfold(1, self.window, 1))
+        past, present = features[:, :-1], features[:, -1:]
+        kernel = past @ past.mT + torch.eye(past.shape[1], device=values.device)
+        weights = torch.cholesky_solve(values[:, self.window :, None], torch.linalg.cholesky(kernel))
+        prediction: torch.Tensor = (present @ past.mT @ weights).flatten()
         return prediction
 
 
 torch.manual_seed(0)
 train, validation = waves(16_384), waves(512)
-loader = DataLoader(train, batch_size=512, shuffle=True, generator=torch.Generator().manual_seed(0))
+loader = DataLoader(train, batch_size=1024, shuffle=True, generator=torch.Generator().manual_seed(0))
 model = Forecaster()
 optimizer = torch.optim.Adam(model.parameters(), lr=0.005)
 criterion = nn.MSELoss()

@@ -74,15 +74,15 @@ def test_fashion_has_the_same_loss_in_a_cluster() -> None:
 @pytest.mark.slow
 @pytest.mark.processes
 def test_the_first_example_of_the_readme_learns_in_a_cluster(tmp_path: Path) -> None:
-    """Before the training, the loss is 1.5."""
+    """A prediction of zero has the loss 1.5."""
     words = ["examples/forecast.py", "--epochs", "1"]
     with machines(tmp_path) as machine:
         alone, together = (
             last_loss(machine(*command, *words, folder=ROOT).finish(seconds=LIMIT_SECONDS))
             for command in ((), ("run", "--local", "2", "--metrics-port", "-1"))
         )
-    assert alone < 1.0
-    assert together == pytest.approx(alone, rel=0.002)
+    assert alone < 0.2
+    assert together == pytest.approx(alone, rel=0.005)
 
 
 def test_the_two_fashion_scripts_differ_only_in_the_lines_for_grapevine() -> None:
