@@ -1,11 +1,11 @@
 """A training script whose gradients are large enough for buckets. It prints its results as lines "NAME JSON".
 
-Usage: deep.py [cpu] [gloo] [bfloat16] [tied] [sample=SECONDS] [steps=N] [overflow=STEP] [stall=STEP:{peer}] [memory=BYTES]
+Usage: deep.py [cpu] [gloo] [bfloat16] [tied] [sample=SECONDS] [steps=N] [overflow=STEP] [stall=STEP:{peer}] [memory={peer}]
 
-gloo: stands for the backend of the fake device.
-tied: a layer gets its gradient twice in a backward pass. overflow: the loss is infinite in this step. stall: process 1 stands still for 8 s
-in its first sum with buckets from this step on. memory: each row needs 0.5 MB, and the fake device has so much room beside the weights.
-The script accumulates two batches in its first steps, and has a penalty on the weights and a parameter without a gradient."""
+gloo: stands for the backend of the fake device. tied: a layer gets its gradient twice in a backward pass. overflow: the loss is infinite
+in this step. stall: process 1 stands still for 8 s in its first sum with buckets from this step on. memory: each row needs 0.5 MB, process
+0 has a small fake device, and the script uses a GradScaler. It always accumulates two batches in its first steps, and has a penalty on the
+weights and a parameter without a gradient."""
 
 from __future__ import annotations
 
@@ -29,6 +29,9 @@ from tests.devices.device import IS_FAKE, open_device, work
 
 OPTIONS = dict(word.partition("=")[::2] for word in sys.argv[1:])
 ROWS, WIDTH = 48, 256
+#: The room on the small device beside the weights. A whole batch needs 25 MB.
+SMALL_BYTES = 21_000_000
+is_small = OPTIONS.get("memory") == "0"
 #: The streamed sums by their role, by whether buckets have left before the end of the backward pass, and by their success.
 sums = Counter[str]()
 
@@ -85,11 +88,11 @@ def observe(stalls: list[bool]) -> None:
 
 
 def keep_together(step: int) -> None:
-    """Let the machine with enough memory wait until the other one has made the step before, as far as that needs no further step."""
-    deadline = time.monotonic() + 2
-    if OPTIONS["memory"]:
+    """Let the process with enough memory wait while the other one is three steps behind, but not for ever."""
+    deadline = time.monotonic() + 2 * (step > 2 and OPTIONS.get("sample") != "0")
+    if is_small:
         Path(f"step-{step}").touch()
-    while step and not Path(f"step-{step - 1}").exists() and time.monotonic() < deadline:
+    while not Path(f"step-{step - 3}").exists() and time.monotonic() < deadline:
         time.sleep(0.01)
 
 
@@ -103,21 +106,26 @@ def main() -> None:
     torch.manual_seed(0)
     model = Model(float(OPTIONS.get("sample", 0.006))).to(device, dtype)
     optimizer, syncs, losses = torch.optim.SGD(model.parameters(), 0.05, weight_decay=0.01), list[int](), list[float]()
-    if IS_FAKE and OPTIONS.get("memory"):
-        fake.settings.max_bytes = fake.counts["bytes"] + int(OPTIONS["memory"])
+    scaler = torch.amp.GradScaler(device.type, 4.0, enabled="memory" in OPTIONS)
+    if IS_FAKE and is_small:
+        fake.settings.max_bytes = fake.counts["bytes"] + SMALL_BYTES
     for step in range(int(OPTIONS.get("steps", 14))):
         batches, before = torch.randn(1 + (step < 4), ROWS, WIDTH).to(device, dtype), fake.counts["syncs"]
         stalls += [True] if f"{step}:1" == OPTIONS.get("stall") else []
         optimizer.zero_grad()
         for x in batches:
             loss = (model(x) - x[:, :1]).square().mean() + 1e-3 * model.get_parameter("layers.0.weight").square().sum()
-            (loss * torch.inf if str(step) == OPTIONS.get("overflow") else loss).backward()
+            model.unused.requires_grad_(step != 11)  # between the call and its backward pass
+            scaler.scale(loss * torch.inf if str(step) == OPTIONS.get("overflow") else loss).backward()
+            model.unused.requires_grad_()
         gradients = [each.grad for each in model.parameters() if each.grad is not None]
         syncs.append(fake.counts["syncs"] - before)
+        scaler.unscale_(optimizer)
         norm = nn.utils.get_total_norm(gradients)
-        if norm.isfinite():
-            optimizer.step()
-        losses += loss.item(), min(norm.item(), 1e3) if norm.isfinite() else 0.0
+        if scaler.is_enabled() or norm.isfinite():
+            scaler.step(optimizer)
+        scaler.update()
+        losses += [each.item() if each.isfinite() else 0.0 for each in (loss, norm)] + [scaler.get_scale()]
         if "memory" in OPTIONS:
             keep_together(step)
     print("sums", json.dumps(sums))

@@ -73,11 +73,9 @@ def test_the_processes_go_on_through_the_daemon_if_their_group_fails(machine: St
 
 @pytest.mark.skipif(not IS_FAKE, reason="needs a device with little memory")
 def test_a_small_device_needs_memory_only_for_its_own_rows(machine: Start) -> None:
-    """A whole batch needs 25 MB, and half of it 12.5 MB."""
-    words = [*RUN, "--join", free_address(), "--min-peers", "2", DEEP, "steps=20"]
-    large = machine(*words, "memory=")
-    large.wait_for("as peer")
-    outputs = [machine(*words, "memory=21000000").finish(), large.finish()]
-    assert_as_alone(machine, outputs, "steps=20")
-    assert "the device has no memory for 48 samples of Model" in outputs[0]
-    assert printed("sums", outputs[0])["done"], outputs
+    """It fast-forwards through the first calls, which are whole. One of them overflows, so the scaler must skip its step."""
+    words = ["steps=24", "overflow=1"]
+    output = machine(*RUN, "--local", "2", DEEP, *words, "memory={peer}").finish()
+    assert_as_alone(machine, [output], *words, "memory=1")
+    assert "the device has no memory for 48 samples of Model" in output
+    assert printed("sums", output)["done"], output

@@ -57,8 +57,8 @@ class Copying:
         self._began_at, self._seen = now, (donors[self.donor].position, now)
         return self.donor
 
-    def accept(self, machine: int, offer: Offer, now: float) -> bool:
-        """Handle an offer. Return whether the state must be fetched."""
+    def accept(self, machine: int, offer: Offer, now: float, *, is_small: bool = False) -> bool:
+        """Handle an offer. Return whether the state must be fetched. is_small: this machine can't catch up by computing whole calls."""
         if machine != self.donor or self.offer is not None:
             return False
         if not offer.num_bytes:
@@ -66,7 +66,7 @@ class Copying:
             self.donor = None
             return False
         self.offer, self.state_at = offer, offer.position
-        if offer.num_bytes > HOLD_BYTES or self._was_in_vain:
+        if offer.num_bytes > HOLD_BYTES or self._was_in_vain or is_small:
             self.holds_until = math.inf
         return True
 

@@ -47,6 +47,8 @@ from grapevine.sharing.planning import NUM_PROBES, PROBE_ELEMENTS
 STATUS_SECONDS: Final = 0.1
 #: A script without the right weights waits so long for a machine that has them. One that has ended waits so long for those that need it.
 DONOR_SECONDS: Final = 60.0
+#: After it has saved its state for a machine with little memory, a script waits so long for a plan that gives this machine rows.
+TEAM_SECONDS: Final = 1.0
 #: A further process of a machine rests after so many training calls if no call is worth sharing.
 REST_AFTER: Final = 8
 
@@ -118,13 +120,14 @@ class Member:
             stepped=ask.stepped,
             is_exact=ask.is_exact,
             loaded=ask.loaded,
+            lacks_memory=ask.lacks_memory,
             has_ended=ask.until == "end",
             costs=self.status.costs if ask.costs is None else ask.costs,
         )
         self._copying.has_state &= not ask.is_exact and ask.position <= self._copying.state_at
         for message in map(decode, split(ask.data)):
             match message:
-                case Entry() if not self.status.is_copy:
+                case Entry():
                     self._replica.log.add(message)
                 case Shards():
                     request.shards = message
@@ -214,7 +217,7 @@ class Member:
             case NeedState(after):
                 self._askers[peer] = after
             case Offer():
-                if self._copying.accept(peer, message, now):
+                if self._copying.accept(peer, message, now, is_small=_is_small(self.status)):
                     self.actions.append(Download(peer, message.num_bytes))
                     self._publish(now)
             case Fact():
@@ -258,6 +261,8 @@ class Member:
             if after <= offer.position or offer.is_final:
                 self._send(machine, offer)
                 del self._askers[machine]
+                if not offer.is_final and _is_small(self.peers.statuses.get(machine, Status())):
+                    self._request.needs_in_team = machine
 
     def _publish(self, now: float) -> None:
         """Send the status of this machine to all others."""
@@ -267,7 +272,8 @@ class Member:
         # The backlog only shows the entries that have arrived.
         has_log = replica.head(others)[:1] <= (max(replica.frontier, status.position, (0,))[0] + REST_AFTER,)
         self.status = status._replace(
-            frontier=() if status.is_copy else replica.frontier,  # a copy does not log its whole calls
+            # A first process that is only a little behind must not fast-forward after its copies.
+            frontier=replica.frontier if self._is_needed or not status.is_copy else (),
             lag=backlog.seconds,
             is_near=backlog.is_near and has_log,
             is_copying=copying.is_busy,
@@ -359,6 +365,10 @@ class Member:
             return bool(self._askers) or not self._is_awaited(others, now)
         if self._copying.donor is not None or self._is_resting:
             return False
+        if request.needs_in_team is not None:
+            return now > request.at + TEAM_SECONDS or any(
+                request.needs_in_team in each for each in self.plan.teams.values()
+            )
         if request.shards is not None:
             return request.compute is not None or replica.has(ask.position)
         if ask.until == "entry" and not replica.has(ask.position) and replica.head(others) >= ask.position:
@@ -371,7 +381,7 @@ class Member:
         """Return whether another machine may still need this one, whose script has ended."""
         waiting = [each for each in others.values() if not each.is_copy and self.slot not in each.released]
         is_overdue = now > self._request.at + DONOR_SECONDS and not any(each.is_copying for each in waiting)
-        return bool(waiting) and not (self.status.is_copy or is_overdue)
+        return bool(waiting) and not is_overdue and (self._is_needed or not self.status.is_copy)
 
     def _has_no_donor(self, others: dict[int, Status], now: float) -> bool:
         """Return whether a fast-forward must give up, because no machine has the right weights."""
@@ -384,7 +394,16 @@ class Member:
     @property
     def _is_resting(self) -> bool:
         """Whether this is a further process that would only take processor time from the first one."""
-        return self.status.is_copy and not self.plan.is_worth and self.status.position > (REST_AFTER,)
+        is_useless = not self.plan.is_worth and self.status.position > (REST_AFTER,)
+        return self.status.is_copy and is_useless and not self._is_needed
+
+    @property
+    def _is_needed(self) -> bool:
+        """Whether the first process of this host can't compute its calls itself."""
+        firsts = (each for each in self.peers.statuses.values() if each.host == self.status.host and not each.is_copy)
+        return any(
+            not (each.has_ended or each.has_left) and (each.lacks_memory or not each.is_exact) for each in firsts
+        )
 
     def _stop(self, others: dict[int, Status]) -> Literal["", "forgotten", "needless"]:
         """Return why the script can't stay in the cluster."""
@@ -414,6 +433,7 @@ class Member:
             num_machines=1 + len(others),
             may_skip=bool(donors) and replica.log.backlog(request.ask.position).may_skip,
             can_copy=bool(donors),
+            can_compute=not all(each.lacks_memory for each in donors),
             is_needed=any(not (each.is_copy or (each.is_exact and each.is_near)) for each in others.values()),
             save_after=min(self._askers.values(), default=None),
             role=request.role,
@@ -433,3 +453,8 @@ class Member:
             self.status = self.status._replace(position=(*request.ask.position, 0))
         is_sum = request.shards is not None and request.shards.size > 0 and compute is None and not request.role
         self.actions.append(Reply(view, request.ask.position if is_sum else None))
+
+
+def _is_small(status: Status) -> bool:
+    """Return whether a machine has run out of memory. The next call that is not shared would make it fast-forward again."""
+    return any(each.max_rows for each in status.costs.values())

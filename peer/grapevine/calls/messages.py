@@ -143,7 +143,8 @@ class Status(NamedTuple):
     process of a machine, whose output nobody sees. has_ended: its script waits until nobody needs it. has_left: it is gone.
     lag: by how many seconds it is behind. is_near: whether the others can wait so long.
     is_copying: it fetches a state. holds: the others must wait until it has caught up after that. released: machines that have ended, and
-    that this one does not need any more. delay: the round trip to its leader. host: the same number for the processes of one daemon."""
+    that this one does not need any more. delay: the round trip to its leader. host: the same number for the processes of one daemon.
+    lacks_memory: its script waits until another machine has computed the present call."""
 
     position: Position = ()
     frontier: Position = ()
@@ -160,6 +161,7 @@ class Status(NamedTuple):
     released: tuple[Number, ...] = ()
     delay: Amount = 0.0
     host: Number = 0
+    lacks_memory: bool = False
     costs: dict[Number, Cost] = {}  # noqa: RUF012
 
 
@@ -250,6 +252,7 @@ class Ask(NamedTuple):
     loaded: Position = ()
     costs: dict[Number, Cost] | None = None
     totals: Totals = Totals()
+    lacks_memory: bool = False
     vector: str = ""
     is_half: bool = False
     saved: str = ""
@@ -276,6 +279,7 @@ class View(NamedTuple):
 
     frontier: the script has received all entries up to here. head: how far the foremost other machine is. stepped: the last optimizer
     step of another machine. may_skip: whether a fast-forward would pay. can_copy: whether a machine can send its state later.
+    can_compute: whether one has the right weights, and does not lack memory.
     is_needed: whether a machine may need the state of this one. save_after: one needs it at this position or later.
     has_vector: the sum is in the vector. role: in a sum that begins now. offer, state: a state of another machine, and its file. stop: why
     this script can't stay in the cluster. data: encoded messages: each next `Entry`, and `Compute`, `Fact` or `Notice`."""
@@ -287,6 +291,7 @@ class View(NamedTuple):
     num_machines: Number = 1
     may_skip: bool = False
     can_copy: bool = False
+    can_compute: bool = False
     is_needed: bool = False
     save_after: Position | None = None
     has_vector: bool = False

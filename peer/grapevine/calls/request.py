@@ -7,7 +7,8 @@ from grapevine.calls.messages import Ask, Compute, Entry, Fact, Position, Role, 
 
 class Request:
     """at: since when it waits. is_open: it has no reply yet. shards, fact: what the script has sent for the leader. compute: the leader's
-    request for further shards. sent_to: the leader that has the shards or the fact. role: as in `View`."""
+    request for further shards. sent_to: the leader that has the shards or the fact. role: as in `View`.
+    needs_in_team: a machine with little memory that gets the state which this request has saved."""
 
     def __init__(self, ask: Ask, at: float, *, is_open: bool = True) -> None:
         self.ask = ask
@@ -18,6 +19,7 @@ class Request:
         self.fact: Fact | None = None
         self.sent_to: int | None = None
         self.role: Role = ""
+        self.needs_in_team: int | None = None
 
     def waits_for(self, position: Position) -> bool:
         """Return whether the script has sent shards for this position, and has not gone on."""

@@ -237,6 +237,50 @@ def two_calls_in_one_backward_pass():
     return train(model, lambda x, y: F.cross_entropy(model(x) * model(x.flip(1)), y))
 
 
+class Failing(torch.autograd.Function):
+    """Its backward pass can raise an error."""
+
+    @staticmethod
+    def forward(context, x, fails):
+        context.fails = fails
+        return x.clone()
+
+    @staticmethod
+    def backward(context, gradient):
+        if context.fails:
+            raise RuntimeError("out of memory")
+        return gradient, None
+
+
+@habit()
+def error_in_a_backward_pass():
+    model = Around(lambda self, x: self.net[1:](Failing.apply(self.net[0](x), bool((x[:, 0] == 9).all()))))
+    optimizer, figures = sgd(model), []
+    for step, (x, y) in enumerate(batches()):
+        x[:, 0] = 9 if step == 5 else x[:, 0]
+        try:
+            (loss := F.cross_entropy(model(x), y)).backward()
+        except RuntimeError:
+            optimizer.zero_grad()
+            continue
+        optimizer.step()
+        optimizer.zero_grad()
+        figures.append(loss.item())
+    return model, figures
+
+
+@habit()
+def hook_for_one_backward_pass():
+    model = net()
+
+    def loss_of(x, y):
+        loss = F.cross_entropy(model(x), y)
+        hook = model[0].weight.register_hook(lambda gradient: hook.remove() or gradient.clamp(-0.01, 0.01))
+        return loss
+
+    return train(model, loss_of)
+
+
 @habit()
 def several_optimizers():
     model = nn.ModuleList([net(outputs=4), net()])

@@ -9,6 +9,7 @@ import time
 from collections import deque
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
+from operator import attrgetter
 from typing import Any, Final
 
 import torch
@@ -81,7 +82,7 @@ class Buckets:
     def watching(self) -> Iterator[None]:
         """Send each bucket as soon as the backward pass inside a `with` block has computed it."""
         with self.aborting(), ExitStack() as hooks:
-            for each in self._layout.parameters:
+            for each in filter(attrgetter("requires_grad"), self._layout.parameters):
                 hooks.callback(each.register_post_accumulate_grad_hook(self._see).remove)  # type: ignore[no-untyped-call]
             yield
 

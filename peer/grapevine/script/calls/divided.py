@@ -19,6 +19,7 @@ from grapevine.script.calls.gradient_layout import Gradients
 from grapevine.script.calls.gradients import Backward, PendingGradients, add_zeros, captured
 from grapevine.script.calls.kinds import Kind
 from grapevine.script.calls.shards import Shard, Shards
+from grapevine.script.calls.surroundings import has_hooks
 from grapevine.script.calls.trial import backward, narrow
 
 
@@ -110,7 +111,7 @@ class DividedCall:
         self.kind.is_whole |= not is_ordinary
         if not seeds:
             return [None] * (len(inputs) + len(trained))
-        if not (is_ordinary and self.sources):
+        if not (is_ordinary and self.sources) or has_hooks((), trained):  # the script can add hooks after the call
             if exchanges.is_exact:
                 with exchanges.inside("shards"):
                     return self._backward_whole(inputs, seeds)

@@ -191,9 +191,14 @@ class Exchanges:
 
     def wait_for(self, position: Position) -> Entry | None:
         """Return the entry of a call that this machine can't compute. None: no other machine has computed it in time."""
-        deadline = time.monotonic() + OTHERS_SECONDS
-        while (entry := self.lookup(position)) is None and self.link.view.can_copy and time.monotonic() < deadline:
-            time.sleep(REPORT_SECONDS)
+        deadline, self.status = time.monotonic() + OTHERS_SECONDS, self.status._replace(lacks_memory=True)
+        try:
+            while not self._knows(position) and self.link.view.can_compute and time.monotonic() < deadline:
+                time.sleep(REPORT_SECONDS)
+                self.ask("entry", position)
+        finally:
+            self.status = self.status._replace(lacks_memory=False)
+        entry = self.link.entry(position)
         return entry if entry is not None and entry.position == position else None
 
     def _knows(self, position: Position) -> bool:

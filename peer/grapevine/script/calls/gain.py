@@ -34,6 +34,7 @@ CURES: Final = {
         "{part} of the time passes outside the model, usually in loading, which every machine repeats; use more workers, or --split loader"
     ),
     "short": "the calls of the model are too short ({milliseconds:.0f} ms) for an exchange; use larger batches",
+    "flat": "a shard of {label} takes almost as long as a whole batch; use larger batches",
     "results": (
         "the results of {label} are too large for the link ({results:.0f} MB); compute the loss inside the model, or use --split loader"
     ),
@@ -156,6 +157,9 @@ class Gain:
         )
         return costs, self._totals
 
+    def report_at_once(self) -> None:
+        self._reported_at = -math.inf
+
     def min_rows(self, kind: Kind) -> int:
         assert kind.recipe is not None
         return max(kind.recipe.min_rows, self.min_batch_norm if kind.recipe.normalizes else 1)
@@ -167,6 +171,9 @@ class Gain:
         """The time that the fastest machine would have needed alone from the first step to the last, divided by the time together."""
         sums = self._at_step
         alone = sums["all"] - sums["shards"] - sums["gradients"] - sums["trials"] - sums["requests"] + sums["alone"]
+        alone -= min(
+            sums["launching"], sums["alone"] / 2
+        )  # alone, the host launches a step while the device is still in the backward pass
         return max(alone, 0.0) / sums["all"] if sums["all"] else 1.0
 
     def reason(self) -> str:
@@ -184,7 +191,7 @@ class Gain:
             part=f"{min(causes[name, kind] / sums['all'], 1):.0%}",
             label=kind.label,
             milliseconds=1000 * kind.costs.seconds,
-            waiting=1000 * waiting / max(sum(each.costs.num_shared for each in self.kinds), 1),
+            waiting=1000 * waiting / max(sums["shared calls"], 1),
             results=cost.result_bytes / 1e6,
             gradients=kind.costs.trained_bytes / 1e6,
             min_rows=self.min_batch_norm,
@@ -226,6 +233,8 @@ class Gain:
             return "whole"
         is_first = kind.costs.num_calls - kind.costs.num_shared <= FIRST_CALLS
         obstacle = self._view.plan.obstacles.get(kind.number, "trials" if is_first else "late")
+        if obstacle == "short" and kind.costs.seconds > SHORT_SECONDS:
+            return "flat"
         return self._too_few(kind) if obstacle == "rows" else obstacle
 
     def _too_few(self, kind: Kind) -> str:

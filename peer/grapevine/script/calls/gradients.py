@@ -94,6 +94,7 @@ class PendingGradients:
         self._passes: list[Backward] = []
         self._seconds = 0.0  # of this machine's shards in them
         self._last_seconds = 0.0  # of the last one
+        self._lacks_own = False  # after an exception in a later pass
         self._has_streamed = False  # in vain, for these passes
 
     def __bool__(self) -> bool:
@@ -115,6 +116,7 @@ class PendingGradients:
         exchanges, passes = self._exchanges, [*self._passes, backward]
         self._streaming.num_passes += bool(backward.parameters)
         with exchanges.inside("shards"):
+            self._repair_own()
             began, opened = time.monotonic(), None
             # Other parameters could get gradients from another thread while their sum is added.
             layout = (
@@ -127,8 +129,13 @@ class PendingGradients:
             else:
                 layout = None
             stopwatch = Stopwatch(device)
-            with opened.watching() if isinstance(opened, Buckets) else nullcontext():
-                compute()
+            try:
+                with opened.watching() if isinstance(opened, Buckets) else nullcontext():
+                    compute()
+            except BaseException:  # the script may go on, and `own` has a part of this pass
+                self.own.clear()
+                self._lacks_own = bool(self._passes)
+                raise
             stopwatch.stop()
             if backward.parameters:
                 self.add(backward)
@@ -139,6 +146,13 @@ class PendingGradients:
             if has_sum and layout is not None:
                 self._end(layout, began if isinstance(opened, Buckets) else None, seconds)
         return seconds
+
+    def _repair_own(self) -> None:
+        if self._lacks_own:
+            self.own.clear()
+            for one in self._passes:
+                one.add(self._exchanges.slot, self.own)
+            self._lacks_own = False
 
     def step(self) -> None:
         """Add up before the step of an optimizer."""
@@ -170,7 +184,7 @@ class PendingGradients:
     def discard(self) -> None:
         if self._passes:
             del nn.Parameter.grad
-        self._passes, self.own, self._seconds = [], {}, 0.0
+        self._passes, self.own, self._seconds, self._lacks_own = [], {}, 0.0, False
 
     def add_up(self) -> None:
         """All-reduce the gradients of all passes so far, and add them to `.grad`."""
@@ -179,6 +193,7 @@ class PendingGradients:
         exchanges, began = self._exchanges, time.monotonic()
         with exchanges.inside("gradients"), torch.inference_mode(False), torch.no_grad():
             try:
+                self._repair_own()
                 total = self._sum(self._passes, layout := _layout_of(self._passes), self._seconds)
                 opened = self._streaming.open(layout, total) if layout.is_streamed and not self._has_streamed else None
                 if opened is not None and self._streaming.finish(opened, layout, self.own):

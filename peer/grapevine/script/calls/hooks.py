@@ -5,9 +5,11 @@ from __future__ import annotations
 import os
 import sys
 import threading
+import time
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from types import FunctionType
 from typing import Any
 
@@ -55,6 +57,7 @@ class Hooks:
         self._is_scaled = False  # whether the next backward pass has a scaled loss
         self._patches = ExitStack()
         self._knows_trainer = False
+        self._step_began_at = 0.0
 
     @property
     def parts(self) -> tuple[Exchanges, PendingGradients, FastForward]:
@@ -76,7 +79,8 @@ class Hooks:
             patches.enter_context(patched(torch.autograd, "backward", self._seeing_loss))
             patches.enter_context(patched(GradScaler, "scale", self._seeing_scaler))
             if isinstance(norm := getattr(nn.utils, "get_total_norm", None), FunctionType):
-                patches.enter_context(replaced_code(norm, self._logging_norm))
+                patches.enter_context(replaced_code(norm, partial(self._logging, "norm")))
+            patches.enter_context(patched(GradScaler, "_unscale_grads_", partial(self._logging, "overflow")))
             patches.enter_context(patched(DataLoader, "__init__", self._finding_trainer))
             patches.callback(register_optimizer_step_pre_hook(_outside_compiler(self._before_step)).remove)
             patches.callback(register_optimizer_step_post_hook(_outside_compiler(self._after_step)).remove)
@@ -193,10 +197,15 @@ class Hooks:
             if not forward.optimizers.all():
                 exchanges.gain.steps = 0
             forward.before_step(optimizer)
+            self._step_began_at = time.monotonic()
 
     def _after_step(self, optimizer: Optimizer, args: Any, options: Any) -> None:
         if self._parts is not None and self.has_trained and self._parts[0].is_outside():
             exchanges, _, forward = self._parts
+            if exchanges.link.view.plan.teams and not all(
+                each.is_cpu for each in optimizer.param_groups[0]["params"][:1]
+            ):
+                exchanges.gain.add("launching", time.monotonic() - self._step_began_at)
             exchanges.gain.steps += 1
             exchanges.gain.step()
             forward.after_step(optimizer)
@@ -236,15 +245,16 @@ class Hooks:
             self._parts[1].is_eager = True
             self._parts[1].add_up()
 
-    def _logging_norm(self, compute: Method) -> Method:
-        """Scripts record the result of `clip_grad_norm_`, and a machine that fast-forwards has no gradients for it."""
+    def _logging(self, name: str, compute: Method) -> Method:
+        """A machine that fast-forwards has no gradients. But scripts record their norm, and skip the steps in which they overflow."""
 
         def new(*args: Any, **options: Any) -> Any:
-            norm = compute(*args, **options)
+            result = compute(*args, **options)
             if torch.compiler.is_compiling() or not self.has_trained or not self._is_outside() or is_transformed():
-                return norm
+                return result
             exchanges = self.parts[0]
-            return log(exchanges, exchanges.next_position(), "norm", norm, is_training=True)
+            log(exchanges, exchanges.next_position(), name, result, is_training=True)
+            return result
 
         return new
 

@@ -114,6 +114,7 @@ def carry_out(work: Work, position: Position) -> Any:
             costs, half = work.kind.costs, max(work.num_computing // 2, 1)
             if not 0 < costs.max_rows <= half:
                 costs.max_rows = half
+                exchanges.gain.report_at_once()
                 print_notice(NO_MEMORY.format(work.num_computing, work.kind.label, half))
             if not entry.division:
                 exchanges.fall_behind()
@@ -210,6 +211,7 @@ def _take(work: Work, entry: Entry) -> Any:
         if exchanges.slot not in entry.sources.values():
             exchanges.gain.add_foreign(work.kind, work.work)
         if entry.division:
+            exchanges.gain.add("shared calls", 1)
             costs.result_bytes = len(entry.data) + (costs.result_bytes if costs.num_shared else 0.0)
             costs.num_shared, costs.num_exchanges = costs.num_shared + 1, costs.num_exchanges + 1
     return result
