@@ -8,8 +8,8 @@ from torch import Tensor, nn
 
 from tests.script.calls.imagined import habits, imagined
 
-#: These need the rows of the other machine after the weights have changed. That is only exact if that machine is there.
-STALE = ["weights_changed_before_the_gradient_is_read", "large_results_read_after_the_step"]
+#: In their first step, these need the rows of the other machine after the weights have changed. A real cluster does not divide that step.
+STALE = ["weights_changed_before_the_gradient_is_read"]
 
 
 def weights(model: nn.Module) -> Tensor:
@@ -37,7 +37,7 @@ def test_a_habit_has_the_result_of_one_machine(name: str) -> None:
 def test_rows_that_are_computed_with_newer_weights_are_announced(name: str, capfd: pytest.CaptureFixture[str]) -> None:
     with imagined():
         habits.run(name)
-    assert "after the script had changed the weights" in capfd.readouterr().err
+    assert capfd.readouterr().err.count("after the script had changed the weights") == 1
 
 
 def test_accumulated_batches_cost_one_all_reduce() -> None:

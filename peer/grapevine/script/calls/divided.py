@@ -6,6 +6,7 @@ call keeps its whole arguments and its random seed."""
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -36,13 +37,15 @@ _Seeds = Sequence[tuple[Output, Tensor]]
 
 
 class DividedCall:
-    """sources: the machine that has computed each shard, by its rows; none if the results come from a whole call in the log."""
+    """sources: the machine that has computed each shard, by its rows; none if the results come from a whole call in the log.
+    large_results: each `Later` of this call."""
 
     def __init__(
         self, exchanges: Exchanges, pending: PendingGradients, kind: Kind, shards: Shards, sources: Mapping[range, int]
     ) -> None:
         self.exchanges, self.kind, self.shards, self.sources = exchanges, kind, shards, sources
         self.seeds: list[tuple[Output, Tensor]] = []
+        self.large_results: list[weakref.ref[Any]] = []
         self._pending = pending
         self._rows: Division = {}
         for rows, machine in sorted(sources.items(), key=lambda pair: pair[1]):

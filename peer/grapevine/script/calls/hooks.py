@@ -7,6 +7,7 @@ import sys
 import threading
 import time
 import weakref
+from array import array
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
@@ -21,7 +22,7 @@ from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, 
 from torch.utils._pytree import tree_map_only
 from torch.utils.data import DataLoader
 
-from grapevine.script.calls.digests import number_of
+from grapevine.script.calls.digests import fingerprint, number_of
 from grapevine.script.calls.exchanges import Exchanges
 from grapevine.script.calls.fast_forward import FastForward
 from grapevine.script.calls.gradients import PendingGradients
@@ -35,11 +36,14 @@ from grapevine.script.calls.surroundings import is_transformed
 from grapevine.script.calls.trainer import TrainerStep, is_worth_dealing
 from grapevine.script.calls.transfers import fetch
 from grapevine.script.calls.trees import Opaque, Tree, take_apart
+from grapevine.script.calls.unread import UnreadCalls
 from grapevine.script.calls.work import Work, carry_out
 from grapevine.script.patching import Method, patched, replaced_code
 
 #: A module has at most so many kinds of calls. Others are computed as if there were no cluster.
 MAX_KINDS = 64
+#: So many first calls of a model show whether the script changes weights between its backward pass and its step.
+WATCHED_CALLS = 3
 
 
 class Hooks:
@@ -53,6 +57,9 @@ class Hooks:
         self._connect, self._group = connect, group
         self._parts: tuple[Exchanges, PendingGradients, FastForward] | None = None
         self._kinds: dict[int, dict[object, Kind]] = {}  # by the id of their module or trainer
+        self._unread = UnreadCalls()
+        self._weights: bytes | None = None  # samples, after the last backward pass
+        self._is_new = False  # the kind of the last call
         self._loss: Tensor | None = None
         self._is_scaled = False  # whether the next backward pass has a scaled loss
         self._patches = ExitStack()
@@ -136,7 +143,7 @@ class Hooks:
         ) is None:
             return None
         exchanges, pending, _ = self.parts
-        work = ModuleCall(exchanges, pending, kind, module, given, arguments, is_training=is_training)
+        work = ModuleCall(exchanges, pending, self._unread, kind, module, given, arguments, is_training=is_training)
         kind.costs.num_calls += 1
         if arguments is None:
             kind.recipe = Recipe(ARGUMENTS)
@@ -180,6 +187,9 @@ class Hooks:
         self._begin(work)
         self._watch_compiler()
         pending.limit()
+        self._is_new = work.kind.costs.num_calls <= WATCHED_CALLS
+        if work.is_training:
+            self._unread.before_training_call()
         position = exchanges.next_position(is_training=work.is_training)
         if work.is_training and not forward.optimizers.all() and not exchanges.is_nested:
             exchanges.gain.steps += 1
@@ -193,7 +203,11 @@ class Hooks:
     def _before_step(self, optimizer: Optimizer, args: Any, options: Any) -> None:
         if self._parts is not None and self.has_trained and self._parts[0].is_outside():
             exchanges, pending, forward = self._parts
+            # Rows that are computed again need the weights of their call.
+            pending.is_eager |= self._weights is not None and self._weights != self._sample_weights()
+            self._weights = None
             pending.step()
+            self._unread.before_step(each for group in optimizer.param_groups for each in group["params"])
             if not forward.optimizers.all():
                 exchanges.gain.steps = 0
             forward.before_step(optimizer)
@@ -220,9 +234,14 @@ class Hooks:
             # A divided call replaces `.grad` during its own pass. A device's thread must not run other nodes of the graph meanwhile.
             with torch.autograd.set_multithreading_enabled(False):
                 backward(tensors, *args, **options)
+            self._weights = self._sample_weights() if self._is_new else None
             return self._parts[1].after_backward()
 
         return new
+
+    def _sample_weights(self) -> bytes:
+        parameters = [each for module in self.parts[2].modules.alive() for each in module.parameters()]
+        return array("d", fingerprint((), parameters, ()).weights).tobytes()
 
     def _log_loss(self, loss: Any) -> None:
         """A loss can contain a penalty on the weights, which are old in a fast-forward."""

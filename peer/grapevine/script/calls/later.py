@@ -4,6 +4,7 @@ Views, casts, reductions inside a row and `cross_entropy` work on the shards. So
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
@@ -94,6 +95,7 @@ class Later(Tensor):
             token,
             dict(call.shards.kept) if parent is None else parent._kept,
         )
+        call.large_results.append(weakref.ref(later))
         later._whole = later._gathered = later._origin = None
         return later  # type: ignore[no-any-return]
 

@@ -24,6 +24,7 @@ from grapevine.script.calls.surroundings import has_hooks, own_random
 from grapevine.script.calls.transfers import synchronize, upload
 from grapevine.script.calls.trees import Form, Opaque, Tree, take_apart, tensors_of
 from grapevine.script.calls.trial import Trial, weight_of
+from grapevine.script.calls.unread import UnreadCalls
 from grapevine.script.calls.work import MISSING, Contradicted, Work, rows_of, size_of
 
 #: The ways to count agree if no row differs by more.
@@ -43,6 +44,7 @@ class ModuleCall(Work):
         self,
         exchanges: Exchanges,
         pending: PendingGradients,
+        unread: UnreadCalls,
         kind: Kind,
         module: nn.Module,
         given: Any,
@@ -54,6 +56,7 @@ class ModuleCall(Work):
         name = f"{kind.number} {[tuple(each.shape) for each in self._inputs if not each.is_nested]}"
         super().__init__(exchanges, kind, name, 1, max(size_of(self._inputs), 1), is_training=is_training)
         self._pending, self._module, self._given, self._arguments = pending, module, given, arguments
+        self._unread = unread
         self._shards: Shards | None = None
         self._weights = torch.zeros(0)  # of each row in a mean
         self._find_rows()
@@ -254,6 +257,7 @@ class ModuleCall(Work):
         output = Output(select, first.dim, {rows: each.weight for rows, each in zip(all_rows, column, strict=True)})
         if first.travels:
             return call.attach(token, output, upload(_join(column), device))
+        self._unread.add(call)
         return Later.make(call, token, output, torch.empty(_shape(column), dtype=first.dtype, device="meta"), device)
 
 

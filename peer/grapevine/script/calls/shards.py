@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 import torch
@@ -31,7 +31,7 @@ class Shard:
 
 class Shards:
     """The shards of a call with `size` rows. kept: those that wait for their backward pass. trained: the parameters that get gradients.
-    records: whether there is a backward pass."""
+    records: whether there is a backward pass. old_weights: copies of parameters that have changed since the call."""
 
     def __init__(self, module: nn.Module, arguments: Tree, recipe: Recipe, size: int, seed: int) -> None:
         self.size = size
@@ -41,6 +41,7 @@ class Shards:
         self.statistics = statistics_of(self.layers)
         self.device = self.parameters[0].device
         self.kept: dict[range, Shard] = {}
+        self.old_weights: dict[Tensor, Tensor] = {}
         self._module, self._recipe, self._seed = module, recipe, seed
         self._places = [
             place
@@ -87,17 +88,21 @@ class Shards:
 
     def compute(self, rows: range, aliases: Sequence[Tensor] | None = None) -> Shard:
         """Compute a shard after the call. aliases: tensors that stand for the differentiable arguments and the trained parameters."""
-        if _versions(self.parameters) != self._versions:
+        versions = zip(self.parameters, _versions(self.parameters), self._versions, strict=True)
+        if any(now != before and each not in self.old_weights for each, now, before in versions):
             self._versions = _versions(self.parameters)
             print_notice(STALE)
         # The script may have called `eval` or `requires_grad_` since then.
         now, pairs = Watch(self.layers, self.statistics), zip(self.parameters, self._were_trained, strict=True)
         toggled = [each for each, was_trained in pairs if each.requires_grad != was_trained]
         self._watch.restore(only_modules=True)
+        present = {each: each.data for each in self.old_weights}
         try:
             _toggle(toggled)
+            _set_data(self.old_weights)
             return self._run(rows, aliases, None)
         finally:
+            _set_data(present)
             _toggle(toggled)
             now.restore(only_modules=True)
 
@@ -140,8 +145,13 @@ class Shards:
         return torch.func.functional_call(self._module, replaced, args, options)
 
 
-def _versions(parameters: Sequence[Tensor]) -> int:
-    return sum(each._version for each in parameters if not each.is_inference())
+def _versions(parameters: Sequence[Tensor]) -> list[int]:
+    return [0 if each.is_inference() else each._version for each in parameters]
+
+
+def _set_data(values: Mapping[Tensor, Tensor]) -> None:
+    for parameter, value in values.items():
+        parameter.data = value
 
 
 def _toggle(parameters: Sequence[Tensor]) -> None:
