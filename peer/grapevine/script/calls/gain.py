@@ -229,6 +229,8 @@ class Gain:
         return causes
 
     def _why_whole(self, kind: Kind) -> str:
+        if kind.last_step < FIRST_CALLS < self.steps:  # such as the calls in the first step of a Trainer
+            return "trials"
         if kind.recipe is None or kind.recipe.obstacle or kind.is_whole:
             return "whole"
         is_first = kind.costs.num_calls - kind.costs.num_shared <= FIRST_CALLS

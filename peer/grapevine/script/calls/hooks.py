@@ -196,6 +196,7 @@ class Hooks:
             exchanges.gain.step()
         forward.before_call(position, is_between_passes=not pending)
         work.kind.costs.add_call(work.rows, work.work)
+        work.kind.last_step = exchanges.gain.steps
         return carry_out(work, position)
 
     # steps

@@ -125,7 +125,7 @@ class Kind:
     def __init__(self, number: int, label: str, first_step: int, *, backward: float = 0.0) -> None:
         self.number = number
         self.label = label
-        self.first_step = first_step
+        self.first_step = self.last_step = first_step
         self.costs = Costs(backward)
         self.recipe: Recipe | None = None
         self.due = 1
