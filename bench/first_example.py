@@ -41,7 +41,7 @@ def main() -> None:
     parser.add_argument("--insert", action="store_true", help="also write the table into the docs")
     given = parser.parse_args()
     repeats = [{name: measure(*way) for name, way in WAYS.items()} for _ in range(given.repeats)]
-    title = f"medians of {given.repeats} runs, {time.strftime('%Y-%m-%d')}"
+    title = f"{f'medians of {given.repeats} runs' if given.repeats > 1 else 'one run'}, {time.strftime('%Y-%m-%d')}"
     lines = [f"| {title} | whole command | from, to | validation loss |", "|---|--:|--:|--:|"]
     for name in WAYS:
         seconds, losses = zip(*(repeat[name] for repeat in repeats), strict=True)
