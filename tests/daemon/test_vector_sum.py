@@ -11,6 +11,7 @@ from torch import Tensor
 
 from grapevine.daemon.vector_sum import EXCHANGE_SECONDS, VectorSum, _Kind
 from grapevine.sharing.messages import Close, WireName
+from grapevine.sharing.rounding import INT8, Rounded
 from tests.transport.rig import Rig
 from tests.virtual.trainer import in_virtual_time
 
@@ -167,3 +168,20 @@ def test_an_exchange_may_be_late_by_the_grace_or_by_its_usual_time(owners: range
     kind.waits.extend([(2.0, 4), (1.0, 4)])
     kind.machines.update(range(4))
     assert kind.limit(Close(0, 0, dict.fromkeys(owners, 1.0), (), (0, 0), "fp32", grace=grace), 0) == limit
+
+
+@pytest.mark.parametrize(("size", "num_exact"), [(0, 0), (5, 5), (1025, 0), (131072, 0), (300_001, 7)])
+def test_rounded_parts_of_any_size_have_the_values_of_the_format_int8(size: int, num_exact: int) -> None:
+    part, count = torch.randn(size, generator=torch.Generator().manual_seed(size)), size - num_exact
+    expected = part.clone()
+    INT8.decode(INT8.encode(part[:count], INT8.new_payload(count)), expected[:count])
+    payload = Rounded(size, num_exact).encode(part, reads_back=True)
+    assert torch.equal(part, expected)
+    assert torch.equal(Rounded(size, num_exact).decode(payload, torch.empty(size)), expected)
+
+
+def test_an_overflow_is_refused_and_does_not_reach_the_next_vector() -> None:
+    rounded = Rounded(2000, 0)
+    with pytest.raises(ValueError, match="invalid vector"):
+        rounded.decode(rounded.encode(torch.full((2000,), torch.inf)), torch.empty(2000))
+    torch.testing.assert_close(rounded.decode(rounded.encode(torch.ones(2000)), torch.empty(2000)), torch.ones(2000))

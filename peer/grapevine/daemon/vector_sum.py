@@ -32,7 +32,7 @@ MIN_LATE_SECONDS: Final = 0.25
 #: Late machines get so many seconds to receive a sum, unless the next one would have to wait for longer than `Close.grace`.
 LATE_SECONDS: Final = 0.5
 #: A vector has a segment for each of so many elements, but not more than the limit.
-SEGMENT_ELEMENTS: Final = 1 << 20
+SEGMENT_ELEMENTS: Final = 1 << 21
 MAX_SEGMENTS: Final = 64
 #: The errors of the rounding are kept for so many kinds of vectors, for instance those of several optimizers.
 MAX_KINDS: Final = 8

@@ -2,49 +2,71 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final
 
 import torch
 from torch import Tensor
 
-from grapevine.wire.compression import PIECE, pieces, wire_format
+from grapevine.wire.compression import BLOCK, Int8, are_valid, num_blocks
 from grapevine.wire.wire_dtype import WireDtype
 
-INT8: Final = wire_format(WireDtype.parse("int8"))
+INT8: Final = Int8(WireDtype("int8"))
+#: So many blocks are rounded at once. They stay in the cache of the processor, and fewer would cost more calls of torch.
+NUM_BLOCKS: Final = 128
 
 
 def num_bytes_of(wire: str, num_elements: int) -> int:
-    return INT8.num_bytes(num_elements) if wire == "int8" else 4 * num_elements
+    return Rounded(num_elements, 0).num_bytes if wire == "int8" else 4 * num_elements
 
 
 class Rounded:
-    """A part of a vector that is sent again and again. num_exact: how many elements at its end are not rounded."""
+    """A part of a vector that is sent again and again. num_exact: how many elements at its end are not rounded.
+
+    A payload has the scale of each block, the exact elements, and the rounded ones. Zeros fill the last block."""
 
     def __init__(self, size: int, num_exact: int) -> None:
-        self._num_rounded = size - num_exact
-        self._code_bytes = INT8.num_bytes(self._num_rounded)
-        self.num_bytes = self._code_bytes + 4 * num_exact
+        self._num_rounded, self._num_blocks = size - num_exact, num_blocks(size - num_exact)
+        self._sizes = [4 * self._num_blocks, 4 * num_exact, BLOCK * self._num_blocks]
+        self.num_bytes = sum(self._sizes)
         self._error: Tensor | None = None  # only a sender has one
+
+    def _fields(self, payload: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+        scales, exact, numbers = payload.split_with_sizes(self._sizes)
+        return scales.view(torch.float32), exact.view(torch.float32), numbers.view(torch.int8).view(-1, BLOCK)
+
+    def _pieces(self, part: Tensor, *blocks: Tensor) -> Iterator[tuple[Tensor, ...]]:
+        values = torch.split(part[: self._num_rounded], NUM_BLOCKS * BLOCK)
+        return zip(values, *(torch.split(each, NUM_BLOCKS) for each in blocks), strict=True)
 
     def encode(self, part: Tensor, *, reads_back: bool = False) -> Tensor:
         """Return the bytes to send. reads_back: replace the part by the values that the receivers get."""
         if self._error is None:
-            self._error = torch.zeros(self._num_rounded)
-        payload, scratch = torch.empty(self.num_bytes, dtype=torch.uint8), torch.empty(PIECE)
-        for start, stop in pieces(self._num_rounded):  # a piece stays in the cache of the processor
-            wanted, code = self._error[start:stop].add_(part[start:stop]), payload[INT8.num_bytes(start) :]
-            sent = part[start:stop] if reads_back else scratch[: stop - start]
-            # An overflow in one vector must not reach the next ones.
-            wanted.sub_(INT8.decode(INT8.encode(wanted, code), sent)).nan_to_num_(0.0, 0.0, 0.0)
-        payload[self._code_bytes :] = part[self._num_rounded :].float().view(torch.uint8)
+            self._error = torch.zeros(self._num_blocks, BLOCK)
+        payload = torch.empty(self.num_bytes, dtype=torch.uint8)
+        (all_scales, exact, all_numbers), scratch = self._fields(payload), torch.empty_like(self._error[:NUM_BLOCKS])
+        for values, wanted, scales, numbers in self._pieces(part, self._error, all_scales, all_numbers):
+            wanted.view(-1)[: len(values)].add_(values)
+            sent = INT8.encode_blocks(wanted, scales, numbers, scratch[: len(wanted)]).mul_(scales[:, None])
+            wanted.sub_(sent)
+            if reads_back:
+                values.copy_(sent.view(-1)[: len(values)])
+        if not are_valid(all_scales):  # an overflow in one vector must not reach the next ones
+            self._error.zero_()
+        exact.copy_(part[self._num_rounded :])
         return payload
 
     def decode(self, payload: Tensor, part: Tensor) -> Tensor:
         """Write the values of a received payload into `part`, and return it. Raises ValueError if they are invalid."""
-        if not INT8.is_valid(payload, self._num_rounded):
+        all_scales, exact, all_numbers = self._fields(payload)
+        if not are_valid(all_scales):
             raise ValueError("invalid vector")
-        INT8.decode(payload, part[: self._num_rounded])
-        part[self._num_rounded :] = payload[self._code_bytes :].clone().view(torch.float32)
+        for values, scales, numbers in self._pieces(part, all_scales, all_numbers):
+            if len(values) == numbers.numel():
+                values.view(-1, BLOCK).copy_(numbers).mul_(scales[:, None])
+            else:
+                values.copy_((numbers * scales[:, None]).view(-1)[: len(values)])
+        part[self._num_rounded :] = exact
         return part
 
 

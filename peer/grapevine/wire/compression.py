@@ -142,11 +142,11 @@ class _Blocks(WireFormat):
     number: ClassVar[torch.dtype]
 
     def piece_bytes(self, p: int) -> int:
-        return 4 * _num_blocks(p) + self.number.itemsize * p
+        return 4 * num_blocks(p) + self.number.itemsize * p
 
     def _parts(self, code: Tensor, p: int) -> tuple[Tensor, Tensor]:
         """Divide an encoded piece into its two parts, without a copy. Return (the scales [blocks], the numbers [p])."""
-        at = 4 * _num_blocks(p)
+        at = 4 * num_blocks(p)
         return code[:at].view(torch.float32), code[at:].view(self.number)
 
     @abstractmethod
@@ -160,17 +160,20 @@ class _Blocks(WireFormat):
         p = values.numel()
         scales, numbers = self._parts(code, p)
         if not p % BLOCK:
-            self._encode_blocks(values.view(-1, BLOCK), scales, numbers.view(-1, BLOCK))
+            self.encode_blocks(values.view(-1, BLOCK), scales, numbers.view(-1, BLOCK))
             return
         cut = p - p % BLOCK
         if cut:
-            self._encode_blocks(values[:cut].view(-1, BLOCK), scales[:-1], numbers[:cut].view(-1, BLOCK))
-        self._encode_blocks(values[cut:].view(1, -1), scales[-1:], numbers[cut:].view(1, -1))
+            self.encode_blocks(values[:cut].view(-1, BLOCK), scales[:-1], numbers[:cut].view(-1, BLOCK))
+        self.encode_blocks(values[cut:].view(1, -1), scales[-1:], numbers[cut:].view(1, -1))
 
-    def _encode_blocks(self, values: Tensor, scales: Tensor, numbers: Tensor) -> None:
-        scales.copy_(self._scales(values.abs().amax(1)))
+    def encode_blocks(self, values: Tensor, scales: Tensor, numbers: Tensor, scratch: Tensor | None = None) -> Tensor:
+        """Encode values [blocks, n] into scales [blocks] and numbers [blocks, n]. Return the numbers as float32, in `scratch` if given."""
+        scratch = torch.abs(values, out=scratch)
+        scales.copy_(self._scales(scratch.amax(1)))
         inverse = torch.where(scales > 0, scales.reciprocal(), 0.0)
-        numbers.copy_(self._round_(values * inverse[:, None]))
+        numbers.copy_(self._round_(torch.mul(values, inverse[:, None], out=scratch)))
+        return scratch
 
     def _decode(self, code: Tensor, out: Tensor) -> None:
         p = out.numel()
@@ -183,7 +186,7 @@ class _Blocks(WireFormat):
 
     def _is_valid(self, code: Tensor, p: int) -> bool:
         scales, _ = self._parts(code, p)
-        return bool(((scales >= 0) & (scales <= LARGEST_SCALE)).all())
+        return are_valid(scales)
 
 
 class Float16(_Blocks):
@@ -251,7 +254,11 @@ class TopK(WireFormat):
         return bool(indices[-1] < p and (indices[1:] > indices[:-1]).all()) and _finite_bfloat16(numbers)
 
 
-def _num_blocks(p: int) -> int:
+def are_valid(scales: Tensor) -> bool:
+    return bool(((scales >= 0) & (scales <= LARGEST_SCALE)).all())
+
+
+def num_blocks(p: int) -> int:
     return -(-p // BLOCK)
 
 
