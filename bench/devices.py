@@ -68,13 +68,11 @@ def on_links(seconds: int, options: str, precision: str) -> Rows:
 
 def transport() -> Rows:
     found = measure(Run("", "vector_sum.py", "ddp", 2))
-    reference = f"gloo without TLS {milliseconds(found, 'gloo')}"
-    yield (
-        "a sum of 25M parameters over gRPC with TLS",
-        milliseconds(found, "grpc"),
-        reference,
-        found["gloo"] / found["grpc"],
-    )
+    for case, name, reference in (
+        ("a sum of 25M parameters over gRPC with TLS", "gloo", "gloo without TLS"),
+        ("the same", "bare", "grpcio alone, without the sum"),
+    ):
+        yield case, milliseconds(found, "grpc"), f"{reference} {milliseconds(found, name)}", found[name] / found["grpc"]
 
 
 def on_accelerators() -> Rows:

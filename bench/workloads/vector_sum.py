@@ -2,7 +2,8 @@
 
     torchrun --nproc-per-node 2 bench/workloads/vector_sum.py
 
-The last line of the output has the median seconds of both as JSON.
+The last line of the output has the median seconds of both as JSON. `bare` is the lower limit that grpcio sets: the time in which one stream
+with the same options carries as many bytes in both directions, if nobody reads, copies or adds them.
 """
 
 from __future__ import annotations
@@ -13,14 +14,18 @@ import json
 import statistics
 import time
 from collections.abc import Awaitable, Callable
+from typing import Any
 
+import grpc.aio
 import torch
 import torch.distributed as dist
 
 from grapevine.daemon.vector_sum import VectorSum
 from grapevine.sharing.messages import Close
 from grapevine.system.event_loop import run_loop
-from tests.transport.rig import Rig, identity
+from grapevine.transport import grpc_channel
+from grapevine.transport.codec import FRAME_BYTES
+from tests.transport.rig import KEYRING, Rig, identity
 
 
 async def timed(add_up: Callable[[int], Awaitable[object]], steps: int) -> float:
@@ -31,6 +36,36 @@ async def timed(add_up: Callable[[int], Awaitable[object]], steps: int) -> float
         await add_up(step)
         seconds.append(time.monotonic() - began)
     return statistics.median(seconds)
+
+
+async def bare_stream(num_bytes: int, steps: int) -> float:
+    rank, ports, message = dist.get_rank(), [0, 0], bytes(FRAME_BYTES)
+    seconds = asyncio.Future[float]()
+
+    async def write(stream: Any) -> None:
+        for _ in range(round(num_bytes / FRAME_BYTES)):
+            await stream.write(message)
+
+    async def read(stream: Any) -> None:
+        for _ in range(round(num_bytes / FRAME_BYTES)):
+            await stream.read()
+
+    async def measure(_: object, stream: Any) -> None:
+        seconds.set_result(await timed(lambda _: asyncio.gather(write(stream), read(stream)), steps))
+
+    server, credentials = grpc.aio.server(options=grpc_channel.server_options(2.0)), KEYRING.credentials(rank)
+    methods: dict[str, Any] = {"Measure": grpc.stream_stream_rpc_method_handler(measure)}
+    server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("Bare", methods)])
+    port = server.add_secure_port("127.0.0.1:0", grpc_channel.server_credentials(credentials))
+    await server.start()
+    dist.all_gather_object(ports, port)
+    async with grpc_channel.open_channel(f"127.0.0.1:{ports[0]}", credentials) as channel:
+        if rank:
+            await measure(None, channel.stream_stream("/Bare/Measure")())
+        await seconds
+        await asyncio.to_thread(dist.barrier)
+    await server.stop(None)
+    return seconds.result()
 
 
 async def main() -> None:
@@ -52,6 +87,7 @@ async def main() -> None:
 
     results = {"grpc": await timed(with_grpc, given.steps)}
     results["gloo"] = await timed(lambda _: asyncio.to_thread(dist.all_reduce, vector), given.steps)
+    results["bare"] = await bare_stream(vector.nbytes, given.steps)
     if not rank:
         print(json.dumps(results), flush=True)
     await rig.stop()
