@@ -55,8 +55,10 @@ def make_plan(
     as the best ones stay as they were. history: this function updates it."""
     teams: dict[int, dict[int, float]] = {}
     obstacles: dict[int, Obstacle] = {}
-    is_worth = False
-    for kind in sorted({kind for status in statuses.values() for kind in status.costs}):
+    is_worth, kinds = False, {kind for status in statuses.values() for kind in status.costs}
+    for kind in history.keys() - kinds:
+        del history[kind]
+    for kind in sorted(kinds):
         costs = {machine: status.costs[kind] for machine, status in statuses.items() if kind in status.costs}
         call = _Call(costs, statuses, network)
         if not call.whole_rate:
