@@ -247,7 +247,7 @@ class PendingGradients:
         if began is not None:
             waited = max(time.monotonic() - began - computing, 1e-6)
             self._exchanges.gain.add_wait("gradients", waited)
-            passes[-1].kind.costs.add_stream(waited / len(passes), num_bytes, waited + computing)
+            passes[-1].kind.costs.add_stream(waited, len(passes), num_bytes, waited + computing)
         self.discard()
 
 

@@ -19,6 +19,8 @@ DOUBT_SECONDS: Final = 30.0
 #: Streamed sums of at least so many bytes are measured. Their rate counts from the first number of sums on, and their time from the second.
 MEASURED_BYTES: Final = 1 << 22
 FOR_RATE, FOR_SECONDS = 2, 5
+#: If the script waits for less than this fraction of a sum, the backward pass has set its pace. The link then counts as this fast.
+HIDDEN, FAST_ENOUGH = 0.25, 1e12
 #: If they were too slow for sharing, they are tried again after so many times their duration.
 RETRY: Final = 200
 #: The trial of a call with more operators takes seconds, so every second one is left out.
@@ -62,10 +64,12 @@ class Costs:
         self._shards.append(work / max(seconds, 1e-7))
         self._shard_at, self.forward = time.monotonic(), self.forward + seconds
 
-    def add_stream(self, waited: float, num_bytes: int, seconds: float) -> None:
-        """Record a streamed sum. waited: the time that it has added to each of its calls. seconds: its duration."""
+    def add_stream(self, waited: float, num_calls: int, num_bytes: int, seconds: float) -> None:
+        """Record a streamed sum. waited: the time that it has added to so many calls. seconds: its duration, with the backward pass."""
         if num_bytes >= MEASURED_BYTES:
-            self._streams.append((waited, num_bytes / seconds))
+            self._streams.append(
+                (waited / num_calls, num_bytes / seconds if waited > HIDDEN * seconds else FAST_ENOUGH)
+            )
 
     @property
     def whole_rate(self) -> float:
