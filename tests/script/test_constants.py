@@ -17,12 +17,13 @@ from grapevine.script.constants import ROW, checksum, forget_constants, record_c
 from grapevine.script.optimizer_state import StateError, read_optimizer, restore_optimizer
 from grapevine.script.split import training_state as of_loader
 from grapevine.script.split.gradients import Gradients
-from grapevine.script.split.mean_buffers import MIN_ELEMENTS, NUM_CHECKED
+from grapevine.script.split.mean_buffers import MIN_ELEMENTS
 from grapevine.script.split.model_buffers import ModelBuffers
 from grapevine.sharing.contribution import Contribution, Sum
 from grapevine.state.snapshot import pack_tree, unpack_tree
 
 SIZE = 1 << 16
+NUM_TABLES = 6
 
 
 @pytest.fixture(autouse=True)
@@ -117,29 +118,30 @@ class Other:
 
 
 class Buffered:
-    """Trains a model with more large buffers than one step checks."""
+    """Trains a model with several large buffers."""
 
     def __init__(self) -> None:
         self.model, self.other = nn.Linear(2, 1), Other()
-        for number in range(NUM_CHECKED + 1):
+        for number in range(NUM_TABLES):
             self.model.register_buffer(f"table{number}", torch.zeros(MIN_ELEMENTS))
         self.optimizer, self.gradients = AdamW(self.model.parameters()), Gradients(self.other, lambda: 1.0)
         self.gradients.register(self.optimizer)
 
     def step(self, count: int = 1) -> int:
         """Return how many of the buffers have travelled in the last step."""
-        with self.gradients.active():
-            for _ in range(count):
-                self.model(torch.ones(2)).sum().backward()
-                self.optimizer.step()
-                self.optimizer.zero_grad()
+        for _ in range(count):
+            self.model(torch.ones(2)).sum().backward()
+            self.gradients._before_step(
+                self.optimizer, (), {}
+            )  # torch's hooks would see the optimizers of both machines
+            self.optimizer.zero_grad()
         return self.other.sizes[-1] // MIN_ELEMENTS
 
 
 def test_a_large_buffer_travels_with_the_gradient_only_after_it_has_changed() -> None:
     machine = Buffered()
     assert machine.step(3) == 0
-    machine.model.get_buffer(f"table{NUM_CHECKED}").data[5] = 1
+    machine.model.get_buffer("table4").data[5] = 1
     assert machine.step(3) == 1
     late = Buffered()
     late.step()
@@ -148,11 +150,38 @@ def test_a_large_buffer_travels_with_the_gradient_only_after_it_has_changed() ->
     assert late.other.sizes[-1] == machine.other.sizes[-1]
 
 
-def test_a_large_buffer_that_only_another_machine_has_changed_becomes_the_mean() -> None:
-    machine = Buffered()
-    machine.other.add = lambda vector: vector[3].fill_(0.5)  # the number that stands for the first buffer
-    assert machine.step(2) == 1
-    assert machine.model.get_buffer("table0")[:2].tolist() == [0.5, 0]
+def step_together(first: Buffered, second: Buffered) -> int:
+    """Make a step with the mean of two machines' vectors, and return how many buffers have travelled."""
+
+    def with_first(vector: Tensor) -> None:
+        second.other.add = lambda other: vector.copy_(other.lerp_(vector, 0.5))
+        second.step()
+
+    first.other.add = with_first
+    return first.step()
+
+
+@pytest.mark.parametrize("num_before", [0, 1, 2])
+@pytest.mark.parametrize("names", [["table5"], [f"table{number}" for number in range(NUM_TABLES)]], ids=["one", "all"])
+def test_a_single_change_of_large_buffers_on_one_machine_becomes_the_mean(num_before: int, names: list[str]) -> None:
+    first, second = Buffered(), Buffered()
+    for _ in range(num_before):
+        assert step_together(first, second) == 0
+    for name in names:
+        second.model.get_buffer(name).data[5] = 1
+    step_together(first, second)
+    assert step_together(first, second) == len(names)
+    assert {float(each.model.get_buffer(name)[5]) for each in (first, second) for name in names} == {0.5}
+
+
+def test_a_change_of_a_large_buffer_is_found_in_the_step_that_makes_a_new_vector() -> None:
+    first, second = Buffered(), Buffered()
+    step_together(first, second)
+    for name in ("table0", "table1"):
+        second.model.get_buffer(name).data[5] = 1
+        step_together(first, second)
+    assert step_together(first, second) == 2
+    assert float(first.model.get_buffer("table1")[5]) == 0.5
 
 
 def convolution() -> tuple[Any, AdamW]:

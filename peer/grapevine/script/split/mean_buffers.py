@@ -1,12 +1,15 @@
 """The float buffers that travel with a gradient, so that all machines continue with their mean.
 
-A large buffer is usually constant, such as a causal mask or the scales of a quantized layer. So it travels only after some machine has seen
-it change. Until then one number stands for it, which is 1 on such a machine and otherwise 0. All machines get the same mean of this number,
-so they add the buffer to their vectors in the same step."""
+A large buffer is usually constant, such as a causal mask or the scales of a quantized layer. Until it changes, only its checksum travels.
+Each bit of the checksum has two marks, for 0 and for 1, and a machine sets the one that applies. If both have a positive mean, the
+machines have different buffers. All machines get the same means, so they all send this buffer from the next step on.
+
+A machine that sees a buffer change sets all its marks. So a buffer that changes in every step travels before the first batch is divided."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import compress
 from typing import Final
 
 import torch
@@ -18,8 +21,8 @@ from grapevine.script.split.transfers import Pair, copy_from_host, copy_to_host,
 
 #: A mean that differs less from the machine's own value is only a rounding error. Otherwise constant buffers would change slowly.
 ROUNDING: Final = 1e-6
-#: So many of the constant buffers are checked in each step, in turn.
-NUM_CHECKED: Final = 4
+#: So many bits of a checksum are compared.
+NUM_BITS: Final = 32
 #: A buffer with fewer elements always travels. Its type does not count, because it can differ between machines.
 MIN_ELEMENTS: Final = 1 << 13
 
@@ -37,9 +40,9 @@ class MeanBuffers:
         self._constant = [each for each in self._large if each not in changing]
         self._travelling = [each for each in floats if each in changing or each not in self._large]
         self._num_values = sum(tensors[each].numel() for each in self._travelling)
-        self.size = self._num_values + len(self._constant)
+        self.size = self._num_values + 2 * NUM_BITS * len(self._constant)
         self._own = torch.zeros(self.size, dtype=torch.float32, device="cpu")
-        self._next = 0  # among the constant buffers
+        self._checksums = torch.zeros(len(self._constant), dtype=torch.int64, device="cpu")
         self.keep()
 
     @property
@@ -49,10 +52,9 @@ class MeanBuffers:
 
     def keep(self) -> None:
         """Record the present buffers, which are those of all machines."""
-        self._own[self._num_values :] = 0
-        copy_to_host(self._pairs(self._own[: self._num_values]))
+        copy_to_host(self.outgoing())
         self._common = self._own[: self._num_values].clone()
-        self._checksums = {each: checksum(tensor) for each in self._constant if (tensor := each.tensor) is not None}
+        self._kept_checksums = self._checksums.clone()
 
     def reset(self) -> None:
         """Return to the buffers that all machines had last. A forward pass has changed them since then, but its step does not count."""
@@ -60,25 +62,33 @@ class MeanBuffers:
 
     def outgoing(self) -> list[Pair]:
         """Return the copies to the host that must come before `write`."""
-        pairs, flags = self._pairs(self._own[: self._num_values]), self._own[self._num_values :]
-        for _ in range(min(NUM_CHECKED, len(flags))):
-            buffer = self._constant[self._next]
+        pairs = self._pairs(self._own[: self._num_values])
+        for number, buffer in enumerate(self._constant):
             if (tensor := buffer.tensor) is not None:
-                has_changed = checksum(tensor) != self._checksums[buffer].to(tensor.device)
-                pairs.append(Pair(flags[self._next], has_changed))
-            self._next = (self._next + 1) % len(flags)
+                pairs.append(Pair(self._checksums[number], checksum(tensor)))
         return pairs
 
     def write(self, part: Tensor) -> None:
         """Write this machine's values into the part [size] of a vector."""
+        if self._constant:
+            folded = self._checksums ^ (self._checksums >> NUM_BITS)
+            bits = (folded[:, None] >> torch.arange(NUM_BITS, device="cpu")) & 1
+            marks = self._marks(self._own)
+            marks[:, 0], marks[:, 1] = 1 - bits, bits
+            marks[self._checksums != self._kept_checksums] = 1
         torch.nan_to_num(self._own, 0.0, 0.0, 0.0, out=part)
 
     def take_mean(self, part: Tensor) -> list[Pair]:
         """Return the copies from the host that load the mean [size], except where it differs from the own value only by rounding."""
-        own, mean, flags = self._own[: self._num_values], part[: self._num_values], part[self._num_values :]
-        self._changing.update(each for each, flag in zip(self._constant, flags.tolist(), strict=True) if flag)
+        own, mean = self._own[: self._num_values], part[: self._num_values]
+        if self._constant:
+            self._changing.update(compress(self._constant, self._marks(part).all(1).any(1).tolist()))
         self._common = torch.where(torch.isclose(own, mean, rtol=ROUNDING, atol=0.0) | ~own.isfinite(), own, mean)
         return self._pairs(self._common)
+
+    def _marks(self, part: Tensor) -> Tensor:
+        """Return the marks [constant buffers, 2, NUM_BITS] in a part [size]."""
+        return part[self._num_values :].view(-1, 2, NUM_BITS)
 
     def _pairs(self, values: Tensor) -> list[Pair]:
         return pairs_of(values, [tensor for each in self._travelling if (tensor := each.tensor) is not None])
