@@ -48,7 +48,8 @@ class Gpus(NamedTuple):
             return ""
         if num_copies > 1:
             return (
-                f"each process sees one of the {count} GPUs, so the script has the batch size and the result of one GPU"
+                f"each process sees one of the {count} GPUs, so the script has the batch size and the result of one GPU; with "
+                f"plain python, Trainer and Lightning use {count} times that batch"
             )
         return (
             f"the script sees {count} GPUs, so Trainer multiplies its batch by {count} and Lightning starts its own DDP; add --local "
