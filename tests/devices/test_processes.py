@@ -84,6 +84,15 @@ def test_the_reported_gain_does_not_count_copies_as_work(machine: Start, tmp_pat
     assert 0.5 < float(found[1]) <= 1.1
 
 
+@pytest.mark.skipif(not IS_FAKE, reason="needs slow copies")
+def test_the_gain_of_shared_calls_does_not_count_the_upload_of_a_sum_as_work(machine: Start, tmp_path: Path) -> None:
+    """A step takes 320 ms alone."""
+    output = run_two(machine, tmp_path, TRAIN, "steps=12", "sample=0.02", "slow_uploads")[0]
+    found = re.search(r"12 steps in (\S+) s.*\n.*2 machines: (\S+) times as fast", output)
+    assert found, output
+    assert float(found[1]) * float(found[2]) < 1.6 * 12 * 0.32
+
+
 def test_local_steps_work_with_a_default_device(machine: Start, tmp_path: Path) -> None:
     outputs = run_two(machine, tmp_path, "--local-steps", "2", TRAIN, "steps=8", "sample=0.005", "default_device")
     assert printed("weights", outputs[0]) == printed("weights", outputs[1])

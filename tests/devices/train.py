@@ -1,10 +1,11 @@
 """An ordinary training script for the device. It prints its results as lines "NAME JSON".
 
-Usage: train.py [steps=N] [sample=SECONDS] [after=FILE] [blocking] [default_device] [slow_gradients]
+Usage: train.py [steps=N] [sample=SECONDS] [after=FILE] [blocking] [default_device] [slow_gradients] [slow_uploads]
 
 It has what scripts on GPUs have: channels_last, a fused optimizer, and a frozen layer and a constant buffer that are larger than the rest.
 sample: the time of the device for each sample. after: begin when this file exists. The script creates "step-N" after each step, and
-"awaits-FILE". blocking: the model waits for the device. slow_gradients: on the fake device, a copy of the gradient takes 40 ms."""
+"awaits-FILE". blocking: the model waits for the device. slow_gradients: on the fake device, a copy of the gradient takes 40 ms.
+slow_uploads: the same with 400 ms, only in the step of the optimizer."""
 
 from __future__ import annotations
 
@@ -62,6 +63,8 @@ def main() -> None:
         noise.append(torch.rand((), device=device))
         optimizer.zero_grad()
         (model(inputs) - targets).square().mean().backward()
+        if "slow_uploads" in OPTIONS:
+            fake.settings.bytes_per_second = 212 / 0.4
         optimizer.step()
         fake.settings.bytes_per_second = math.inf
         syncs.append(fake.counts["syncs"] - before)

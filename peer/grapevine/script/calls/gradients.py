@@ -96,6 +96,7 @@ class PendingGradients:
         self._last_seconds = 0.0  # of the last one
         self._lacks_own = False  # after an exception in a later pass
         self._has_streamed = False  # in vain, for these passes
+        self._last_upload: tuple[Stopwatch, float] | None = None  # and the seconds of the host in it
 
     def __bool__(self) -> bool:
         return bool(self._passes)
@@ -204,11 +205,24 @@ class PendingGradients:
                 else:
                     flags = layout.flags(vector).tolist()
                     if layout.device is not None and not layout.is_streamed:
-                        vector = upload(vector, layout.device)
+                        vector = self._upload(vector, layout.device)
                     layout.add_to_grad(vector, flags, self.own)
                 self._end(layout)
             finally:
                 self.discard()
+
+    def _upload(self, vector: Tensor, device: torch.device) -> Tensor:
+        """Return a sum on the device. The copy ends while the script runs, so the gain gets its time with the next sum."""
+        if device.type == "cpu":
+            return vector
+        if self._last_upload is not None:
+            stopwatch, counted = self._last_upload
+            self._exchanges.gain.add("gradients", max(stopwatch.seconds() - counted, 0.0))
+        began, stopwatch = time.monotonic(), Stopwatch(device)
+        vector = upload(vector, device)
+        stopwatch.stop()
+        self._last_upload = stopwatch, time.monotonic() - began
+        return vector
 
     def _sum(self, passes: Sequence[Backward], layout: Layout, seconds: float) -> Sum:
         """Describe the all-reduce of these passes."""
