@@ -14,6 +14,7 @@ from torch.nn.functional import mse_loss
 from torch.nn.utils import clip_grad_norm_  # imported before any hook exists, as many libraries do
 from torch.optim import LBFGS, SGD, Adam, AdamW, Optimizer, SparseAdam
 
+from grapevine.script.split.mean_buffers import ROUNDING
 from tests.script.split.two_processes import BATCH, FIRST_PART, STEPS, Machine, Share, batches, check, make_model, train
 
 
@@ -320,7 +321,8 @@ def train_normalized(machine: Machine, *, rate: float) -> list[Tensor]:
 def test_buffers_become_the_mean_of_all_machines(share: Share) -> None:
     check(share, partial(train_normalized, rate=0.0))
     first, second = share(partial(train_normalized, rate=0.1))
-    assert first.values == second.values
+    # A machine keeps its own value if the mean differs only by rounding.
+    assert first.values == [pytest.approx(each, rel=2 * ROUNDING) for each in second.values]
 
 
 def train_other_type(machine: Machine, *, dtype: torch.dtype) -> list[Tensor]:
