@@ -14,7 +14,7 @@ from grapevine.cli.options import Certificates, SecretFile, switch
 from grapevine.launch.addresses import check_address, check_page_ports, free_address
 from grapevine.launch.copies import launch
 from grapevine.launch.door import MIN_SHARED_SECONDS, SLOTS
-from grapevine.options.request import MIN_BATCH_NORM, ClusterRequest, splits_loader
+from grapevine.options.request import CHECKPOINT_SECONDS, MIN_BATCH_NORM, ClusterRequest, splits_loader
 from grapevine.security.keyring import find_keyring
 from grapevine.system.event_loop import run_loop
 from grapevine.system.exit_codes import ConfigError
@@ -66,6 +66,25 @@ Listen = Annotated[
         help="Only for the first machine, if a router or a container passes connections on to it: where they arrive on this machine",
     ),
 ]
+Checkpoint = Annotated[
+    Path | None,
+    typer.Option(
+        "--checkpoint",
+        metavar="FOLDER",
+        help="Save the training regularly in this folder. After all machines have stopped, the same command continues it",
+    ),
+]
+CheckpointEvery = Annotated[
+    float | None,
+    typer.Option(
+        "--checkpoint-every",
+        min=0.0,
+        help=f"Seconds between two checkpoints (default: {CHECKPOINT_SECONDS:g}, and more if saving takes long)",
+    ),
+]
+ResumeChanged = Annotated[
+    bool, switch("--resume-changed", "Continue from a checkpoint although the script or its arguments have changed")
+]
 
 
 def run(
@@ -110,6 +129,9 @@ def run(
     full_precision: FullPrecision = False,
     whole_batches: WholeBatches = False,
     local_steps: LocalSteps = 1,
+    checkpoint: Checkpoint = None,
+    checkpoint_every: CheckpointEvery = None,
+    resume_changed: ResumeChanged = False,
     secret_file: SecretFile = None,
     certificates: Certificates = None,
 ) -> None:
@@ -140,11 +162,25 @@ def run(
         splits_loader=splits,
         min_batch_norm=min_batch_norm,
         full_precision=full_precision,
+        checkpoint=None if checkpoint is None else str(checkpoint.absolute()),
+        checkpoint_seconds=checkpoint_every,
+        resumes_changed=resume_changed,
     )
+    _check_checkpoint(request)
     _check_cluster(request)
     find_keyring(certificates, secret_file, os.environ)  # the daemon would report an error only at the first step
     _check_script(script, is_module=module)
     raise typer.Exit(run_loop(launch(request, [script, *(arguments or [])], is_module=module, log_dir=log_dir)))
+
+
+def _check_checkpoint(request: ClusterRequest) -> None:
+    if request.checkpoint is None and (request.checkpoint_seconds is not None or request.resumes_changed):
+        option = "--resume-changed" if request.resumes_changed else "--checkpoint-every"
+        raise ConfigError(f"{option}: this option needs --checkpoint FOLDER")
+    if request.checkpoint is not None and request.splits_loader:
+        raise ConfigError(
+            "--checkpoint: a script that splits its loader has no log from which it could fast-forward; let it save its own checkpoints"
+        )
 
 
 def _check_cluster(request: ClusterRequest) -> None:

@@ -7,12 +7,13 @@ from typing import Final, NamedTuple
 
 #: BatchNorm is as good with so many samples on each machine as with the whole batch (Wu and He 2018, arXiv 1803.08494).
 MIN_BATCH_NORM: Final = 16
+CHECKPOINT_SECONDS: Final = 30.0
 
 
 class ClusterRequest(NamedTuple):
     """The cluster that scripts want to join, as in `grapevine.join`. num_loops: how many scripts one daemon connects. splits_loader:
     `--split loader`. seed: that of the cluster, if it is a new one; its scripts then start before their daemon. short_seconds: as in
-    `Lead`."""
+    `Lead`. checkpoint: the folder of `--checkpoint`, as an absolute path."""
 
     addresses: list[str]
     num_loops: int = 1
@@ -29,6 +30,9 @@ class ClusterRequest(NamedTuple):
     splits_loader: bool = False
     min_batch_norm: int = MIN_BATCH_NORM
     full_precision: bool = False
+    checkpoint: str | None = None
+    checkpoint_seconds: float | None = None
+    resumes_changed: bool = False
 
     def to_json(self) -> str:
         return json.dumps(self._asdict())
