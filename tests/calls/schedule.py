@@ -21,7 +21,8 @@ FAULTS: Final = ("pause", "pause script", "stall", "cut", "partition", "kill", "
 
 
 class Fault(NamedTuple):
-    """other: the second machine of a link, or the bits of the machines on one side of a partition."""
+    """other: the second machine of a link, or the bits of the machines on one side of a partition, or of those that start after
+    "kill all"."""
 
     at: float
     kind: str
@@ -32,7 +33,8 @@ class Fault(NamedTuple):
 
 @dataclass(frozen=True)
 class Schedule:
-    """slowness: of each process that starts at once. num_copies: so many last ones are further processes of machine 0."""
+    """slowness: of each process that starts at once. num_copies: so many last ones are further processes of machine 0.
+    checkpoint_seconds: as in `Simulation`."""
 
     job: Job
     slowness: tuple[float, ...]
@@ -41,6 +43,7 @@ class Schedule:
     delay: float = 0.001
     log_bytes: int = MAX_BYTES
     seed: int = 0
+    checkpoint_seconds: float = 0.0
 
 
 def draw(seed: int) -> Schedule:
@@ -63,7 +66,7 @@ def draw(seed: int) -> Schedule:
         slot = chance.randint(count, 5) if kind == "join" else chance.randrange(count)
         other = chance.randrange(1, 63) if kind == "partition" else chance.randrange(count + 1)
         faults.append(Fault(round(chance.uniform(0, seconds), 3), kind, slot, duration, other))
-    return Schedule(
+    schedule = Schedule(
         job,
         tuple(chance.choice((1.0, 1.0, 1.0, 2.0, 10.0)) for _ in range(count)),
         tuple(sorted(faults)),
@@ -72,11 +75,18 @@ def draw(seed: int) -> Schedule:
         log_bytes=chance.choice((MAX_BYTES, MAX_BYTES, 600_000, 60_000)),
         seed=seed,
     )
+    if seed % 4 != 1:
+        return schedule
+    for _ in range(chance.randint(1, 2)):
+        at, duration = round(chance.uniform(0, seconds), 3), chance.choice((0.0, 0.05, 2.0))
+        faults.append(Fault(at, "kill all", 0, duration, chance.randrange(1, 63)))
+    every = chance.choice((0.05, 0.3, 1.0))
+    return replace(schedule, faults=tuple(sorted(faults)), checkpoint_seconds=every)
 
 
 def prepare(schedule: Schedule) -> Simulation:
     simulation = Simulation(schedule.job, schedule.seed, delay=schedule.delay, log_bytes=schedule.log_bytes)
-    count = len(schedule.slowness)
+    count, simulation.checkpoint_seconds = len(schedule.slowness), schedule.checkpoint_seconds
     for slot, slowness in enumerate(schedule.slowness):
         machine = 0 if slot >= count - schedule.num_copies else None
         simulation.at(0.0, partial(simulation.start, slot, machine=machine, min_machines=count, slowness=slowness))
@@ -90,6 +100,16 @@ def _inject(simulation: Simulation, fault: Fault) -> None:
     until, process = simulation.now + fault.seconds, simulation.running.get(fault.slot)
     if fault.kind == "join":
         simulation.start(fault.slot)
+    if fault.kind == "kill all" and simulation.running:
+        killed = list(simulation.running.values())
+        for slot in (slot for slot in range(6) if fault.other >> slot & 1):
+            simulation.at(simulation.now + simulation.random.uniform(0, fault.seconds), partial(simulation.start, slot))
+        simulation.at(until, partial(simulation.start, 7, machine=fault.other.bit_length() - 1))
+        for each in killed:
+            each.end("killed")
+        simulation.is_restarting = True
+        simulation.posted.clear()  # the numbers of the sums begin again
+        return
     if process is None:
         return
     pairs = [frozenset((process.machine, fault.other))]

@@ -23,7 +23,7 @@ from torch import Tensor
 
 from grapevine.calls.leader import Options
 from grapevine.calls.log import MAX_BYTES, Log
-from grapevine.calls.member import Download, Member, Reduce, Reply
+from grapevine.calls.member import Download, Member, Reduce, Reply, Saved
 from grapevine.calls.messages import FAILED, Ask, Message, Position, Probe, Progress, Status, decode, encode
 from grapevine.calls.replica import Replica
 from grapevine.calls.routes import role_of
@@ -42,7 +42,8 @@ BYTE_SECONDS: Final = 1e-9
 class Simulation(io.TextIOBase):
     """processes: all that were started. running: the live ones by their slots. notices: the lines of all terminals.
     stalled: pairs of machines, and until when their messages wait. cut: pairs of machines without a link, and until when.
-    posted: the vector of each owner for each all-reduce; None if it has refused."""
+    posted: the vector of each owner for each all-reduce; None if it has refused.
+    checkpoints: the last one of each slot, with its state. checkpoint_seconds: the time between two; 0: there are none."""
 
     def __init__(self, job: Job, seed: int = 0, *, delay: float = 0.001, log_bytes: int = MAX_BYTES) -> None:
         self.job, self.delay, self.log_bytes = job, delay, log_bytes
@@ -55,6 +56,9 @@ class Simulation(io.TextIOBase):
         self.stalled: dict[frozenset[int], float] = {}
         self.cut: dict[frozenset[int], float] = {}
         self.posted: dict[tuple[int, int], Tensor | None] = {}
+        self.checkpoints: dict[int, tuple[Saved, bytes]] = {}
+        self.checkpoint_seconds = 0.0
+        self.is_restarting = True  # no process runs, but one will start
         self._events: list[tuple[float, int, Callable[[], object]]] = []
         self._numbers = itertools.count()
 
@@ -77,8 +81,10 @@ class Simulation(io.TextIOBase):
         if slot not in self.running and (machine is None or machine in self.running):
             process = Process(self, slot, slot if machine is None else machine, min_machines)
             process.script.slowness = slowness
-            self.running[slot] = process
+            self.running[slot], self.is_restarting = process, False
             self.processes.append(process)
+            if self.checkpoint_seconds and machine is None:
+                process.use_checkpoints()
             self.connect()
             self.at(self.now + self.random.uniform(0.05, 0.1), process.resume)
 
@@ -97,7 +103,7 @@ class Simulation(io.TextIOBase):
         """Run until all processes have ended. Raises AssertionError if that takes longer."""
         with self._patched():
             try:
-                while self._events and (self.running or not self.processes):
+                while self._events and (self.running or self.is_restarting):
                     self.now, _, event = heapq.heappop(self._events)
                     assert self.now < seconds, f"no end: {[each.describe() for each in self.running.values()]}"
                     event()
@@ -149,6 +155,20 @@ class Process:
         self._sums: dict[Position, Tensor] = {}
         self._serial = 0
         self._stream: int | None = None  # the number of the sum that the script streams
+
+    def use_checkpoints(self) -> None:
+        simulation = self._simulation
+        if self.slot in simulation.checkpoints:
+            saved, state = simulation.checkpoints[self.slot]
+            (file := channel.make_file()).write_bytes(state)
+            self.member.resume(saved.messages or (), saved.frontier, saved.offer.position, str(file))
+        simulation.at(simulation.now + simulation.checkpoint_seconds, self.member.request_state)
+
+    def _save(self, saved: Saved) -> None:
+        simulation = self._simulation
+        if saved.messages is not None:
+            simulation.checkpoints[self.slot] = saved, self.state
+        simulation.at(simulation.now + simulation.checkpoint_seconds, self.member.request_state)
 
     def describe(self) -> str:
         status = self.member.status
@@ -306,6 +326,8 @@ class Process:
                     simulation.at(simulation.now + seconds, partial(self.handle, partial(self._download, donor)))
                 case Reply():
                     self._reply(action)
+                case Saved():
+                    self._save(action)
         if self._tick_at < 0 or member.next_at < self._tick_at:
             self._tick_at = max(member.next_at, simulation.now + 0.001)
             simulation.at(self._tick_at, partial(self.handle, partial(self._tick, self._tick_at)))

@@ -133,3 +133,13 @@ def test_the_rows_of_a_machine_that_computes_nan_are_computed_again(slot: int) -
     assert outcomes(simulation) == ["right"] * 3
     for process in simulation.processes:
         check(simulation, process)
+
+
+@sizes
+@pytest.mark.parametrize("starting", [0b1, 0b111, 0b11010], ids=["one", "the same", "one and two new ones"])
+def test_after_all_machines_were_killed_the_training_continues_from_a_checkpoint(job: Job, starting: int) -> None:
+    schedule = Schedule(job, THREE, (Fault(3.0, "kill all", 0, 0.05, starting),), checkpoint_seconds=0.3)
+    simulation = simulate(schedule)
+    resumed = [each for each in simulation.processes[3:] if each.slot == each.machine]
+    assert {each.outcome for each in resumed} == {"right"}
+    assert simulation.now - 3.0 < alone(job).trained_at / 2

@@ -105,6 +105,9 @@ class StubService:
     async def complete_snapshot(self, *, of_script: bool = False) -> Tensor | None:
         return self.vector.view(torch.uint8).clone() if self.vector.numel() else None
 
+    async def script_weights(self) -> Tensor | None:
+        return None
+
 
 @dataclass
 class Member:

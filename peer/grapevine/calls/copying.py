@@ -6,7 +6,7 @@ import math
 from collections.abc import Mapping
 from typing import Final
 
-from grapevine.calls.messages import Offer, Position, Status
+from grapevine.calls.messages import Ask, Offer, Position, Status
 
 #: The pause before another copy doubles from the first time to the second one. It is at least so many times as long as the last copy.
 MIN_PAUSE_SECONDS, MAX_PAUSE_SECONDS = 0.5, 300.0
@@ -22,7 +22,8 @@ STUCK_SECONDS: Final = 1.0
 class Copying:
     """donor: the machine whose state is on its way. offer: its answer. file: the state that has arrived, until the script has its name.
     has_state: whether the script has a state that it has not loaded yet. state_at: its position.
-    holds_until: how long the others must wait for this machine."""
+    holds_until: how long the others must wait for this machine. stored: the position and the file of a checkpoint's state, until the script
+    has got there."""
 
     def __init__(self) -> None:
         self.donor: int | None = None
@@ -31,6 +32,7 @@ class Copying:
         self.has_state = False
         self.state_at: Position = ()
         self.holds_until = -math.inf
+        self.stored: tuple[Position, str] | None = None
         self._began_at = self._next_at = -math.inf
         self._pause = 0.0
         self._was_in_vain = False  # the script has computed no shard since the last copy
@@ -42,6 +44,21 @@ class Copying:
         """Whether a state is requested, on its way, or not loaded yet."""
         return self.donor is not None or self.has_state
 
+    def see(self, ask: Ask) -> None:
+        """Handle a request of the script. It gets the state of a checkpoint when it begins to fast-forward."""
+        if self.stored is not None:
+            position, file = self.stored
+            if file and not ask.is_exact and not self.is_busy:
+                self.file, self.has_state, self.state_at, self.stored = file, True, position, (position, "")
+            if ask.position > position or ask.loaded:
+                self.stored = None
+        self.has_state &= not ask.is_exact and ask.position <= self.state_at
+
+    def helpers(self, others: Mapping[int, Status]) -> list[Status]:
+        """Return the machines that can send a state now, or after their own fast-forward to a checkpoint."""
+        donors = self.donors(others)
+        return [each for slot, each in others.items() if slot in donors or (each.is_resuming and not each.has_ended)]
+
     def donors(self, others: Mapping[int, Status]) -> dict[int, Status]:
         """Return the machines that can send a state."""
         return {slot: status for slot, status in others.items() if status.is_exact and slot not in self._refusing}
@@ -50,7 +67,7 @@ class Copying:
         """Return the machine to ask for its state now, if any. Machines that have ended are asked at once, because they wait for that."""
         donors = self.donors(others)
         running = {slot: status for slot, status in donors.items() if not status.has_ended}
-        if self.is_busy or not donors or (running and not (is_at_head and now >= self._next_at)):
+        if self.is_busy or self.stored or not donors or (running and not (is_at_head and now >= self._next_at)):
             return None
         donors = running or donors
         self.donor = max(donors, key=lambda slot: (donors[slot].stepped, donors[slot].is_copy, -slot))

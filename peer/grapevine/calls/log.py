@@ -38,12 +38,14 @@ class Log:
     """Entries by their position.
 
     A full log first forgets old sums, which a state replaces. Then it forgets the values of old training results, then those of
-    evaluations, and last whole entries. It spares the newest ones. forgotten: the last entry that it has forgotten."""
+    evaluations, and last whole entries. It spares the newest ones. forgotten: the last entry that it has forgotten.
 
-    def __init__(self, max_bytes: int = MAX_BYTES) -> None:
+    spare_bytes: how much more memory it takes before it forgets whole entries."""
+
+    def __init__(self, max_bytes: int = MAX_BYTES, spare_bytes: int = 0) -> None:
         self.forgotten: Position = ()
         self.num_bytes = 0
-        self._max_bytes = max_bytes
+        self._max_bytes, self._spare_bytes = max_bytes, spare_bytes
         self._entries: dict[Position, Entry] = {}
         self._positions: list[Position] = []
         self._large: tuple[deque[Position], ...] = deque(), deque(), deque()  # in the order of forgetting
@@ -67,8 +69,12 @@ class Log:
             self._newest_bytes -= _size(old)
             if len(old.data) > TINY_BYTES:
                 self._large[0 if old.is_sum else 1 if old.position[1:2] == (0,) else 2].append(old.position)
-        while self.num_bytes > self._max_bytes and len(self._positions) > len(self._newest):
+        while self._is_full and len(self._positions) > len(self._newest):
             self._shrink()
+
+    @property
+    def _is_full(self) -> bool:
+        return self.num_bytes > self._max_bytes + (0 if any(self._large) else self._spare_bytes)
 
     def _shrink(self) -> None:
         if (queue := next(filter(None, self._large), None)) is not None:

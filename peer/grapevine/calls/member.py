@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
+from collections.abc import Iterable
 from typing import Final, Literal, NamedTuple, TypeAlias
 
 from grapevine.calls import routes
@@ -38,7 +39,7 @@ from grapevine.calls.messages import (
     split,
 )
 from grapevine.calls.peers import Peers
-from grapevine.calls.replica import Replica
+from grapevine.calls.replica import Replica, before
 from grapevine.calls.request import Request
 from grapevine.sharing.messages import Close
 from grapevine.sharing.planning import NUM_PROBES, PROBE_ELEMENTS
@@ -77,7 +78,16 @@ class Reply(NamedTuple):
     sum_at: Position | None
 
 
-Action: TypeAlias = Reduce | Download | Reply
+class Saved(NamedTuple):
+    """The script has saved the state that `Member.request_state` has asked for. messages: the log up to `frontier`, and the facts; None if
+    the log has forgotten its beginning."""
+
+    offer: Offer
+    frontier: Position
+    messages: list[Entry | Fact] | None
+
+
+Action: TypeAlias = Reduce | Download | Reply | Saved
 
 
 class Member:
@@ -124,7 +134,7 @@ class Member:
             has_ended=ask.until == "end",
             costs=self.status.costs if ask.costs is None else ask.costs,
         )
-        self._copying.has_state &= not ask.is_exact and ask.position <= self._copying.state_at
+        self._copying.see(ask)
         for message in map(decode, split(ask.data)):
             match message:
                 case Entry():
@@ -144,6 +154,21 @@ class Member:
         if self.status.has_ended:
             self._publish(now)
         self._proceed(now)
+
+    def resume(self, messages: Iterable[Entry | Fact], frontier: Position, position: Position, file: str) -> None:
+        """Continue from a checkpoint, before the first request of the script. messages, frontier: as in `Saved`. file: the state."""
+        for message in messages:
+            if isinstance(message, Entry):
+                self._replica.log.add(message)
+            else:
+                self._learn(message._replace(is_decided=False))
+        self._replica.frontier = max(self._replica.frontier, frontier)
+        self._copying.stored = position, file
+        self.status = self.status._replace(frontier=self._replica.frontier, is_resuming=True)
+
+    def request_state(self) -> None:
+        """Let the script save its state after its next step with the right weights, or at its end. The action `Saved` follows."""
+        self._askers[self.slot] = ()
 
     def link_up(self, peer: int, now: float) -> None:
         self.peers.links.add(peer)
@@ -258,8 +283,12 @@ class Member:
 
     def _offer(self, offer: Offer) -> None:
         for machine, after in list(self._askers.items()):
-            if after <= offer.position or offer.is_final:
-                self._send(machine, offer)
+            if machine == self.slot:
+                entries = None if offer.is_final else self._replica.entries_before(offer.position)
+                self.actions.append(Saved(offer, before(offer.position), entries and [*self._facts, *entries]))
+                del self._askers[machine]
+            elif after <= offer.position or offer.is_final:
+                self._send(machine, offer._replace(sources="{}"))
                 del self._askers[machine]
                 if not offer.is_final and _is_small(self.peers.statuses.get(machine, Status())):
                     self._request.needs_in_team = machine
@@ -277,6 +306,7 @@ class Member:
             lag=backlog.seconds,
             is_near=backlog.is_near and has_log,
             is_copying=copying.is_busy,
+            is_resuming=copying.stored is not None,
             holds=now < copying.holds_until,
             released=copying.released(status, others),
             delay=self.peers.delay,
@@ -385,7 +415,7 @@ class Member:
 
     def _has_no_donor(self, others: dict[int, Status], now: float) -> bool:
         """Return whether a fast-forward must give up, because no machine has the right weights."""
-        if self._copying.donors(others):
+        if self._copying.helpers(others):
             self._request.at = now
             return False
         have_ended = bool(others) and all(each.has_ended for each in others.values())
@@ -421,7 +451,7 @@ class Member:
         request.is_open = False
         entries, frontier = replica.read(request.ask.position, request.ask.cached)
         offer, file = self._copying.take()
-        donors = [each for each in self._copying.donors(others).values() if not each.has_ended]
+        donors = [each for each in self._copying.helpers(others) if not each.has_ended]
         compute = None if replica.has(request.ask.position) else request.compute
         messages: list[Message | None] = [*entries, compute, request.fact, *self._notices]
         self._notices.clear()
@@ -434,6 +464,7 @@ class Member:
             may_skip=bool(donors) and replica.log.backlog(request.ask.position).may_skip,
             can_copy=bool(donors),
             can_compute=not all(each.lacks_memory for each in donors),
+            can_resume=self._copying.stored is not None,
             is_needed=any(not (each.is_copy or (each.is_exact and each.is_near)) for each in others.values()),
             save_after=min(self._askers.values(), default=None),
             role=request.role,

@@ -24,6 +24,8 @@ Data: TypeAlias = Annotated[bytes, lambda _: b""]
 SMALL_BYTES: Final = 1 << 17
 #: Gradients with more bytes are streamed: their all-reduce begins before the backward pass has ended.
 STREAMED_BYTES: Final = 1 << 19
+#: The name of each sum of gradients begins with this word.
+GRADIENTS: Final = "gradients"
 #: The first byte of these messages and a length of a header of `sharing` are never equal, so both can use one connection.
 PREFIX: Final = b"\xff\xff\xff\xff"
 
@@ -144,7 +146,8 @@ class Status(NamedTuple):
     lag: by how many seconds it is behind. is_near: whether the others can wait so long.
     is_copying: it fetches a state. holds: the others must wait until it has caught up after that. released: machines that have ended, and
     that this one does not need any more. delay: the round trip to its leader. host: the same number for the processes of one daemon.
-    lacks_memory: its script waits until another machine has computed the present call."""
+    lacks_memory: its script waits until another machine has computed the present call. is_resuming: it fast-forwards to a checkpoint, so it
+    will have the right weights."""
 
     position: Position = ()
     frontier: Position = ()
@@ -162,6 +165,7 @@ class Status(NamedTuple):
     delay: Amount = 0.0
     host: Number = 0
     lacks_memory: bool = False
+    is_resuming: bool = False
     costs: dict[Number, Cost] = {}  # noqa: RUF012
 
 
@@ -187,11 +191,15 @@ class NeedState(NamedTuple):
 
 class Offer(NamedTuple):
     """The reply to `NeedState`: the state at this position can be fetched. num_bytes: 0 if the machine can't send a state.
-    is_final: it was saved at the end of the script."""
+    is_final: it was saved at the end of the script. seconds: how long that took. steps: how many it contains.
+    sources: for a checkpoint, the digests of the script's files, as JSON."""
 
     position: Position
     num_bytes: Number
     is_final: bool = False
+    seconds: Amount = 0.0
+    steps: Number = 0
+    sources: str = "{}"
 
 
 class Fact(NamedTuple):
@@ -280,6 +288,7 @@ class View(NamedTuple):
     frontier: the script has received all entries up to here. head: how far the foremost other machine is. stepped: the last optimizer
     step of another machine. may_skip: whether a fast-forward would pay. can_copy: whether a machine can send its state later.
     can_compute: whether one has the right weights, and does not lack memory.
+    can_resume: whether the script gets the state of a checkpoint as soon as it fast-forwards.
     is_needed: whether a machine may need the state of this one. save_after: one needs it at this position or later.
     has_vector: the sum is in the vector. role: in a sum that begins now. offer, state: a state of another machine, and its file. stop: why
     this script can't stay in the cluster. data: encoded messages: each next `Entry`, and `Compute`, `Fact` or `Notice`."""
@@ -292,6 +301,7 @@ class View(NamedTuple):
     may_skip: bool = False
     can_copy: bool = False
     can_compute: bool = False
+    can_resume: bool = False
     is_needed: bool = False
     save_after: Position | None = None
     has_vector: bool = False

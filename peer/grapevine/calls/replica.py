@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from itertools import takewhile
 from typing import Final
 
 from grapevine.calls.log import ENTRY_BYTES, Log
-from grapevine.calls.messages import Entries, Entry, Fetch, Position, Status, decode, encode, join, split
+from grapevine.calls.messages import GRADIENTS, Entries, Entry, Fetch, Position, Status, decode, encode, join, split
 
 #: One message has entries of about so many bytes.
 BATCH_BYTES: Final = 1 << 20
@@ -29,9 +30,14 @@ class Replica:
 
     def pass_by(self, position: Position) -> None:
         """Record that the script has logged or received all entries before this position."""
-        # This is greater than all positions of earlier events, also those inside of calls, and less than the position itself.
-        before = (*position[:-1], position[-1] - 1, 1 << 52) if position else ()
-        self.frontier = max(self.frontier, before)
+        self.frontier = max(self.frontier, before(position))
+
+    def entries_before(self, position: Position) -> list[Entry] | None:
+        """Return what a fast-forward to this position needs, which is all but the gradients. None: the log has forgotten a part of it."""
+        if self.log.forgotten:
+            return None
+        entries = takewhile(lambda each: each.position < position, self.log.after(()))
+        return [each._replace(data=b"") if each.name.startswith(GRADIENTS) else each for each in entries]
 
     def head(self, others: Mapping[int, Status]) -> Position:
         """Return how far the logs of the other machines reach."""
@@ -77,6 +83,11 @@ class Replica:
         self.is_lost |= () < position <= self.log.forgotten
         entries, frontier = _batch(self.log.after(position, inclusive=True), self.frontier)
         return [each for each in entries if each.position > cached], max(min(frontier, self.frontier), cached)
+
+
+def before(position: Position) -> Position:
+    """Return a position that is greater than those of all earlier events, also inside of calls, and less than this one."""
+    return (*position[:-1], position[-1] - 1, 1 << 52) if position else ()
 
 
 def _batch(entries: Iterable[Entry], frontier: Position) -> tuple[list[Entry], Position]:

@@ -327,7 +327,7 @@ def export(
     secret_file: SecretFile = None,
     certificates: Certificates = None,
 ) -> None:
-    """Save the mean model of a run, from its newest checkpoints or from its running peers."""
+    """Save the model of a run, from its newest checkpoints or from its running peers. For gossip, this is the mean of all peers."""
     from grapevine.cli.export import export_checkpoints, export_running
 
     folders = [Path(source) for source in sources]

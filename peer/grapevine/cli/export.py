@@ -9,9 +9,10 @@ from pathlib import Path
 
 from rich.console import Console
 
+from grapevine.cli.export_script import checkpoints_in, newest_state, write_weights
 from grapevine.cli.options import check_allowed
 from grapevine.members.records import Checkpoint, choose_start
-from grapevine.options.config import validated
+from grapevine.options.config import SCRIPT, validated
 from grapevine.report.model_file import ModelFile, NotSaved
 from grapevine.security.keyring import Keyring
 from grapevine.state.checkpoints import CheckpointFile, files_of
@@ -89,6 +90,10 @@ async def export_running(
     try:
         await crawl.refresh()
         answering = crawl.answering
+        if answering and answering[0].task == SCRIPT:
+            foremost = crawl.client(max(answering, key=lambda each: each.round).peer)
+            write_weights(bytes(await foremost.script_weights(MAX_STATE_BYTES, SILENCE_SECONDS)), path, reporter)
+            return
         servers = [status for status in answering if status.HasField("head") and status.head == status.peer]
         for status in servers or answering:
             mean.add(unpack(await crawl.client(status.peer).complete_snapshot(MAX_STATE_BYTES, SILENCE_SECONDS)))
@@ -105,6 +110,9 @@ def export_checkpoints(folders: Sequence[Path], path: Path, console: Console, ta
     It uses the newest round of which all peers have a checkpoint. If there is none, it leaves out the peers whose checkpoints are too
     old. If the peers share their batches, it uses only the newest checkpoint."""
     mean, reporter = Mean(task), Reporter(console)
+    if of_script := checkpoints_in(folders):
+        write_weights(newest_state(of_script, reporter), path, reporter)
+        return
     checkpoints = _find(folders, reporter)
     newest = max((file for files in checkpoints.values() for file in files), key=lambda file: file.samples_clock)
     if _shares_batches(facts := _read(newest.path, values=False)):

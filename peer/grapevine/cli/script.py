@@ -14,7 +14,8 @@ from grapevine.cli.options import Certificates, SecretFile, switch
 from grapevine.launch.addresses import check_address, check_page_ports, free_address
 from grapevine.launch.copies import launch
 from grapevine.launch.door import MIN_SHARED_SECONDS, SLOTS
-from grapevine.options.request import CHECKPOINT_SECONDS, MIN_BATCH_NORM, ClusterRequest, splits_loader
+from grapevine.launch.resuming import with_checkpoints
+from grapevine.options.request import CHECKPOINT_SECONDS, MIN_BATCH_NORM, NO_CHECKPOINTS, ClusterRequest, splits_loader
 from grapevine.security.keyring import find_keyring
 from grapevine.system.event_loop import run_loop
 from grapevine.system.exit_codes import ConfigError
@@ -170,7 +171,8 @@ def run(
     _check_cluster(request)
     find_keyring(certificates, secret_file, os.environ)  # the daemon would report an error only at the first step
     _check_script(script, is_module=module)
-    raise typer.Exit(run_loop(launch(request, [script, *(arguments or [])], is_module=module, log_dir=log_dir)))
+    words = [script, *(arguments or [])]
+    raise typer.Exit(run_loop(launch(with_checkpoints(request, words), words, is_module=module, log_dir=log_dir)))
 
 
 def _check_checkpoint(request: ClusterRequest) -> None:
@@ -178,9 +180,7 @@ def _check_checkpoint(request: ClusterRequest) -> None:
         option = "--resume-changed" if request.resumes_changed else "--checkpoint-every"
         raise ConfigError(f"{option}: this option needs --checkpoint FOLDER")
     if request.checkpoint is not None and request.splits_loader:
-        raise ConfigError(
-            "--checkpoint: a script that splits its loader has no log from which it could fast-forward; let it save its own checkpoints"
-        )
+        raise ConfigError(NO_CHECKPOINTS)
 
 
 def _check_cluster(request: ClusterRequest) -> None:

@@ -17,8 +17,9 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
-from grapevine.calls.member import Action, Download, Member, Reduce, Reply
+from grapevine.calls.member import Action, Download, Member, Reduce, Reply, Saved
 from grapevine.calls.messages import Ask, Message, Progress, Totals, decode, encode
+from grapevine.daemon.call_checkpoints import CallCheckpoints
 from grapevine.daemon.call_sums import CallSums
 from grapevine.daemon.host_sum import HostSum
 from grapevine.sharing import channel
@@ -53,6 +54,7 @@ class Calling:
         self.member = member
         self.totals = Totals()
         self.state: Tensor | None = None
+        self.checkpoints: CallCheckpoints | None = None
         self._is_closed = False
         self._transport = transport
         self._neighbors = neighbors
@@ -76,6 +78,11 @@ class Calling:
         self._saved_at = 0.0
         self._delays: deque[float] = deque(maxlen=NUM_DELAYS)
         neighbors[member.slot] = self
+
+    def use_checkpoints(self, checkpoints: CallCheckpoints) -> None:
+        """Write checkpoints, and continue from the newest one. Call this before `serve`. Raises ConfigError."""
+        self.checkpoints = checkpoints
+        checkpoints.resume(self.member, self._store)
 
     def serve(self, script: Connection) -> None:
         """Answer the requests of the script from now on."""
@@ -155,6 +162,8 @@ class Calling:
         before, self.totals = self.totals, ask.totals
         self._on_totals(before, ask.totals)
         self.sums.forget_before(ask.position)
+        if self.checkpoints is not None and ask.until == "end" and not self.member.status.has_ended:
+            self.member.request_state()
         self.member.ask(ask, self._events.time())
         self._carry_out()
 
@@ -169,6 +178,8 @@ class Calling:
         peers.delay = 0.0 if leader in peers.local or not self._delays else min(*self._delays, MAX_DELAY_SECONDS)
         if now > self._saved_at + STATE_SECONDS and not any(each.is_copying for each in peers.statuses.values()):
             self.state = None
+        if self.checkpoints is not None:
+            self.checkpoints.tick(self.member, now)
         self.member.tick(now)
         self._carry_out()
 
@@ -199,6 +210,8 @@ class Calling:
                 self._spawn(self._reduce(action, self.sums.join(close, route)), "all-reduce a vector")
             case Download():
                 self._spawn(self._download(action), "fetch a state")
+            case Saved(offer) if self.checkpoints is not None:
+                self.checkpoints.save(action, self.state if offer.num_bytes else None)
             case Reply(view, sum_at) if sum_at is not None and self.sums.has(sum_at):
                 self.sums.deliver(sum_at)
                 self._writer.submit(self._write, encode(view._replace(has_vector=True)))

@@ -50,6 +50,7 @@ class LoopLink:
         self._vectors: dict[int, Tensor] = {}
         self._state: Path | None = None  # the file with the state of another machine
         self._waiting: Tensor | None = None  # the vector for whose sum the loop waits
+        self._export: asyncio.Future[Tensor | None] | None = None
         self._tasks: set[asyncio.Task[None]] = set()
 
     def run(self) -> None:
@@ -61,6 +62,21 @@ class LoopLink:
             self._events.remove_reader(self._connection.fileno())
         self._connection.close()
         self._remove_state()
+        self._exported(None)
+
+    async def weights(self) -> Tensor | None:
+        """Return the packed weights of the loop after its next step; None if there is none."""
+        if self._connection.closed:
+            return None
+        if self._export is None:
+            self._export = self._events.create_future()
+            self.send(channel.Export())
+        return await asyncio.shield(self._export)
+
+    def _exported(self, weights: Tensor | None) -> None:
+        export, self._export = self._export, None
+        if export is not None:
+            export.set_result(weights)
 
     def send(self, message: channel.Message) -> None:
         with suppress(OSError, ValueError):  # the loop has ended; `_read` notices it
@@ -84,6 +100,8 @@ class LoopLink:
                 self._add(message)
             case channel.Saved(path):
                 self.stepping.saved(_take(Path(path), Path(path).stat().st_size, torch.uint8))
+            case channel.Exported(path):
+                self._exported(_take(Path(path), Path(path).stat().st_size, torch.uint8) if path else None)
             case channel.Interrupt():
                 self.was_interrupted = True
             case channel.Finish() if self.is_stopped():

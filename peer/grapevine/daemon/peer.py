@@ -20,6 +20,7 @@ from grapevine.daemon.checkpointing import Checkpointing
 from grapevine.daemon.control_links import Change, ControlLinks
 from grapevine.daemon.evaluation import Evaluation
 from grapevine.daemon.joining import Joining
+from grapevine.daemon.loop_link import LoopLink
 from grapevine.daemon.metrics import MeteredPeer
 from grapevine.daemon.peer_parts import Parts, assemble
 from grapevine.daemon.prometheus_metrics import LoopLag, PeerMetrics
@@ -486,6 +487,10 @@ class Peer:
         if of_script:
             return None if self.control.calling is None else self.control.calling.state
         return await self.snapshots.for_other_peer()
+
+    async def script_weights(self) -> Tensor | None:
+        loop: object = self.parts.trainer
+        return await loop.weights() if isinstance(loop, LoopLink) else None
 
     def _parts_of_batch(self) -> Mapping[int, float]:
         """Return which part of each batch every peer computes. The result is empty if the peers don't share their batches."""

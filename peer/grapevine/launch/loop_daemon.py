@@ -23,8 +23,11 @@ import torch
 
 from grapevine.assembly.parts import make_real_scenario, make_schedule
 from grapevine.calls.leader import Options
+from grapevine.calls.log import Log
 from grapevine.calls.member import Member
 from grapevine.calls.messages import Totals
+from grapevine.calls.replica import Replica
+from grapevine.daemon.call_checkpoints import LOG_BYTES, CallCheckpoints
 from grapevine.daemon.calling import Calling
 from grapevine.daemon.loop_link import LoopLink
 from grapevine.daemon.peer import BoundPorts, Peer
@@ -79,7 +82,8 @@ class Session:
             None if path is None else Path(path) for path in (request.certificates, request.secret_file)
         )
         chosen = find_keyring(certificates, secret_file, os.environ)
-        new_run = {**NEW_RUN, "run": f"script-{secrets.randbits(32) if request.seed is None else request.seed:08x}"}
+        seed = next(each for each in (request.run_seed, request.seed, secrets.randbits(32)) if each is not None)
+        new_run = {**NEW_RUN, "run": f"script-{seed:08x}"}
         return SlotSearch(request.addresses, chosen, print_notice, new_run=new_run, listen=request.listen)
 
     def forget(self, number: int) -> None:
@@ -117,6 +121,8 @@ class Session:
                     for arrived in () if number else self._arrived:
                         await arrived.wait()
             if has_ended:
+                if calling.checkpoints is not None:
+                    await calling.checkpoints.finish()
                 await loop.stepping.wait_until_needless()
                 loop.send(Left())
                 host.request_stop("the training loop has ended", is_complete=True)
@@ -142,8 +148,7 @@ class Session:
             page = page_address(slot.config.listen, port, slot.keyring) if port > 0 else ""
             self.joined.add(number)
             self._arrived[number].set()
-            seed = int(slot.config.run.rpartition("-")[2], 16)  # all machines of the run have this number
-            loop.send(Joined(seed, slot.number, num_others, slot.address(host.bound.address), page))
+            loop.send(Joined(_seed_of(slot.config), slot.number, num_others, slot.address(host.bound.address), page))
             loop.run()
             calling.serve(calls)
             _report_others(host, loop, num_others)
@@ -180,8 +185,18 @@ class Session:
             )
 
         options = Options(self._min_peers, not self._request.full_precision)
-        member = Member(host.peer, options, host=self._number, is_copy=number > 0)
-        return Calling(member, host.transport, self._callings, host.control.neighbors.addresses, count)
+        has_checkpoints = self._request.checkpoint is not None
+        replica = Replica(Log(spare_bytes=LOG_BYTES if has_checkpoints else 0))
+        member = Member(host.peer, options, host=self._number, is_copy=number > 0, replica=replica)
+        calling = Calling(member, host.transport, self._callings, host.control.neighbors.addresses, count)
+        if has_checkpoints and not number:
+            calling.use_checkpoints(CallCheckpoints(self._request, _seed_of(host.config)))
+        return calling
+
+
+def _seed_of(config: Config) -> int:
+    """Return the number that all machines of a run have in its name."""
+    return int(config.run.rpartition("-")[2], 16)
 
 
 def _report_others(host: Peer, loop: LoopLink, before: int) -> None:

@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 #: BatchNorm is as good with so many samples on each machine as with the whole batch (Wu and He 2018, arXiv 1803.08494).
 MIN_BATCH_NORM: Final = 16
 CHECKPOINT_SECONDS: Final = 30.0
+NO_CHECKPOINTS: Final = (
+    "--checkpoint: a script that splits its loader has no log for a fast-forward; let it save its own checkpoints"
+)
 
 
 class ClusterRequest(NamedTuple):
     """The cluster that scripts want to join, as in `grapevine.join`. num_loops: how many scripts one daemon connects. splits_loader:
     `--split loader`. seed: that of the cluster, if it is a new one; its scripts then start before their daemon. short_seconds: as in
-    `Lead`. checkpoint: the folder of `--checkpoint`, as an absolute path."""
+    `Lead`. checkpoint: the folder of `--checkpoint`, as an absolute path. words, run_seed: with that, the script and its
+    arguments, and the seed if this machine begins the run."""
 
     addresses: list[str]
     num_loops: int = 1
@@ -33,6 +38,8 @@ class ClusterRequest(NamedTuple):
     checkpoint: str | None = None
     checkpoint_seconds: float | None = None
     resumes_changed: bool = False
+    words: Sequence[str] = ()
+    run_seed: int | None = None
 
     def to_json(self) -> str:
         return json.dumps(self._asdict())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final, TypeVar
@@ -14,13 +14,14 @@ from torch.optim import Optimizer
 
 from grapevine.calls.member import REST_AFTER
 from grapevine.calls.messages import Fact
-from grapevine.options.request import ClusterRequest
+from grapevine.options.request import NO_CHECKPOINTS, ClusterRequest
 from grapevine.script.calls.exchanges import Exchanges, Needless
 from grapevine.script.calls.group import Group
 from grapevine.script.calls.hooks import Hooks
-from grapevine.script.calls.state import random_state, restore_random
+from grapevine.script.calls.sources import Sources
+from grapevine.script.calls.state import random_state, restore_random, trained_parameters
 from grapevine.script.constants import forget_constants, record_constants
-from grapevine.script.daemon_connection import DaemonConnection, connect
+from grapevine.script.daemon_connection import ClusterError, DaemonConnection, connect
 from grapevine.script.folders import common_order
 from grapevine.script.optimizer_state import parameters_of
 from grapevine.script.seeds import seed_generators, seeded_numpy
@@ -29,6 +30,7 @@ from grapevine.script.split.shared_loop import SplitLoop
 from grapevine.script.withheld import WithheldFiles
 from grapevine.sharing import channel
 from grapevine.state.snapshot import pack_tree, unpack_tree
+from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice
 from grapevine.training.devices import accelerators_of
 
@@ -79,6 +81,7 @@ class Cluster:
         self._exchanges: Exchanges | None = None
         self._split: SplitLoop | None = None
         self._files = WithheldFiles(self._is_wrong, lambda: self._connect().fall_behind())
+        self._sources = Sources(request.words) if request.checkpoint is not None and not number else None
         self._patches, self._sharing = ExitStack(), ExitStack()
         self._builds_same_models = False  # on all machines, so that frozen weights need no copy
         self._pid, self._num_threads, self._news_at = os.getpid(), torch.get_num_threads(), 0.0
@@ -93,7 +96,7 @@ class Cluster:
         self._patches.callback(forget_constants)
         if not has_seed:
             seed_generators(seed)
-        if request.seed is None:  # other machines can have other file systems
+        if request.seed is None or request.checkpoint is not None:  # other machines can have other file systems
             self._patches.enter_context(common_order(self._agree))
         if request.splits_loader:
             self.split_loader()
@@ -112,6 +115,8 @@ class Cluster:
         """Divide the batches from now on, and no longer the calls."""
         if self._split is not None:
             return
+        if self._request.checkpoint is not None:
+            raise ClusterError(NO_CHECKPOINTS, ExitCode.CONFIG)
         if self._hooks.is_connected:
             self._hooks.parts[1].add_up()
             self._hooks.parts[2].finish()
@@ -156,9 +161,19 @@ class Cluster:
 
     def _begin(self) -> None:
         self._before_first_step()
+        if self._sources is not None:
+            self._sources.update()
+            forward = self._hooks.parts[2]
+            forward.describe, forward.accepts_changes = self._describe, self._request.resumes_changed
+            forward.on_resume = self._files.resume
         self._daemon.see_news()
         if self.num_others + 1 < self._request.min_peers and self._request.seed is None:
             print_notice(f"waiting until {self._request.min_peers} machines are connected, at most two minutes")
+
+    def _describe(self) -> tuple[Mapping[str, str], object]:
+        assert self._sources is not None
+        self._sources.update()
+        return self._sources.digests, self._files.describe()
 
     def _fall_behind(self) -> None:
         self._hooks.parts[2].begin()
@@ -183,6 +198,8 @@ class Cluster:
             return
         self._news_at = now + NEWS_SECONDS
         self._daemon.see_news()
+        if self._daemon.must_export and self.has_trained and exchanges.is_exact:
+            self._daemon.export(trained_parameters(self._hooks.parts[2].training), exchanges.gain.steps)
         if (loss := self._hooks.loss) is not None:
             exchanges.gain.loss = loss
         if self.num_cores and not self._number and exchanges.position > (REST_AFTER + 1,):

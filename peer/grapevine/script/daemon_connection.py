@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from multiprocessing.connection import Connection
 from typing import Final
 
 from torch import Tensor
 
+from grapevine.script.weights import exported
 from grapevine.sharing import channel
 from grapevine.sharing.channel import DaemonFailed, Joined, Message, Others, Resting, Start, Summed
 from grapevine.sharing.pace import too_slow
+from grapevine.state.snapshot import pack_tree
 from grapevine.system.own_process import print_notice
 
 #: If no machine has answered after this many seconds, a line informs the user.
@@ -33,10 +35,12 @@ class ClusterError(Exception):
 class DaemonConnection:
     """The first method that needs the daemon waits until it has joined the cluster, and raises ClusterError if it can't.
 
-    on_lost: called with the reason if the daemon has ended. can_go_on: whether the loop continues alone if the daemon fails."""
+    on_lost: called with the reason if the daemon has ended. can_go_on: whether the loop continues alone if the daemon fails.
+    must_export: whether the daemon waits for `export`."""
 
     def __init__(self, connection: Connection) -> None:
         self.is_open, self.can_go_on, self.num_others = True, False, 0
+        self.must_export = False
         self._connection = connection
         self.on_lost: Callable[[str], object] = lambda reason: None
         self._vectors: dict[int, int] = {}  # address of a vector -> its number
@@ -103,16 +107,13 @@ class DaemonConnection:
                 channel.send(self._connection, message)
 
     def send_state(self, packed: Tensor) -> None:
-        path = None
-        try:
-            path = channel.make_file(packed.numel())
-            path.write_bytes(packed.numpy().data)
-        except OSError as error:  # this machine must go on
-            print_notice(f"another machine can't join yet: can't write the state of this training: {error.strerror}")
-            if path is not None:
-                channel.remove(path)
-            return
-        self.send(channel.Saved(str(path)))
+        if path := _write(packed, "another machine can't join yet"):
+            self.send(channel.Saved(path))
+
+    def export(self, trained: Iterable[Tensor], steps: int) -> None:
+        """Send the weights of the models with these parameters."""
+        self.must_export = False
+        self.send(channel.Exported(_write(pack_tree(exported(trained, steps)), "the export has failed")))
 
     def has_message(self, seconds: float) -> bool:
         return self._connection.poll(seconds)
@@ -137,6 +138,8 @@ class DaemonConnection:
                     self.lose(sentence)
                 case Resting(link_seconds):
                     self._report_rest(link_seconds)
+                case channel.Export():
+                    self.must_export = True
                 case Others(num_others):
                     if num_others != self.num_others:
                         print_notice(f"connected to {_peers(num_others)} now")
@@ -163,6 +166,20 @@ class DaemonConnection:
             self._has_rested = True
             reason = too_slow(link_seconds) if link_seconds else "the steps are faster without it"
             print_notice(f"this machine rests and gets the model later, because {reason}")
+
+
+def _write(packed: Tensor, consequence: str) -> str:
+    """Return the name of a new file with a state; empty if that fails, because this machine must go on."""
+    path = None
+    try:
+        path = channel.make_file(packed.numel())
+        path.write_bytes(packed.numpy().data)
+    except OSError as error:
+        print_notice(f"{consequence}: can't write the state of this training: {error.strerror}")
+        if path is not None:
+            channel.remove(path)
+        return ""
+    return str(path)
 
 
 def _peers(num_others: int) -> str:

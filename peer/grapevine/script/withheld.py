@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import io
 import os
+import platform
 import shutil
-from collections.abc import Callable, Iterator
+import time
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from functools import wraps
 from pathlib import Path
@@ -24,6 +26,8 @@ from grapevine.system.own_process import print_notice
 MAX_NAMED: Final = 5
 #: A file is text if so many of its first bytes contain no zero.
 TEXT_BYTES: Final = 1 << 16
+#: Some file systems round the times of files to so many seconds.
+CLOCK_SECONDS: Final = 2.0
 
 
 class WithheldFiles(OwnFiles):
@@ -34,6 +38,8 @@ class WithheldFiles(OwnFiles):
         self._is_wrong = is_wrong
         self._on_read = on_read
         self._patches: ExitStack | None = None
+        self._began_at = time.time()  # of the training, also across checkpoints
+        self._home = _home()
         self._buffers: set[tuple[int, int]] = set()  # the size and the checksum of wrong weights in memory
         self._suspects: set[Path] = set()  # the files into which the script may have copied such a buffer
 
@@ -63,6 +69,21 @@ class WithheldFiles(OwnFiles):
             self._folder, self._patches = Path(mkdtemp(prefix="grapevine-")), ExitStack()
             self._since = self._folder.stat().st_mtime
             self._patches.enter_context(redirected(self))
+
+    def describe(self) -> dict[str, Any]:
+        """Return what `resume` needs, for a checkpoint."""
+        return {"began at": self._began_at, "home": self._home, "withheld": [*map(os.path.relpath, self._written)]}
+
+    def resume(self, described: Mapping[str, Any]) -> None:
+        """Handle the end of a fast-forward to a checkpoint. The files that the interrupted run has written here have the right weights."""
+        self._began_at = described["began at"]
+        if not {*self._home} & {*described["home"]}:
+            return
+        for path in [*self._written]:
+            with suppress(OSError):
+                is_right = os.lstat(path).st_mtime > self._began_at - CLOCK_SECONDS
+                if is_right and os.path.relpath(path) not in described["withheld"]:
+                    self._forget(path)
 
     def _delete_copied_buffers(self) -> None:
         sizes = {size for size, _ in self._buffers}
@@ -182,6 +203,11 @@ class WithheldFiles(OwnFiles):
 
     def link(self, old: Method) -> Method:
         return old
+
+
+def _home() -> list[str]:
+    """Return two names for the place of the script's files. One stays on a network folder, and the other one if the folder is copied."""
+    return [f"folder {os.stat('.').st_ino}", f"host {platform.node()}"]
 
 
 def _mark(data: bytes) -> tuple[int, int]:

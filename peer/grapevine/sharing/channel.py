@@ -98,6 +98,12 @@ class Saved(NamedTuple):
     path: str
 
 
+class Exported(NamedTuple):
+    """The reply to `Export`. path: the file with the weights; empty if the loop can't write it."""
+
+    path: str
+
+
 class Finish(NamedTuple):
     """The loop has ended normally. The daemon replies with `Save` while other machines need the final state, and then with `Left`."""
 
@@ -165,6 +171,10 @@ class Save(NamedTuple):
     """Another machine needs the final state of the loop. The loop replies with `Saved`."""
 
 
+class Export(NamedTuple):
+    """`grapevine export` needs the weights of the loop, as soon as they are right."""
+
+
 class TrainingEnded(NamedTuple):
     """The training is complete. The loop must make no more steps. has_model: if not, the process must exit."""
 
@@ -204,9 +214,9 @@ class Computed(NamedTuple):
     error: str = ""
 
 
-_FromLoop: TypeAlias = Enter | Ready | Memory | Step | Saved | Finish | Interrupt
+_FromLoop: TypeAlias = Enter | Ready | Memory | Step | Saved | Exported | Finish | Interrupt
 _ToLoop: TypeAlias = Joined | Others | Start | Summed | Restore | Resting | Save | TrainingEnded | Left | DaemonFailed
-Message: TypeAlias = _FromLoop | _ToLoop | Compute | Computed
+Message: TypeAlias = _FromLoop | _ToLoop | Export | Compute | Computed
 _ENCODING: Final = Encoding[Message](Message)
 
 

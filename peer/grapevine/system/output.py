@@ -156,16 +156,16 @@ def _descriptor(path: Path) -> int | None:
     return None
 
 
-def write_whole(path: Path, temporary: Path, data: memoryview) -> None:
+def write_whole(path: Path, temporary: Path, *data: memoryview) -> None:
     """Write a file in such a way that it never has incomplete content. Even after a power failure, it has either the old or the new
     content. Raise OSError if this fails.
 
     temporary: the path of a temporary file in the same folder. The data is written to it first, and then it gets the name `path`. If the
     temporary file already exists, the space that was reserved for it is used."""
     with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT, 0o666), "wb", buffering=0) as file:
-        left = data
-        while left:
-            left = left[file.write(left) :]
+        for left in data:
+            while left:
+                left = left[file.write(left) :]
         file.truncate()
         os.fsync(file.fileno())
     temporary.replace(path)

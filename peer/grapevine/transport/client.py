@@ -101,7 +101,14 @@ class PeerClient:
         """Return the training state as a packed `Snapshot` of at most `most` bytes. timeout: how long to wait while no data arrives.
 
         of_script: as in `PeerService`."""
-        content = bytearray()
+        return await self._read_bytes(wire.SnapshotRequest(complete=True, of_script=of_script), most, timeout)
+
+    async def script_weights(self, most: int, timeout: float) -> bytearray:
+        """Like `complete_snapshot`, for the weights of a script after its next step."""
+        return await self._read_bytes(wire.SnapshotRequest(of_script=True), most, timeout)
+
+    async def _read_bytes(self, request: wire.SnapshotRequest, most: int, timeout: float) -> bytearray:
+        content, request.tag = bytearray(), secrets.randbits(64)
 
         def allocate(total: int) -> Assembly:
             nonlocal content
@@ -111,7 +118,6 @@ class PeerClient:
             content = bytearray(total)
             return Assembly(memoryview(content), DType.BYTES)
 
-        request = wire.SnapshotRequest(tag=secrets.randbits(64), complete=True, of_script=of_script)
         await self._read_snapshot(request, allocate, None, frame_timeout=timeout)
         return content
 

@@ -88,6 +88,9 @@ class PeerService(Protocol):
 
         of_script: return the state that the script of this peer has last saved instead."""
 
+    async def script_weights(self) -> Tensor | None:
+        """Return the packed weights of this peer's script [n bytes] after its next step, or None."""
+
 
 class GrpcTransport(Transport):
     """listen: the "host:port" at which other peers can connect to this one. Port 0 selects a free port."""
@@ -271,14 +274,17 @@ class GrpcTransport(Transport):
         return wire.IntroduceReply(members=to_wire(member._replace(digest=NO_DIGEST) for member in answer).members)
 
     async def _snapshot(self, request: wire.SnapshotRequest, context: Context) -> None:
-        slots = self._complete_snapshots if request.complete else self._snapshots
+        slots = self._complete_snapshots if request.complete or request.of_script else self._snapshots
         if slots.locked():
             why = "it already sends too many snapshots; try again later"
             await end(context, grpc.StatusCode.RESOURCE_EXHAUSTED, why)
         try:
             async with slots:
-                if request.complete:
-                    state = await self._service.complete_snapshot(of_script=request.of_script)
+                if request.complete or request.of_script:
+                    if request.complete:
+                        state = await self._service.complete_snapshot(of_script=request.of_script)
+                    else:
+                        state = await self._service.script_weights()
                     if state is None:
                         await end(context, grpc.StatusCode.FAILED_PRECONDITION, "it has no state to copy at present")
                     round_, vector, dtype = 0, state, DType.BYTES

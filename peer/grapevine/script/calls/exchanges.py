@@ -53,6 +53,14 @@ DIFFERENT: Final = {
     "labels": "a different loss or other labels; use the same script, options and data on all machines",
     "nan": "weights that are NaN or infinite; it may have a faulty device",
 }
+OTHER_TRAINING: Final = (
+    "the checkpoint belongs to another training: this script {}; undo the change, or choose another folder"
+)
+OTHER_BEGINNING: Final = {
+    "settings": "has other options of its optimizer, such as the learning rate",
+    "weights": "begins with other weights, perhaps from a checkpoint of its own",
+    "inputs": "has another model or another first batch",
+}
 NO_WEIGHTS: Final = (
     "this machine was fast-forwarding, and no machine with the right weights is left; start the training again"
 )
@@ -220,7 +228,17 @@ class Exchanges:
             self.ask("", START, Shards(START, name, mark))
             entry = self.link.entry(START)
         if entry is not None and entry.position == START:
-            self.accepts(entry, name, lambda: mark, is_training=True)
+            if self.link.view.can_resume:
+                self._resume(entry, mark, name)
+            else:
+                self.accepts(entry, name, lambda: mark, is_training=True)
+
+    def _resume(self, entry: Entry, mark: Fingerprint, name: str) -> None:
+        cause = "inputs" if entry.name != name else mark.difference(entry.fingerprint or mark)
+        if cause:
+            raise ClusterError(OTHER_TRAINING.format(OTHER_BEGINNING[cause]), ExitCode.REFUSED)
+        self.fall_behind()
+        self.ask("", START)
 
     def gather(self, shards: Shards, compute: Callable[[int, Division], tuple[bytes, bool]]) -> Entry | None:
         """Return the entry of a divided call. compute: returns the results of a shard, and whether they are free of NaN."""

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import time
 import weakref
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final, Generic, TypeVar
 
@@ -14,7 +15,7 @@ from torch.optim import Optimizer
 
 from grapevine.calls.messages import Offer, Position
 from grapevine.script.calls.digests import settings_of
-from grapevine.script.calls.exchanges import Exchanges
+from grapevine.script.calls.exchanges import OTHER_BEGINNING, OTHER_TRAINING, Exchanges
 from grapevine.script.calls.state import Training, read_state, restore_state
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.optimizer_state import StateError, parameters_of
@@ -50,9 +51,14 @@ class Used(Generic[T]):
 
 
 class FastForward:
-    """has_all_weights: whether the last state that this machine has loaded has replaced all its weights."""
+    """has_all_weights: whether the last state that this machine has loaded has replaced all its weights. describe: returns the
+    digests of the script's files, and further values for a checkpoint. on_resume: gets these values after a checkpoint is loaded.
+    accepts_changes: `--resume-changed`."""
 
     def __init__(self, exchanges: Exchanges) -> None:
+        self.describe: Callable[[], tuple[Mapping[str, str], object]] = lambda: ({}, None)
+        self.on_resume: Callable[[Any], object] = lambda values: None
+        self.accepts_changes = False
         self.optimizers, self.modules, self.scalers = Used[Optimizer](), Used[nn.Module](), Used[GradScaler]()
         self.has_all_weights = True
         self._exchanges = exchanges
@@ -61,10 +67,11 @@ class FastForward:
         self._hidden: list[tuple[Tensor, Tensor]] = []
         self._versions = 0  # of the trained parameters after the last step
         self._held: object = None  # what another machine may need after the script has dropped it
+        self._first_settings: list[float] | None = None  # of the first step
         self._began: tuple[float, int, int] | None = None  # the time, this machine's position and that of the others
 
     @property
-    def _training(self) -> Training:
+    def training(self) -> Training:
         return Training(self.optimizers.all(), self.modules.alive(), self.scalers.alive())
 
     # events
@@ -77,6 +84,8 @@ class FastForward:
         view, position = self._exchanges.link.view, self._exchanges.position
         if view.state:
             self._state = _read(Path(view.state))
+        if view.can_resume:
+            self._began = None  # a line has named the checkpoint
         if self._began is not None and (seconds := time.monotonic() - self._began[0]) > MEASURED_SECONDS and view.head:
             behind, gaining = (
                 view.head[0] - position[0],
@@ -96,6 +105,11 @@ class FastForward:
     def before_step(self, optimizer: Optimizer) -> None:
         """Let an optimizer do nothing during a fast-forward. Its first step creates its state."""
         self.optimizers.add(optimizer)
+        if self._first_settings is None:
+            self._first_settings = own = [*settings_of(optimizer.param_groups)]
+            is_checked = self._exchanges.link.view.can_resume and not self.accepts_changes
+            if is_checked and self._state is not None and self._state["first settings"] not in (None, own):
+                raise ClusterError(OTHER_TRAINING.format(OTHER_BEGINNING["settings"]), ExitCode.REFUSED)
         if not self._exchanges.is_exact and optimizer.state:
             self._hidden = [(each, each.grad) for each in parameters_of(optimizer) if each.grad is not None]
             for parameter, _ in self._hidden:
@@ -127,14 +141,15 @@ class FastForward:
             if self._exchanges.is_exact:
                 self._save_if_due(position)
             else:
-                self._exchanges.lookup(position)
+                if self._has_no_state(position):
+                    self._exchanges.lookup(position)
                 self._load_if_due(position)
 
     def renew(self) -> None:
         """Load a final state once more. It already contains what the script does after its last step, such as a moving average."""
         if self._final is not None:
             final, self._final = self._final, None
-            restore_state(self._training, final)
+            restore_state(self.training, final)
 
     def finish(self) -> None:
         """Wait until no machine needs the log or the final state of this one."""
@@ -162,16 +177,20 @@ class FastForward:
                 exchanges.ask("", position, offer, saved=file)
 
     def _save(self, position: Position, *, is_final: bool) -> tuple[Offer, str]:
+        began, (sources, values) = time.monotonic(), self.describe()
+        steps = self._exchanges.gain.steps
+        facts = {"position": position, "is_final": is_final, "steps": steps, "values": values}
+        facts |= {"first settings": self._first_settings}
         try:
-            packed = pack_tree(
-                {"position": position, "is_final": is_final, **read_state(self._training, is_final=is_final)}
-            )
+            packed = pack_tree(facts | read_state(self.training, is_final=is_final))
             path = channel.make_file(packed.numel())
             path.write_bytes(packed.numpy().data)
         except (StateError, BadSnapshot, OSError) as error:
-            print_notice(f"another machine can't copy the state of this one: {getattr(error, 'strerror', error)}")
-            return Offer(position, 0, is_final), ""
-        return Offer(position, packed.numel(), is_final), str(path)
+            print_notice(f"can't save the state of the training: {getattr(error, 'strerror', error)}")
+            return Offer(position, 0, is_final, steps=steps), ""
+        return Offer(position, packed.numel(), is_final, time.monotonic() - began, steps, json.dumps(sources)), str(
+            path
+        )
 
     def _load_if_due(self, position: Position) -> None:
         exchanges, state = self._exchanges, self._state
@@ -181,7 +200,7 @@ class FastForward:
         if state["position"] < position:
             return
         try:
-            self.has_all_weights = restore_state(self._training, state)
+            self.has_all_weights = restore_state(self.training, state)
         except StateError as error:
             raise ClusterError(str(error), ExitCode.REFUSED) from None
         except (KeyError, TypeError, ValueError, AttributeError, RuntimeError) as error:
@@ -192,8 +211,11 @@ class FastForward:
             if kind.recipe is not None and kind.recipe.obstacle:
                 kind.due = 0  # its trial has seen wrong weights
         exchanges.gain.begin()
+        if exchanges.link.view.can_resume:
+            self.on_resume(state["values"])
+        source = "its checkpoint" if exchanges.link.view.can_resume else "the others"
         print_notice(
-            f"this machine has fast-forwarded to step {exchanges.gain.steps}, and has the weights of the others now"
+            f"this machine has fast-forwarded to step {exchanges.gain.steps}, and has the weights of {source} now"
         )
 
 

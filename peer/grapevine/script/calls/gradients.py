@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from grapevine.calls.messages import Division
+from grapevine.calls.messages import GRADIENTS, Division
 from grapevine.script.calls.buckets import Buckets
 from grapevine.script.calls.digests import fingerprint, number_of
 from grapevine.script.calls.exchanges import Exchanges, Sum
@@ -247,7 +247,7 @@ class PendingGradients:
                 vector.copy_(flat)
             layout.write_flags(gradients, vector)
 
-        name = f"gradients {number_of([(one.kind.number, one.rows) for one in passes], layout.stops)}"
+        name = f"{GRADIENTS} {number_of([(one.kind.number, one.rows) for one in passes], layout.stops)}"
         mark = fingerprint(self._exchanges.settings, (), [seed for one in passes for seed in one.seeds])
         division, kind, num_flags = dict(sorted(rows.items())), passes[0].kind.number, len(layout.parameters)
         return Sum(name, kind, mark, division, layout.size, fill, seconds, True, num_flags, layout.dtype)

@@ -18,7 +18,6 @@ import numpy
 import torch
 from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
-from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves
 
@@ -33,6 +32,7 @@ from grapevine.script.optimizer_state import (
     schedulers_of,
 )
 from grapevine.script.step_settings import numbers
+from grapevine.script.weights import named_weights, names_in, outermost_modules
 from grapevine.state.packing import DTYPES
 from grapevine.training.devices import accelerators_of, generator_state, restore_generator
 
@@ -53,6 +53,7 @@ def read_state(training: Training, *, is_final: bool) -> dict[str, Any]:
         "groups": {key: {name: save(tensor) for name, tensor in group.items()} for key, group in groups.items()},
         "optimizers": [each and read_optimizer(each) for each in training.optimizers],
     }
+    state["names"] = names_in(state["groups"], named_weights(trained_parameters(training)))
     if is_final:
         for each in filter(None, state["optimizers"]):
             each["settings"] = []  # the schedulers have gone on after the last step
@@ -138,9 +139,7 @@ def _groups(training: Training, loaded: Iterable[Tensor] = ()) -> dict[str, dict
     gc.collect()
     objects = gc.get_objects()
     of_optimizers = [parameters_of(each) if each is not None else [] for each in training.optimizers]
-    trained = [each for each in of_optimizers if each] or [
-        [each for each in module.parameters() if each.requires_grad] for module in training.modules
-    ]
+    trained = _trained(training)
     shapes, seen = {each.shape for group in trained for each in group}, {each.data_ptr() for each in loaded}
 
     def new(tensors: Iterable[tuple[Any, Tensor]]) -> dict[str, Tensor]:
@@ -153,9 +152,7 @@ def _groups(training: Training, loaded: Iterable[Tensor] = ()) -> dict[str, dict
         for number, each in enumerate(of_optimizers)
         if each
     }
-    modules = [each for each in objects if issubclass(type(each), nn.Module) and "_modules" in vars(each)]
-    children = {id(child) for module in modules for child in module._modules.values()}
-    roots = [module for module in modules if id(module) not in children and not any(map(is_lazy, module.parameters()))]
+    roots = outermost_modules(objects)
     for key, root in _keys({id(root): root for root in roots}, lambda root: [*root.parameters()], training).items():
         # A frozen weight only changes if it follows a trained one.
         changing = [
@@ -184,6 +181,17 @@ def _groups(training: Training, loaded: Iterable[Tensor] = ()) -> dict[str, dict
     for key, mirror in _keys(mirrors, _values, training).items():
         groups[key] = new(enumerate(_values(mirror)))
     return {key: group for key, group in groups.items() if group}
+
+
+def trained_parameters(training: Training) -> list[Tensor]:
+    return [each for group in _trained(training) for each in group]
+
+
+def _trained(training: Training) -> list[list[Tensor]]:
+    """Return the parameters of each optimizer, or without one those of each module."""
+    return [found for each in training.optimizers if each is not None and (found := parameters_of(each))] or [
+        [each for each in module.parameters() if each.requires_grad] for module in training.modules
+    ]
 
 
 def _can_travel(tensor: Tensor) -> bool:

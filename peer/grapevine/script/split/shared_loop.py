@@ -25,7 +25,7 @@ from torch import Tensor
 from torch.nn.modules.batchnorm import _NormBase
 
 from grapevine.script.daemon_connection import ClusterError, DaemonConnection
-from grapevine.script.optimizer_state import StateError
+from grapevine.script.optimizer_state import StateError, parameters_of
 from grapevine.script.split.agreement import Agreement
 from grapevine.script.split.batches import Batches, TrainingComplete
 from grapevine.script.split.gradients import Gradients
@@ -419,6 +419,11 @@ class SplitLoop:
             self._local.step(optimizer, is_alone=self.pace.num_making_steps == 1)
         if self._must_save and self.gradients.is_between_steps:
             self._save()
+        if self._daemon.must_export and self.gradients.is_between_steps:
+            self._daemon.export(
+                [each for one in self.gradients.optimizers for each in parameters_of(one)],
+                self._num_sums + self._num_skipped,
+            )
 
     def _state(self) -> dict[str, object]:
         """Return what another machine needs to continue the training. Raises StateError."""

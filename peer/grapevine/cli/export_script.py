@@ -1,0 +1,54 @@
+"""`grapevine export` for a script: save its trained weights, from a checkpoint or from a running machine."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from grapevine.script.weights import weights_in
+from grapevine.state import script_checkpoints as files
+from grapevine.state.packing import pack
+from grapevine.state.snapshot import BadSnapshot, unpack_tree
+from grapevine.system.exit_codes import ConfigError
+from grapevine.system.output import OutputFile
+from grapevine.system.version import __version__
+from grapevine.terminal.console import Reporter
+
+
+def checkpoints_in(folders: Sequence[Path]) -> list[Path]:
+    return [each for folder in folders for each in (*folder.glob(files.FINAL), *files.files_in(folder))]
+
+
+def newest_state(paths: Sequence[Path], reporter: Reporter) -> bytes:
+    """Return the state with the most steps in these checkpoints. Raises ConfigError."""
+    newest = None
+    for path in paths:
+        try:
+            found = files.read(path)
+        except (files.BadCheckpoint, OSError) as error:
+            why = f"can't be read: {error.strerror}" if isinstance(error, OSError) else error
+            reporter.emit(f"{path} {why}; it is not used", "checkpoint-damaged", path=str(path))
+        else:
+            newest = found if newest is None or found.header.position > newest.header.position else newest
+    if newest is None:
+        raise ConfigError(f"export: none of the {len(paths)} checkpoints in {paths[0].parent} can be used")
+    return bytes(newest.state)
+
+
+def write_weights(packed: bytes, path: Path, reporter: Reporter) -> None:
+    """Write the models in the state of a script to a file. Raises ConfigError and Fatal."""
+    try:
+        state = unpack_tree(packed)
+        names, steps = state["names"], int(state["steps"])
+        weights = weights_in(state["groups"], names)
+    except (BadSnapshot, LookupError, TypeError, AttributeError):
+        raise ConfigError("export: the state of the script is damaged") from None
+    if not weights:
+        raise ConfigError("export: the script trains no torch.nn.Module")
+    with OutputFile("--save", path) as file:
+        file.write(pack(weights, {"format": "pt", "grapevine": __version__, "steps": str(steps)}).numpy().data)
+    sentence = f"step {steps}: {len(weights)} tensors"
+    if num_frozen := len(names) - len(weights):
+        sentence += f", without {num_frozen} frozen ones; load them with strict=False"
+    reporter.emit(sentence, "exported", round=steps, peers=1)
+    reporter.model(path)

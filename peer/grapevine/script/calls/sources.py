@@ -1,0 +1,47 @@
+"""Finds the user's files that define a training. A checkpoint records them, because a fast-forward can't notice a changed script."""
+
+from __future__ import annotations
+
+import os
+import sys
+import sysconfig
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+import grapevine
+from grapevine.state.script_checkpoints import digest_of
+
+#: An argument of the script that names a file with such a suffix is a configuration. JSON files are results just as often.
+CONFIGURATIONS: Final = (".yaml", ".yml", ".toml", ".ini", ".cfg", ".gin")
+
+
+class Sources:
+    """digests: of each file, as it was when it was first seen. Its path is relative, because other machines can use other folders.
+    words: the script and its arguments."""
+
+    def __init__(self, words: Sequence[str]) -> None:
+        self.digests = {words[0]: digest} if (digest := digest_of(Path(words[0]))) else {}
+        self._start, self._arguments = Path.cwd(), words[1:]
+        self._seen: set[str] = set()
+
+    def update(self) -> None:
+        """Add the modules that the script has imported from its own folder or from the current one."""
+        names = {each for module in [*sys.modules.values()] if isinstance(each := _file_of(module), str)}
+        names |= {word.rpartition("=")[2] for word in self._arguments if word.endswith(CONFIGURATIONS)}
+        own = self._start, (self._start / (_file_of(sys.modules["__main__"]) or "__main__")).parent
+        installed = [Path(grapevine.__file__).parent, *map(Path, map(sysconfig.get_path, ("stdlib", "purelib")))]
+        for path in (self._start / name for name in names - self._seen):
+            is_own = any(map(path.is_relative_to, own)) and not any(map(path.is_relative_to, installed))
+            if is_own and "site-packages" not in path.parts and (digest := digest_of(path)):
+                self.digests.setdefault(os.path.relpath(path, self._start), digest)
+        self._seen |= names
+
+
+def _file_of(module: object) -> str | None:
+    """Lazy modules import something if `getattr` reads an attribute."""
+    try:
+        file: str | None = object.__getattribute__(module, "__dict__").get("__file__")
+    except AttributeError:
+        return None
+    return file
