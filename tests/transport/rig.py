@@ -96,6 +96,9 @@ class StubService:
     def introduce(self, member: Record) -> Sequence[Record]:
         return [member]
 
+    def on_caller(self, member: Record) -> None:
+        pass
+
     def invitation(self) -> wire.Invitation:
         return wire.Invitation()
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from contextlib import suppress
 from typing import Final
 
@@ -31,6 +32,10 @@ RETRY_SECONDS: Final = 0.2
 #: A peer without links regularly sends its record to others, so that they get its address: the pause, and the number of receivers.
 INTRODUCE_SECONDS: Final = 1.0
 INTRODUCE_TO: Final = 4
+#: The pause between two calls to the lost first peer of a script. It is shorter than INTRODUCE_SECONDS, after which a new run begins.
+CALL_SECONDS: Final = 0.25
+#: A peer that can't begin a run gives up if none of the peers to which it is connected has trained for so many seconds.
+DESERTED_SECONDS: Final = 5.0
 #: How long a new process waits after its start for the exit of an earlier process with the same id.
 LEAVE_SECONDS: Final = 10.0
 #: How long the refusal of a connection counts. A neighbour that still refuses the connection repeats its refusal sooner.
@@ -57,6 +62,7 @@ class Joining:
     ) -> None:
         self.resumed = ""
         self.is_late = False
+        self.begins = begins
         self._config = config
         self._algorithm = parts.algorithm
         self._control = control
@@ -65,10 +71,10 @@ class Joining:
         self._neighbors = control.neighbors
         self._checkpoints = checkpoints
         self._snapshots = snapshots
-        self._begins = begins
         self._peer = control.peer
         self._loop = asyncio.get_running_loop()
         self._started_at = 0.0
+        self._deserted_at = math.inf
         self._linked_at: float | None = None
         self._refusal = ""  # why the latest attempt to copy the state of a neighbour failed
         self._state_lost = False
@@ -91,7 +97,7 @@ class Joining:
         coordination, own = self._coordination, self._coordination.members.own
         self._control.state_changed.clear()
         self._check_refusals()
-        if self._is_alone and not self._begins:
+        if not self.begins and (self._is_alone or self._is_deserted()):
             raise Fatal(ExitCode.ABSENT, f"peer {self._peer}: all members of the run left before this peer could join")
         if (earlier := coordination.members.rival) is not None:
             self._state_lost |= earlier.state >= State.TRAINING
@@ -105,10 +111,17 @@ class Joining:
                 self._control.announce(State.STARTING)
             if self._has_records() and await self._catch_up():
                 return True
-        elif self._begins and self._has_records() and not self._can_begin():
+        elif self.begins and self._has_records() and not self._can_begin():
             await self._agree()
         self._check_time()
         return self._can_begin()
+
+    def _is_deserted(self) -> bool:
+        """Return whether this peer has long been connected only to peers that do not train either."""
+        now = self._loop.time()
+        is_waiting = self._transport.linked() and not self._coordination.has_begun
+        self._deserted_at = min(self._deserted_at, now + DESERTED_SECONDS) if is_waiting else math.inf
+        return now >= self._deserted_at
 
     def _can_begin(self) -> bool:
         """Return whether the training can start: this peer is ready, and enough other peers are ready with the same state."""
@@ -128,7 +141,7 @@ class Joining:
         Over its first link, it receives the records of all peers that are connected with each other. But there can be a second group of
         peers. So the peer waits up to LINK_SECONDS for its other links; one that can't begin a run only for those whose addresses it has.
         With `--min-peers 1`, it may also start without any link."""
-        wanted = [j for j in self._neighbors.wanted if self._begins or j in self._neighbors.addresses]
+        wanted = [j for j in self._neighbors.wanted if self.begins or j in self._neighbors.addresses]
         linked = [j for j in wanted if self._coordination.is_linked(j)]
         if linked and self._linked_at is None:
             self._linked_at = self._loop.time()
@@ -199,6 +212,17 @@ class Joining:
                 missing = missing[:INTRODUCE_TO]
             answers = await asyncio.gather(*(self._introduce_to(j) for j in missing))
             self._is_alone = not has_links and not any(answers) and addresses == self._neighbors.addresses
+
+    async def keep_calling_first(self) -> None:
+        """While peer 0 is lost, the peer with the lowest id sends its record to that address. Never returns.
+
+        The first machine of a script may restart without its files. It then learns from this call that it must not begin a new run."""
+        coordination = self._coordination
+        while True:
+            await asyncio.sleep(CALL_SECONDS)
+            is_lowest = self._peer != 0 and self._present()[0] == self._peer
+            if is_lowest and coordination.members.own.state is State.TRAINING and not coordination.members.has_left(0):
+                await self._introduce_to(0)
 
     async def _introduce_to(self, slot: int) -> bool:
         """Send the record of this peer to the address of another one. Return whether a running neighbour answers there."""

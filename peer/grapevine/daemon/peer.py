@@ -6,6 +6,7 @@ import asyncio
 import json
 import logging
 import math
+import socket
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -91,7 +92,8 @@ class Peer:
     make_transport: may use `peer` and `parts` of its argument.
     begins: whether this peer may start a new run together with others. Otherwise it waits for peers that already train.
     stop_reason: why the training ended; "" before its end. has_reached_limit: whether a limit for rounds, samples or seconds has ended it.
-    on_start: functions to call when the training starts.
+    on_start: functions to call when the training starts. on_training_caller: gets the address of a peer of any run that trains, and
+    introduces itself.
     newer_peer: after the training, the peer with the newest model if this one has missed steps, for instance because it rested."""
 
     def __init__(
@@ -109,6 +111,7 @@ class Peer:
         self.stop_reason = ""
         self.has_reached_limit = False
         self.on_start: list[Callable[[], object]] = []
+        self.on_training_caller: Callable[[str], object] = lambda address: None
         self.newer_peer: int | None = None
         self._loop = asyncio.get_running_loop()
         self._offered: dict[int, float] = {}  # slots that a machine is about to take, and until when
@@ -221,6 +224,8 @@ class Peer:
             await self._listen(address_book)
             if not self.stop_reason:
                 background += map(asyncio.create_task, (self._joining.keep_introducing(), self._defend_slot()))
+                if self.config.task == SCRIPT:
+                    background.append(asyncio.create_task(self._joining.keep_calling_first()))
                 with suppress(Interrupted):
                     await unless_stopped(self._stop_requested, self._joining.run())
             if not self.stop_reason:
@@ -260,7 +265,8 @@ class Peer:
             neighbors.add_addresses(book)
             neighbors.connect(0)
             address = neighbors.addresses.get(self.peer, address)
-            self.control.announce(State.STARTING, address=address, checkpoints=self._checkpoints.found)
+            machine = socket.gethostname() if self.config.task == SCRIPT else ""
+            self.control.announce(State.STARTING, address=address, machine=machine, checkpoints=self._checkpoints.found)
 
     async def _defend_slot(self) -> None:
         """Whenever another process uses the id of this peer during the training, check which of the two keeps it."""
@@ -470,16 +476,24 @@ class Peer:
         members = self.control.coordination.members
         return [members.own, *(held.member for slot, held in members.held.items() if slot != self.peer)]
 
+    def on_caller(self, member: Member) -> None:
+        if member.state is State.TRAINING:
+            self.on_training_caller(member.address)
+
     def invitation(self) -> Invitation:
         """A machine takes the first empty slot. Scripts often start at the same time, so each of them gets another one first."""
-        now = self._loop.time()
-        empty = sorted(self.control.coordination.empty_slots(now), key=lambda slot: self._offered.get(slot, now) > now)
+        now, coordination = self._loop.time(), self.control.coordination
+        records = [coordination.members.get(slot) for slot in range(self.config.peers)]
+        empty = sorted(coordination.empty_slots(now), key=lambda slot: self._offered.get(slot, now) > now)
         if empty and self.config.task == SCRIPT:
             self._offered[empty[0]] = now + OFFER_SECONDS
         return Invitation(
             options=json.dumps(options_of_run(self.config.model_dump(mode="json", exclude_unset=True))),
             addresses=[self.control.neighbors.addresses.get(slot, "") for slot in range(self.config.peers)],
             empty_slots=empty,
+            machines=[record.machine if record else "" for record in records],
+            lost_slots=[record.slot for record in records if record and not coordination.is_alive(record.slot)],
+            is_joining=self.state == "starting" and not self._joining.begins,
         )
 
     async def complete_snapshot(self, *, of_script: bool = False) -> Tensor | None:

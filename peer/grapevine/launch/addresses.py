@@ -49,6 +49,14 @@ def can_listen(address: str) -> bool:
     return True
 
 
+def is_here(host: str) -> bool:
+    """Return whether a name or an IP address belongs to this machine."""
+    try:
+        return can_listen(f"{host}:0")
+    except Fatal:
+        return False
+
+
 def is_used(host: str, port: str) -> bool:
     """Return whether a process of this machine listens at this address. A test with `bind` would disturb processes that join at the same
     time."""

@@ -13,8 +13,8 @@ import os
 import secrets
 import signal
 import sys
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import asynccontextmanager, suppress
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, Final, cast
@@ -33,6 +33,7 @@ from grapevine.daemon.stepping import FINAL_SECONDS, Stepping
 from grapevine.gossip.algorithm import PeerState
 from grapevine.gossip.algorithms.shared_batch import ScriptSteps
 from grapevine.gossip.closing import make_closing
+from grapevine.launch import known_peers
 from grapevine.launch.addresses import page_address, page_port
 from grapevine.launch.door import SLOTS, Door
 from grapevine.launch.process import open_peer
@@ -69,6 +70,7 @@ class Session:
         self._min_peers = request.min_peers
         self._number = secrets.randbits(52)  # of this host
         self._first_listens = asyncio.Event()
+        self._is_complete = False
         self._arrived = [asyncio.Event() for _ in range(request.num_loops)]  # a loop has joined, or never will
 
     @cached_property
@@ -116,6 +118,7 @@ class Session:
                 async with asyncio.timeout(FINAL_SECONDS):
                     for arrived in () if number else self._arrived:
                         await arrived.wait()
+            self._is_complete |= loop.is_complete and not number
             if has_ended:
                 await loop.stepping.wait_until_needless()
                 loop.send(Left())
@@ -148,12 +151,48 @@ class Session:
             calling.serve(calls)
             _report_others(host, loop, num_others)
 
+        def called(address: str) -> None:
+            if slot.begins and host.state == "starting" and self.search.add_hint(address):
+                host.request_stop("an earlier run still trains")
+
         calls = await door.loop(number + FOR_CALLS)
         async with open_peer(slot, partial(make_parts, loop)) as host:
             host.on_start.append(joined)
             host.control.stepping = loop.stepping = self._make_stepping(number, host, loop)
             host.control.calling = calling = self._make_calling(number, host, loop)
-            await host.run(listening)
+            host.on_training_caller = called
+            async with self._remembering(number, host):
+                await host.run(listening)
+        if number not in self.joined:
+            raise Fatal(ExitCode.ABSENT, f"peer {slot.number} has stopped: {host.stop_reason}")
+
+    @asynccontextmanager
+    async def _remembering(self, number: int, host: Peer) -> AsyncIterator[None]:
+        """Keep the addresses of the peers in a file until the training is complete, if other machines can join."""
+        if number or self._request.seed is not None:
+            yield
+            return
+        first, has_ended = self._request.addresses[0], asyncio.Event()
+
+        async def keep() -> None:
+            stored = None
+            while not has_ended.is_set():
+                peers = known_peers.KnownPeers(host.config.run, tuple(host.control.neighbors.addresses.values()))
+                if host.state == "training" and peers != stored:
+                    stored = peers
+                    with suppress(OSError):  # the file is only a hint
+                        await asyncio.to_thread(known_peers.remember, first, peers)
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(has_ended.wait(), COUNT_SECONDS)
+
+        keeping = asyncio.create_task(keep())
+        try:
+            yield
+        finally:
+            has_ended.set()
+            await keeping
+            if self._is_complete:
+                known_peers.forget(first)
 
     def _make_stepping(self, number: int, host: Peer, loop: LoopLink) -> Stepping:
         """Return the protocol for `--split loader`. A script may select it later, with `grapevine.part`."""

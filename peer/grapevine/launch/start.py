@@ -18,17 +18,20 @@ from grapevine.launch.addresses import (
     address_to_listen_at,
     can_listen,
     check_address,
+    is_here,
     is_used,
     own_host,
     page_port,
 )
+from grapevine.launch.former_slots import former_slots
+from grapevine.launch.known_peers import recall
 from grapevine.members.records import SLOT_KEPT_SECONDS
 from grapevine.options.config import SCRIPT, Config, options_of_run, validated
 from grapevine.security.certificates import names_in, peer_name
 from grapevine.security.keyring import Keyring, find_keyring, keyring_for, keyrings_for
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal, SlotTaken
 from grapevine.transport.client import CONNECT_SECONDS, NotAdmitted, PeerUnreachable, connect
-from grapevine.wire.gossip_pb2 import Invitation, StatusReply
+from grapevine.wire.gossip_pb2 import STATE_DRAINING, Invitation, StatusReply
 
 T = TypeVar("T")
 #: How many seconds the new machine waits for the answer of the peer.
@@ -37,6 +40,10 @@ ANSWER_SECONDS = 5.0
 WAIT_SECONDS, RETRY_SECONDS = 600.0, 0.25
 #: If no machine has answered after so many seconds, a line informs the user about possible reasons.
 SILENT_SECONDS: Final = 10.0
+#: The other addresses are asked, all at the same time, if the first one has given no invitation within so many seconds.
+HEAD_START_SECONDS: Final = 0.2
+#: How long the first machine waits before it begins a new run, if a process accepts connections at a known address but does not answer.
+PAUSED_SECONDS: Final = 30.0
 
 
 class Slot(NamedTuple):
@@ -103,8 +110,9 @@ class SlotSearch:
     addresses: those of peers of the run. chosen: the secret or certificates that the user has set. notify: shows a sentence to the user.
     on_taken: called if another machine has taken a slot first.
 
-    new_run: only for scripts, the options of a new run. A script waits until a machine answers, or begins a new run if the first address
-    belongs to this machine. listen: where the connections to this address arrive, if a router passes them on."""
+    new_run: only for scripts, the options of a new run. A script also asks the peers that it has known before a restart. If none answers,
+    it begins a new run if the first address belongs to this machine, and otherwise waits. So only one machine can begin a run.
+    listen: where the connections to the first address arrive, if a router passes them on."""
 
     addresses: Sequence[str]
     chosen: Keyring | None
@@ -113,76 +121,145 @@ class SlotSearch:
     new_run: Mapping[str, object] | None = None
     listen: str | None = None
     _tried: set[int] = field(default_factory=set)
+    _hints: dict[str, str] = field(default_factory=dict)  # address -> the run that a peer had there; "": any run
     _finding: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     async def run(self, own: Mapping[str, object], run_peer: Callable[[Slot], Awaitable[T]]) -> T:
         """Call `run_peer` with a slot, and with another one if the peer can't keep it. own: the options of this machine. Raise Fatal or
         ConfigError."""
         until = time.monotonic() + WAIT_SECONDS
-        same_port = is_script = self.new_run is not None
         while True:
             async with self._finding:
-                slot = await self.find(own, same_port=same_port)
+                slot = await self.find(own)
             try:
                 return await run_peer(slot)
             except SlotTaken:
                 self.on_taken(slot.number)
             except Fatal as fatal:
-                if fatal.code is ExitCode.PORT and not slot.begins and same_port:
-                    same_port = False  # another process of this machine took the port at the same time
-                    self._tried.discard(slot.number)
-                elif is_script and _has_run_changed(slot, fatal) and time.monotonic() < until:
-                    await asyncio.sleep(RETRY_SECONDS)
-                else:
+                if self.new_run is None or not _has_run_changed(slot, fatal) or time.monotonic() > until:
                     raise
+                self._tried.discard(slot.number)
+                await asyncio.sleep(RETRY_SECONDS)
 
-    async def find(self, own: Mapping[str, object], *, same_port: bool = False) -> Slot:
-        """Return a slot that this process has not tried. The arguments are those of `take_slot`."""
+    def add_hint(self, address: str) -> bool:
+        """Ask the peer at this address too, from now on. Return whether the hint is new."""
+        is_new = self._hints.get(address) != ""
+        self._hints[address] = ""
+        return is_new
+
+    async def find(self, own: Mapping[str, object]) -> Slot:
+        """Return a slot that this process has not tried. own: the options of this machine."""
         first, *others = self.addresses
         if self.new_run is None:
-            return await self._request(first, own, same_port=same_port)
-        here = self.listen or address_to_listen_at(first)
-        # If a router passes connections on to this machine, the machine itself may not be able to use the address of the router.
-        near = [address_here(here, here.rpartition(":")[2])] if self.listen else []
+            return take_slot(first, await request_invitation(first, keyrings_for(first, self.chosen)), self._tried, own)
+        known = recall(first)
+        self._hints = dict.fromkeys(known.addresses, known.run) | self._hints
         began, has_advised = time.monotonic(), False
         while True:
-            is_own = can_listen(here)
-            for address in others if is_own else [*near, *self.addresses]:
-                try:
-                    return await self._request(address, own, same_port=same_port)
-                except Fatal as error:
-                    if error.code is not ExitCode.ABSENT or isinstance(error, NotAdmitted):
-                        raise
-                    problem = error.sentence
-            if is_own:
+            here = self.listen or await asyncio.to_thread(address_to_listen_at, first)
+            # If a router passes connections on to this machine, the machine itself may not be able to use the address of the router.
+            near = [address_here(here, here.rpartition(":")[2])] if self.listen else []
+            is_own = await self._is_free(here)
+            found = await self._ask_all(others if is_own else [*near, *self.addresses])
+            if isinstance(found, _Found):
+                place = Place(first, here if is_own else None)
+                return await asyncio.to_thread(take_slot, *found, self._tried, own, place)
+            seconds = time.monotonic() - began
+            if is_own and seconds >= found.patience:
                 config = validated({**self.new_run, **own, "listen": here})
                 return Slot(0, config, keyrings_for(first, self.chosen)[0], {0: first})
-            seconds = time.monotonic() - began
             if seconds > SILENT_SECONDS and not has_advised:
                 has_advised = True
-                self.notify(f"{problem}. {_advice(first)}")
+                self.notify(found.sentence if found.patience else f"{found.sentence}. {_advice(first)}")
             if seconds > WAIT_SECONDS:
-                raise Fatal(
-                    ExitCode.ABSENT, f"no machine of the cluster has answered within {WAIT_SECONDS:g} s: {problem}"
-                )
+                waited = f"no machine of the cluster has answered within {WAIT_SECONDS:g} s"
+                raise Fatal(ExitCode.ABSENT, f"{waited}: {found.sentence}")
             await asyncio.sleep(RETRY_SECONDS)
 
-    async def _request(self, address: str, own: Mapping[str, object], *, same_port: bool) -> Slot:
-        answer = await request_invitation(address, keyrings_for(address, self.chosen))
-        return take_slot(address, answer, self._tried, own, is_script=self.new_run is not None, same_port=same_port)
+    async def _is_free(self, here: str) -> bool:
+        """Return whether this process can listen at the first address. The name of a container is unknown while the container is down. So
+        an unknown name is only an error if there is no other address to ask."""
+        try:
+            return await asyncio.to_thread(can_listen, here)
+        except Fatal as error:
+            if error.code is ExitCode.ABSENT and (self.addresses[1:] or self._hints):
+                return False
+            raise
+
+    async def _ask_all(self, given: Sequence[str]) -> _Found | _NotFound:
+        """Ask at these addresses and at all hints. Return the first invitation in this order, or else the best reason to wait."""
+        hints = [each for each in self._hints if each not in (*given, *self.addresses)]
+        asking = [
+            asyncio.create_task(self._ask(each, HEAD_START_SECONDS if i else 0.0, is_hint=each in hints))
+            for i, each in enumerate((*given, *hints))
+        ]
+        reasons = []
+        try:
+            for task in asking:
+                if isinstance(result := await task, _Found):
+                    return result
+                reasons.append(result)
+        finally:
+            for task in asking:
+                task.cancel()
+            await asyncio.gather(*asking, return_exceptions=True)
+        return max(reasons, key=lambda each: each.patience, default=_NotFound(""))
+
+    async def _ask(self, address: str, delay: float, *, is_hint: bool) -> _Found | _NotFound:
+        """Request an invitation after a delay. is_hint: the user has not given the address, so anything may be there by now."""
+        await asyncio.sleep(delay)
+        began = time.monotonic()
+        try:
+            keyrings = keyrings_for(self.addresses[0] if is_hint else address, self.chosen)
+            answer = await request_invitation(address, keyrings)
+        except PeerUnreachable as error:
+            if isinstance(error, NotAdmitted) and not is_hint:
+                raise
+            host, _, port = address.rpartition(":")
+            is_slow = time.monotonic() - began > CONNECT_SECONDS / 2
+            if is_slow and await asyncio.to_thread(is_used, host, port):
+                return _NotFound(f"the process at {address} does not answer; it may be paused", PAUSED_SECONDS)
+            return _NotFound(error.sentence)
+        status, invitation = answer.status, answer.invitation
+        is_same_cluster = not set(self.addresses).isdisjoint(invitation.addresses[:1])
+        if is_hint and not (status.task == SCRIPT and (is_same_cluster or self._hints[address] in ("", status.run))):
+            return _NotFound(f"the peer at {address} belongs to another run")
+        if status.task == SCRIPT and (invitation.is_joining or status.state == STATE_DRAINING):
+            new = dict.fromkeys(filter(None, invitation.addresses), status.run).keys() - self._hints.keys()
+            self._hints |= dict.fromkeys(sorted(new), status.run)
+            patience = WAIT_SECONDS if invitation.is_joining or new else 0.0
+            return _NotFound(f"the peer at {address} is about to join or to leave its run", patience)
+        return _Found(address, answer)
+
+
+class _Found(NamedTuple):
+    address: str
+    answer: InvitationAnswer
+
+
+class _NotFound(NamedTuple):
+    """Why an address gave no invitation. patience: a run may still live there, so no new one begins for so many seconds of the search."""
+
+    sentence: str
+    patience: float = 0.0
+
+
+class Place(NamedTuple):
+    """Where a script joins. first: the first address of `--join`. listen: where it listens to have this address; None if it can't."""
+
+    first: str
+    listen: str | None = None
 
 
 def _has_run_changed(slot: Slot, fatal: Fatal) -> bool:
-    """Return whether a peer has failed because another process began the run first, or because the run ended before the peer joined."""
-    if slot.begins:
-        return fatal.code is ExitCode.PORT and not can_listen(slot.config.listen)
-    return fatal.code is ExitCode.ABSENT
+    """Return whether a peer has failed because another process took its port first, or because its run ended before the peer trained."""
+    return fatal.code is ExitCode.ABSENT or (fatal.code is ExitCode.PORT and not can_listen(slot.config.listen))
 
 
 def _advice(first: str) -> str:
     """Return what the user can do if no machine answers at the first address, as sentences."""
     host, _, port = first.rpartition(":")
-    if can_listen(f"{host}:0"):
+    if is_here(host):
         problem = f"Another program of this machine uses port {port}, so choose another port"
     else:
         problem = "Start the machine that has this address"
@@ -218,45 +295,46 @@ async def request_invitation(address: str, keyrings: Sequence[Keyring]) -> Invit
 
 
 def take_slot(
-    address: str,
-    answer: InvitationAnswer,
-    tried: set[int],
-    own: Mapping[str, object],
-    *,
-    is_script: bool = False,
-    same_port: bool = False,
+    address: str, answer: InvitationAnswer, tried: set[int], own: Mapping[str, object], place: Place | None = None
 ) -> Slot:
-    """Return an empty slot in the run of the peer at this address, and add it to `tried`. Raise Fatal if there is none.
+    """Return a slot in the run of the peer at this address, and add it to `tried`. Raise Fatal if there is none.
 
-    answer: what this peer has answered. tried: the slots that this machine could not get. own: the options that the user has set for this
-    machine. is_script: whether it trains a script, and not a task. same_port: whether to use the port of that peer if it is free. So one
-    firewall rule is enough, and a machine that restarts needs only the host names of the others to find them."""
+    answer: what this peer has answered. tried: the slots that this machine has or could not get. own: the options that the user has set for
+    this machine. place: only for a script. It takes the slot and the port of an earlier process of this machine, so of two processes that
+    restart together only one gets them. Otherwise it uses the port of the run if that is free, so one firewall rule is enough."""
+    is_script = place is not None
     if is_script and answer.status.task != SCRIPT:
         what = f"train the task {answer.status.task!r}, not a script; to join them: grapevine join {address}"
         raise Fatal(ExitCode.REFUSED, f"the peers at {address} {what}")
     if not is_script and answer.status.task == SCRIPT:
         what = f"run a script; to join them: grapevine run --join {address} SCRIPT"
         raise Fatal(ExitCode.REFUSED, f"the peers at {address} {what}")
-    number = _next_slot(address, answer, tried)
+    addresses, former = list(answer.invitation.addresses), list[int]()
+    if place is not None:
+        former = former_slots(answer.invitation, place.first.rpartition(":")[2], place.listen and place.first)
+    number = _next_slot(address, answer, tried, former)
     tried.add(number)
-    addresses = list(answer.invitation.addresses)
     others = {i: each for i, each in enumerate(addresses) if each and i != number}
     host, _, port = str(own.get("listen", ":0")).rpartition(":")
-    if host in ("", "0.0.0.0", "[::]"):
-        host = own_host(address, *others.values())
-    if same_port and not is_used(host, address.rpartition(":")[2]):
-        port = address.rpartition(":")[2]
-    addresses[number] = f"{host}:{port}"
+    if place is not None and place.listen is not None:
+        listen, addresses[number] = place.listen, place.first
+    else:
+        if host in ("", "0.0.0.0", "[::]"):
+            host = own_host(address, *others.values())
+        if place is not None:
+            wanted = (addresses[number] if number in former else place.first).rpartition(":")[2]
+            port = wanted if not is_used(host, wanted) and can_listen(f"{host}:{wanted}") else port
+        listen = addresses[number] = f"{host}:{port}"
     # Take only the options of the run from the other peer, and not those of its machine. It must not decide which files this process
     # writes.
     of_run = options_of_run(json.loads(answer.invitation.options))
-    config = validated({"listen": addresses[number], **of_run, **own, "addresses": addresses})
+    config = validated({"listen": listen, **of_run, **own, "addresses": addresses})
     return Slot(number, config, answer.keyring, others | {number: addresses[number]}, begins=not is_script)
 
 
-def _next_slot(address: str, answer: InvitationAnswer, tried: set[int]) -> int:
-    """Return the first empty slot that this machine has not tried. With certificates, it can only take the slot that they name."""
-    empty = [slot for slot in answer.invitation.empty_slots if slot not in tried]
+def _next_slot(address: str, answer: InvitationAnswer, tried: set[int], former: Sequence[int]) -> int:
+    """Return the first former or empty slot that this machine has not tried. With certificates, it can only take the one that they name."""
+    empty = [slot for slot in dict.fromkeys((*former, *answer.invitation.empty_slots)) if slot not in tried]
     if not empty:
         raise Fatal(ExitCode.REFUSED, no_slot(address, answer))
     if answer.keyring.certificates is not None:

@@ -84,6 +84,7 @@ class Member(NamedTuple):
     checkpoints: tuple[Checkpoint, ...] = ()
     start_clock: int = 0
     proposal: Proposal = Proposal()
+    machine: str = ""
     digest: Digest = NO_DIGEST
     age_seconds: float = 0.0
 
@@ -133,6 +134,7 @@ def invalid_member_field(member: Member, num_slots: int) -> str | None:
         "round": 0 <= member.round <= MAX_COUNT,
         "proposal": member.proposal.epoch < MAX_EPOCH and min(member.proposal) >= 0,
         "address": len(member.address) <= MAX_ADDRESS and member.address.isprintable(),
+        "machine": len(member.machine) <= MAX_ADDRESS,
         "broken_links": len(links) <= MAX_BROKEN_LINKS and all(0 <= slot < num_slots for slot in links),
         "checkpoints": len(member.checkpoints) <= MAX_CHECKPOINTS
         and all(0 <= number <= MAX_COUNT for checkpoint in member.checkpoints for number in checkpoint),

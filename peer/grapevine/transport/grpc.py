@@ -81,6 +81,9 @@ class PeerService(Protocol):
     def introduce(self, member: Member) -> Sequence[Member]:
         """Store the record of another peer, to which there may be no link yet. Return all records, that of this peer first."""
 
+    def on_caller(self, member: Member) -> None:
+        """Handle each peer that introduces itself, before `introduce`. It may belong to another run."""
+
     def invitation(self) -> wire.Invitation: ...
 
     async def complete_snapshot(self, *, of_script: bool = False) -> Tensor | None:
@@ -263,6 +266,8 @@ class GrpcTransport(Transport):
 
     async def _introduce(self, request: wire.IntroduceRequest, context: Context) -> wire.IntroduceReply:
         members = valid_members([request.member], self.identity.num_peers)
+        if members:
+            self._service.on_caller(members[0])
         if request.run != self.identity.run or not members:
             await end(context, grpc.StatusCode.FAILED_PRECONDITION, f"this peer belongs to run {self.identity.run!r}")
         if peer_name(members[0].slot) not in _certificate_names(context):

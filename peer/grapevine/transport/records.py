@@ -9,7 +9,7 @@ from grapevine.members.records import MAX_IN_MESSAGE, Checkpoint, Member, Propos
 from grapevine.wire import gossip_pb2 as wire
 
 #: The fields that have the same name and type in `Member` and in its protobuf message.
-_COMMON = ("slot", "incarnation", "version", "process", "address", "round", "start_clock", "age_seconds")
+_COMMON = ("slot", "incarnation", "version", "process", "address", "round", "start_clock", "age_seconds", "machine")
 _REASONS = tuple(wire.ClosedRounds.DESCRIPTOR.fields_by_name)
 _STATES = {int(state): state for state in State}
 

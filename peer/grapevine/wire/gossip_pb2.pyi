@@ -622,6 +622,7 @@ class Member(_message.Message):
     DIGEST_FIELD_NUMBER: _builtins.int
     PROPOSAL_FIELD_NUMBER: _builtins.int
     AGE_SECONDS_FIELD_NUMBER: _builtins.int
+    MACHINE_FIELD_NUMBER: _builtins.int
     slot: _builtins.int
     """The slot of the member, 0 <= slot < num_peers."""
     incarnation: _builtins.int
@@ -640,6 +641,8 @@ class Member(_message.Message):
     """The sample clock of the state with which the run began."""
     age_seconds: _builtins.float
     """Seconds since the member published this record. Each peer that forwards it adds its own delay, so that no clocks are compared."""
+    machine: _builtins.str
+    """The host name of the machine of a script, by which it recognises its slot after a restart. Empty for a task."""
     @_builtins.property
     def broken_links(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Neighbours to which the member should have a link but has none."""
@@ -672,10 +675,11 @@ class Member(_message.Message):
         digest: Global___Digest | None = ...,
         proposal: Global___Proposal | None = ...,
         age_seconds: _builtins.float = ...,
+        machine: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "proposal", b"proposal"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "age_seconds", b"age_seconds", "broken_links", b"broken_links", "checkpoints", b"checkpoints", "digest", b"digest", "incarnation", b"incarnation", "process", b"process", "proposal", b"proposal", "round", b"round", "slot", b"slot", "start_clock", b"start_clock", "state", b"state", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "age_seconds", b"age_seconds", "broken_links", b"broken_links", "checkpoints", b"checkpoints", "digest", b"digest", "incarnation", b"incarnation", "machine", b"machine", "process", b"process", "proposal", b"proposal", "round", b"round", "slot", b"slot", "start_clock", b"start_clock", "state", b"state", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -899,8 +903,13 @@ class Invitation(_message.Message):
     OPTIONS_FIELD_NUMBER: _builtins.int
     ADDRESSES_FIELD_NUMBER: _builtins.int
     EMPTY_SLOTS_FIELD_NUMBER: _builtins.int
+    MACHINES_FIELD_NUMBER: _builtins.int
+    LOST_SLOTS_FIELD_NUMBER: _builtins.int
+    IS_JOINING_FIELD_NUMBER: _builtins.int
     options: _builtins.str
     """The options of the run as a JSON object, without those that concern only one machine."""
+    is_joining: _builtins.bool
+    """Whether the peer itself still joins the run. Then only the options and the addresses are reliable."""
     @_builtins.property
     def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """"host:port" of each slot, empty if it is unknown."""
@@ -909,16 +918,27 @@ class Invitation(_message.Message):
     def empty_slots(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Slots without a process, the best one for a new peer first."""
 
+    @_builtins.property
+    def machines(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The host name of each slot, as in its record."""
+
+    @_builtins.property
+    def lost_slots(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Slots whose process has left or is lost, also if it still keeps its slot."""
+
     def __init__(
         self,
         *,
         options: _builtins.str = ...,
         addresses: _abc.Iterable[_builtins.str] | None = ...,
         empty_slots: _abc.Iterable[_builtins.int] | None = ...,
+        machines: _abc.Iterable[_builtins.str] | None = ...,
+        lost_slots: _abc.Iterable[_builtins.int] | None = ...,
+        is_joining: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "empty_slots", b"empty_slots", "options", b"options"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "empty_slots", b"empty_slots", "is_joining", b"is_joining", "lost_slots", b"lost_slots", "machines", b"machines", "options", b"options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

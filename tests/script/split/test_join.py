@@ -10,7 +10,7 @@ import pytest
 import torch
 
 import grapevine
-from grapevine.launch.start import InvitationAnswer, take_slot
+from grapevine.launch.start import InvitationAnswer, Place, take_slot
 from grapevine.script.own_loop import _without_wrapper
 from grapevine.security.keyring import new_keyring
 from grapevine.system.exit_codes import ExitCode, Fatal
@@ -100,7 +100,7 @@ def test_a_script_does_not_join_peers_that_train_a_task() -> None:
     )
     sentence = "train the task 'digits', not a script; to join them: grapevine join"
     with pytest.raises(Fatal, match=sentence) as refused:
-        take_slot("10.0.0.1:7000", answer, set(), {}, is_script=True)
+        take_slot("10.0.0.1:7000", answer, set(), {}, Place("10.0.0.1:7000"))
     assert refused.value.code is ExitCode.REFUSED
 
 

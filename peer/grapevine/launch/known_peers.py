@@ -1,0 +1,65 @@
+"""The addresses of the peers of a script's run, in a private file of the user. A restarted machine finds its run again with them.
+
+The file is only a hint. If it is missing, damaged or old, a machine still finds the run at the addresses in its command."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import secrets
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from grapevine.launch.addresses import check_address
+from grapevine.security.secret import state_folder
+
+#: A run that is killed leaves its file. Only so many of the newest files are kept.
+MAX_FILES: Final = 64
+
+
+class KnownPeers(NamedTuple):
+    """run: the name of the run in which the peers had these addresses."""
+
+    run: str = ""
+    addresses: tuple[str, ...] = ()
+
+
+def recall(first: str) -> KnownPeers:
+    """Return the peers of the last run that this machine has joined. first: the first address of `--join`."""
+    try:
+        run, addresses = json.loads(_file(first).read_bytes())
+        for address in addresses:
+            check_address(address)
+    except (OSError, ValueError, TypeError, AttributeError):
+        return KnownPeers()
+    return KnownPeers(run, tuple(addresses))
+
+
+def remember(first: str, peers: KnownPeers) -> None:
+    """Store the peers for `recall`. Several processes may do so at the same time. Raise OSError."""
+    path = _file(first)
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    new = path.with_suffix(f".{secrets.token_hex(8)}")
+    try:
+        with new.open("w") as file:
+            json.dump(peers, file)
+            file.flush()
+            os.fsync(file.fileno())
+        new.replace(path)
+    finally:
+        new.unlink(missing_ok=True)
+    with suppress(FileNotFoundError):  # another process has deleted one
+        for old in sorted(path.parent.iterdir(), key=os.path.getmtime)[:-MAX_FILES]:
+            old.unlink()
+
+
+def forget(first: str) -> None:
+    """Delete what `remember` has stored, so that the next command does not join machines that are still ending this run."""
+    with suppress(OSError):
+        _file(first).unlink()
+
+
+def _file(first: str) -> Path:
+    return state_folder() / "peers" / hashlib.sha256(first.encode()).hexdigest()[:32]
