@@ -85,3 +85,23 @@ def test_restarted_machines_keep_their_ids_and_form_one_run_after_all_were_kille
     open_end.end()
     for each in started:
         assert_as_alone(machine, each.finish())
+
+
+@pytest.mark.scripts
+@pytest.mark.timeout(900)
+def test_a_run_outlives_more_restarts_than_it_has_slots(machine: Start, command: list[str], open_end: OpenEnd) -> None:
+    """The second machine stays. The other two restart together, and may take each other's slot, because they are on the same computer."""
+    started = []
+    for _ in range(3):
+        started.append(machine(*command))
+        arrival(started[-1])
+    for _ in range(20):
+        for number in (0, 2):
+            started[number].kill()
+        for number in (2, 0):
+            started[number] = machine(*command)
+        assert {arrival(started[number]) for number in (0, 2)} == {("joined", 0), ("joined", 2)}
+    wait_for_peers(started[1], 3)
+    open_end.end()
+    for each in started:
+        assert_as_alone(machine, each.finish())
