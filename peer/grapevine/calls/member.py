@@ -285,7 +285,8 @@ class Member:
         for machine, after in list(self._askers.items()):
             if machine == self.slot:
                 entries = None if offer.is_final else self._replica.entries_before(offer.position)
-                self.actions.append(Saved(offer, before(offer.position), entries and [*self._facts, *entries]))
+                messages: list[Entry | Fact] | None = None if entries is None else [*self._facts, *entries]
+                self.actions.append(Saved(offer, before(offer.position), messages))
                 del self._askers[machine]
             elif after <= offer.position or offer.is_final:
                 self._send(machine, offer._replace(sources="{}"))

@@ -181,7 +181,7 @@ def write(folder: Path, header: Header, messages: Iterable[Entry | Fact] | None,
             if time.time() > each.stat().st_mtime + ABANDONED_SECONDS:
                 each.unlink()
     try:
-        write_whole(path, temporary := _temporary(folder), *map(memoryview, (start, log, state, checksum)))
+        write_whole(path, temporary := _temporary(folder), memoryview(start), memoryview(log), state, memoryview(checksum))
     finally:
         temporary.unlink(missing_ok=True)
     for each in files_in(folder)[KEPT:]:
