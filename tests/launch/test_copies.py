@@ -67,3 +67,13 @@ def test_a_folder_for_logs_that_can_not_be_made_is_an_error(tmp_path: Path) -> N
     (tmp_path / "file").touch()
     with pytest.raises(ConfigError, match=r"--log-dir: can't write .*file: (File exists|Not a directory)"):
         _open_logs(tmp_path / "file", 2)
+
+
+def test_a_copy_has_a_terminal_of_the_same_size_without_input(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(os, "isatty", lambda number: True)
+    monkeypatch.setattr("termios.tcgetwinsize", lambda number: (30, 111))
+    program = "import os, sys; sys.exit(str([os.get_terminal_size(i).columns for i in range(3)] + [sys.stdin.read()]))"
+    assert start(program).wait() == 1
+    assert capsys.readouterr().err.endswith(":\n[111, 111, 111, '']\n")

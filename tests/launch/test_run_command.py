@@ -21,7 +21,7 @@ folder = os.environ[sys.argv[2]]
 if sys.argv[1] == "1":
     open(folder + "/model.pt", "w").close()
     time.sleep(600)
-while not os.listdir(folder):
+while "model.pt" not in os.listdir(folder):
     time.sleep(0.01)
 sys.exit(3)
 """
@@ -31,6 +31,7 @@ async def test_if_the_first_copy_fails_the_others_end_and_leave_no_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(
         launcher,
         "_command",

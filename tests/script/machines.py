@@ -139,10 +139,6 @@ def _run(main: Callable[[], object], words: Sequence[str], variables: Mapping[st
 class _Forked(subprocess.Popen[Any]):
     """Runs the commands of `own_process.command` in a fork."""
 
-    def __init__(self, args: Any, **options: Any) -> None:
-        self._options = options
-        super().__init__(args, **options)
-
     def _execute_child(self, args: Any, *rest: Any) -> None:
         inherited: Any = super()
         if list(args[:3]) != [sys.executable, "-P", "-c"]:
@@ -153,10 +149,12 @@ class _Forked(subprocess.Popen[Any]):
             self._child_created = True
             inherited._close_pipe_fds(*pipes)
             return
-        if self._options.get("start_new_session"):
+        if rest[-2]:
             os.setsid()
         for number, end in enumerate((pipes[0], pipes[3], pipes[5])):
             if end != -1:
                 os.dup2(end, number)
-        os.closerange(3, 1024)
-        _run(lambda: exec(args[3], {}), ["-c", *args[4:]], self._options["env"])
+        for number in {*range(3, 1024)} - {*rest[3]}:
+            os.closerange(number, number + 1)
+        os.chdir(rest[4] or ".")
+        _run(lambda: exec(args[3], {}), ["-c", *args[4:]], rest[5])

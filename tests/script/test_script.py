@@ -18,7 +18,7 @@ from grapevine.script.daemon_connection import ClusterError, DaemonConnection
 from grapevine.script.split.own_batches import num_samples
 from grapevine.script.split.shared_loop import SplitLoop
 from grapevine.sharing import channel
-from grapevine.sharing.channel import VARIABLE, Joined
+from grapevine.sharing.channel import FILES, VARIABLE, Joined
 
 SCRIPT = """
 import sys
@@ -115,7 +115,10 @@ def test_the_mean_of_an_epoch_without_data_is_no_error(
     cluster._split.batches.num_empty_passes = num_empty_passes
     monkeypatch.setattr(script, "Cluster", lambda *args, **options: cluster)
     monkeypatch.setattr(signal, "signal", lambda *args: None)
+    monkeypatch.setattr(script, "connect", Mock())
+    monkeypatch.setattr(script, "_watch", Mock())
     monkeypatch.setenv(VARIABLE, "")
+    monkeypatch.setenv(FILES, str(tmp_path))
     monkeypatch.setattr(sys, "path", [*sys.path])
     monkeypatch.setattr(sys, "argv", ["", "0", request.to_json(), "path", str(tmp_path / "train.py")])
     monkeypatch.setitem(sys.modules, "__main__", sys.modules["__main__"])

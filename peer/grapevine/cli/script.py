@@ -14,6 +14,7 @@ from grapevine.cli.options import Certificates, SecretFile, switch
 from grapevine.launch.addresses import check_address, check_page_ports, free_address
 from grapevine.launch.copies import launch
 from grapevine.launch.door import MIN_SHARED_SECONDS, SLOTS
+from grapevine.launch.programs import check_program
 from grapevine.options.request import CHECKPOINT_SECONDS, MIN_BATCH_NORM, ClusterRequest, splits_loader
 from grapevine.security.keyring import find_keyring
 from grapevine.system.event_loop import run_loop
@@ -198,8 +199,5 @@ def _check_cluster(request: ClusterRequest) -> None:
 def _check_script(script: str, *, is_module: bool) -> None:
     if script.startswith("-"):
         raise ConfigError(f"there is no option {script}; write the options of the script after its name")
-    if not is_module and not Path(script).exists():
-        advice = "; write only the script and its arguments" if Path(script).name.startswith("python") else ""
-        raise ConfigError(f"there is no script {script}{advice}")
-    if not is_module and Path(script).is_dir():
-        raise ConfigError(f"{script} is a folder, not a script")
+    if not is_module:
+        check_program(script)

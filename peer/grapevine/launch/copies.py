@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -22,16 +22,21 @@ from typing import IO, Final
 
 from grapevine.launch.door import Door
 from grapevine.launch.gpus import find_gpus
+from grapevine.launch.terminals import hidden_terminal
+from grapevine.launch.workplaces import Workplaces
 from grapevine.options.request import ClusterRequest
-from grapevine.sharing.channel import CORES, FILES, STARTED, VARIABLE, WARNINGS
+from grapevine.sharing.channel import CORES, FILES, PRIVATE, STARTED, VARIABLE, WARNINGS
 from grapevine.system.event_loop import Signals
 from grapevine.system.exit_codes import ConfigError
+from grapevine.system.mirror import PREFIX
 from grapevine.system.own_process import command, print_notice
 
 #: This text in the arguments of the script is replaced by the number of the process.
 NUMBER: Final = "{peer}"
 #: How long the peers have to leave the cluster after the scripts have ended.
 LEAVE_SECONDS: Final = 10.0
+#: Further copies are stopped so many seconds after the first one has ended. They may wait for a file that is not in their private copy.
+LINGER_SECONDS: Final = 30.0
 #: The terminal sends ctrl-C to all processes. If only this one gets the signal, it passes the signal on after so many seconds.
 SIGNAL_SECONDS: Final = 0.5
 #: How much of the output of a failed process is shown: the number of lines, and of bytes.
@@ -62,7 +67,7 @@ SAME_WARNING_SECONDS: Final = 1.0
 
 
 async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bool, log_dir: Path | None) -> int:
-    """Run the copies of a script until all have ended. Return the first exit code that is not 0. Raise ConfigError.
+    """Run the copies of a script until all have ended. Return the exit code of the first one, which has the results. Raise ConfigError.
 
     request: the cluster, and the number of copies. words: the script and its arguments. log_dir: the folder for the output of the copies.
     If it is None, the terminal shows the output of the first copy, and the last lines of each one that has failed."""
@@ -81,7 +86,7 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
         door = Door()
         stack.callback(door.close)
         # This process deletes the files, because a copy can't do so after SIGTERM.
-        files = stack.enter_context(TemporaryDirectory(prefix="grapevine-", ignore_cleanup_errors=True))
+        files = stack.enter_context(TemporaryDirectory(prefix=PREFIX, ignore_cleanup_errors=True))
         shared = {
             # else the words in a set have another order in each process, and scripts number their classes in this order
             "PYTHONHASHSEED": os.environ.get("PYTHONHASHSEED", "0"),
@@ -99,18 +104,30 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
         gpus = find_gpus()
         if sentence := gpus.notice(request.num_loops):
             print_notice(sentence)
-        for number, log in enumerate(logs):
-            command = _command(number, request, ["module" if is_module else "path", *words])
+        places, started_at = Workplaces(request, words, Path(files), stopped.is_set), time.time()
+        stack.callback(places.close)
+        await asyncio.to_thread(places.prepare)
+        if stopped.is_set():
+            return 128 + signal.SIGINT
+        for number, (log, place) in enumerate(zip(logs, places.copies, strict=True)):
+            own = [word.replace(NUMBER, str(number)) for word in words]
+            command = _command(
+                number, request, ["module" if is_module else "path", *(place.words(own) if place else own)]
+            )
             variables = {**shared, **_resources(number, request.num_loops), **gpus.of(number, request.num_loops)}
             variables |= {} if number else {WARNINGS: str(warnings.path)}
-            first = copies[0] if copies else None
-            copies.append(ScriptCopy(number, command, variables, log, first, is_shown=log_dir is None and not number))
+            variables |= {STARTED: str(started_at)} if any(places.copies) else {}
+            variables |= {PRIVATE: str(place.folder)} if place else {}
+            first, is_shown = copies[0] if copies else None, log_dir is None and not number
+            copies.append(ScriptCopy(number, command, variables, log, first, place and place.cwd, is_shown=is_shown))
             stack.callback(copies[-1].kill)
             if log_dir is None:
                 copies[-1].on_output = partial(warnings.see, number)
         ended = [events.run_in_executor(threads, copy.wait) for copy in copies]
         # Only the first copy writes results, so without it the others would train for nothing.
-        ended[0].add_done_callback(lambda first: stop("SIGTERM") if first.result() else None)
+        ended[0].add_done_callback(
+            lambda first: events.call_later(0 if first.result() else LINGER_SECONDS, stop, "SIGTERM")
+        )
         # The scripts load torch at the same time as this process.
         from grapevine.launch.loop_daemon import Session
 
@@ -124,12 +141,14 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
 
         for number, each in enumerate(ended):
             each.add_done_callback(partial(forget, number))
-        codes = await asyncio.gather(*ended)
+        code, *_ = await asyncio.gather(*ended)
         await asyncio.to_thread(warnings.wait)
         _, unfinished = await asyncio.wait(connections, timeout=LEAVE_SECONDS)
         for connection in unfinished:
             connection.cancel()
-    return next((code if code > 0 else 128 - code for code in codes if code), 0)
+        if not await asyncio.to_thread(places.finish, has_succeeded=not code):
+            code = code or 1
+    return code if code >= 0 else 128 - code
 
 
 def _open_logs(folder: Path | None, number: int) -> Sequence[IO[bytes] | None]:
@@ -144,10 +163,7 @@ def _open_logs(folder: Path | None, number: int) -> Sequence[IO[bytes] | None]:
 
 
 def _command(number: int, request: ClusterRequest, words: Sequence[str]) -> Sequence[str]:
-    return [
-        *command("grapevine.script.script_process", str(number), request.to_json()),
-        *(word.replace(NUMBER, str(number)) for word in words),
-    ]
+    return command("grapevine.script.script_process", str(number), request.to_json(), *words)
 
 
 def _resources(number: int, num_copies: int) -> Mapping[str, str]:
@@ -156,7 +172,7 @@ def _resources(number: int, num_copies: int) -> Mapping[str, str]:
     A number of threads that the user has set stays."""
     if num_copies == 1:
         return {}
-    found = {STARTED: str(time.time())}
+    found: dict[str, str] = {}
     if "OMP_NUM_THREADS" not in os.environ:
         cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
         found |= {"OMP_NUM_THREADS": str(max(cores // num_copies, 1)), CORES: str(cores)}
@@ -190,8 +206,8 @@ class Warnings:
 class ScriptCopy:
     """One copy of the script. Its output goes to the terminal, or is read here.
 
-    words: the command. log: a file for the output. first: the first copy, if this is another one. is_shown: whether the process uses the
-    terminal."""
+    words: the command. log: a file for the output. first: the first copy, if this is another one. folder: its current folder, if
+    that is not the usual one. is_shown: whether the process uses the terminal."""
 
     def __init__(
         self,
@@ -200,6 +216,7 @@ class ScriptCopy:
         variables: Mapping[str, str],
         log: IO[bytes] | None,
         first: ScriptCopy | None = None,
+        folder: Path | None = None,
         *,
         is_shown: bool,
     ) -> None:
@@ -209,25 +226,34 @@ class ScriptCopy:
         self._log = log
         self._last = b""
         self._was_stopped = False
-        self._process = subprocess.Popen(
-            words,
-            stdin=None if is_shown else subprocess.DEVNULL,
-            stdout=None if is_shown else subprocess.PIPE,
-            stderr=None if is_shown else subprocess.STDOUT,
-            env={**{name: value for name, value in os.environ.items() if name not in RANKS}, **variables},
-        )
+        env = {**{name: value for name, value in os.environ.items() if name not in RANKS}, **variables}
+        env |= {"PWD": str(folder)} if folder else {}
+        with nullcontext() if is_shown else hidden_terminal() as terminal:
+            self._terminal, inner = terminal or (None, None)
+            stdin = inner if inner and os.isatty(0) else subprocess.DEVNULL
+            stdout = inner if inner and log is None and os.isatty(1) else subprocess.PIPE
+            self._process = subprocess.Popen(
+                words,
+                stdin=None if is_shown else stdin,
+                stdout=None if is_shown else stdout,
+                stderr=None if is_shown else subprocess.STDOUT,
+                cwd=folder,
+                env=env,
+            )
 
     def wait(self) -> int:
         """Read the output until the process has ended, and return the exit code. If the process has failed, print its last lines."""
-        output = self._process.stdout
-        if output is None:
-            return self._process.wait()
-        with output:
-            while data := os.read(output.fileno(), LAST_BYTES):
-                self._last = (self._last + data)[-LAST_BYTES:]
-                self._save(data)
-                self.on_output(data)
-        code = self._process.wait()
+        with ExitStack() as stack:
+            terminal = None if self._terminal is None else stack.enter_context(open(self._terminal, "rb"))
+            if (output := self._process.stdout or terminal) is None:
+                return self._process.wait()
+            stack.enter_context(output)
+            with suppress(OSError):  # this is how a terminal ends on Linux
+                while data := os.read(output.fileno(), LAST_BYTES):
+                    self._last = (self._last + data)[-LAST_BYTES:]
+                    self._save(data)
+                    self.on_output(data)
+            code = self._process.wait()
         if code and code not in INTERRUPTED and not self._was_stopped and not self._is_repeated():
             lines = self._last.decode(errors="replace").splitlines()[-LAST_LINES:]
             print_notice("\n".join([f"process {self._number} ended with exit code {code}:", *lines]))

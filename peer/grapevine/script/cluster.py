@@ -73,7 +73,7 @@ class Cluster:
         self.num_cores = 0
         self.on_first_step: Callable[[], object] = lambda: None
         self._request, self._number, self._optimizers = request, number, optimizers
-        self._daemon = DaemonConnection(connect(variable, number))
+        self._daemon = DaemonConnection(connect(variable, number), variable)
         self._connection = connect(variable, number + channel.FOR_CALLS)
         self._hooks = Hooks(self._connect, Group(folder, number, request.num_loops))
         self._exchanges: Exchanges | None = None
@@ -193,6 +193,20 @@ class Cluster:
             )
             if torch.get_num_threads() == before:  # otherwise the script has set it
                 torch.set_num_threads(after)
+
+    # for the process of the script
+
+    @property
+    def is_used(self) -> bool:
+        """Whether the script has called a model or made a step, so that no other process can continue in its place."""
+        return self._hooks.is_connected or self.has_trained
+
+    def lend(self) -> tuple[str, list[int]]:
+        """As `DaemonConnection.lend`."""
+        return self._daemon.lend(self._connection)
+
+    def reached(self) -> channel.Reached:
+        return channel.Reached(self.steps, self._files.originals())
 
     # for the user
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import os
 from collections.abc import Callable
 from contextlib import suppress
 from multiprocessing.connection import Connection
@@ -16,6 +18,7 @@ from grapevine.system.own_process import print_notice
 
 #: If no machine has answered after this many seconds, a line informs the user.
 SILENT_SECONDS: Final = 30.0
+LENT: Final = "lent "
 ROUNDED: Final = (
     "the machines exchange 8 bits for each value, to save time on slow links; --full-precision forbids this"
 )
@@ -33,9 +36,10 @@ class ClusterError(Exception):
 class DaemonConnection:
     """The first method that needs the daemon waits until it has joined the cluster, and raises ClusterError if it can't.
 
-    on_lost: called with the reason if the daemon has ended. can_go_on: whether the loop continues alone if the daemon fails."""
+    on_lost: called with the reason if the daemon has ended. can_go_on: whether the loop continues alone if the daemon fails.
+    variable: as in `connect`."""
 
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, connection: Connection, variable: str = "") -> None:
         self.is_open, self.can_go_on, self.num_others = True, False, 0
         self._connection = connection
         self.on_lost: Callable[[str], object] = lambda reason: None
@@ -43,6 +47,14 @@ class DaemonConnection:
         self._has_rested = self._has_rounded = False
         self._is_far_behind = False  # it rests behind a slow link, and has not got a state since
         self._joined: Joined | ClusterError | None = None
+        if variable.startswith(LENT):
+            self._joined = Joined(*json.loads(variable.removeprefix(LENT))[1])
+            self.num_others = self._joined.num_others
+
+    def lend(self, for_calls: Connection) -> tuple[str, list[int]]:
+        """Return the variable with which a child process uses both connections, and the descriptors that it must inherit."""
+        joined, descriptors = self.join(), [self._connection.fileno(), for_calls.fileno()]
+        return LENT + json.dumps([descriptors, joined._replace(num_others=self.num_others)]), descriptors
 
     def join(self) -> Joined:
         """Wait until the daemon has joined the cluster. Raises ClusterError."""
@@ -170,7 +182,12 @@ def _peers(num_others: int) -> str:
 
 
 def connect(variable: str, number: int) -> Connection:
-    """Connect to the daemon of this loop. variable: `Door.variable`. number: the number of the loop. Raises ClusterError."""
+    """Connect to the daemon of this loop. variable: `Door.variable`, or from `DaemonConnection.lend`. number: the number of the loop.
+    Raises ClusterError."""
+    if variable.startswith(LENT):
+        descriptor = json.loads(variable.removeprefix(LENT))[0][number >= channel.FOR_CALLS]
+        os.set_inheritable(descriptor, False)
+        return Connection(descriptor)
     host, port, key = variable.rsplit(":", 2)
     try:
         connection = channel.connect((host, int(port)), bytes.fromhex(key))

@@ -1,7 +1,7 @@
-"""Lets several copies of a script on the same machine run in the same folder, and finds the file of its model.
+"""Redirects what a process writes outside its private copy of the folder (launch/private_copy.py), and finds the file of its model.
 
-All copies have the same model, so only the first one writes checkpoints and results. What the others write goes to a folder of their own,
-which the launcher deletes at the end. If they read such a file again, they get their own.
+Such a file has an absolute path in the script, or lies behind a link to something that was too large to copy. It goes to a folder of this
+process. If the process reads it again, it gets its own. This works only for the functions of Python, torch and safetensors.
 
 Before its first step, a script may download data or prepare them for other programs. So until then, new files other than checkpoints are
 not redirected. Those that are still open at the first step, such as a log, are redirected then.
@@ -19,19 +19,19 @@ import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache, wraps
-from itertools import count
 from pathlib import Path
 from typing import IO, Any, Final
 
 import torch
 
 from grapevine.script.patching import Method, patched
+from grapevine.system.mirror import in_mirror, is_private, original
 
 TEMPORARY: Final = Path(tempfile.gettempdir())
 #: Files in these folders are no results of a training, unless the script runs in such a folder, or names a folder for temporary files.
 SYSTEM_FOLDERS: Final = (TEMPORARY, *map(Path, ("/dev", "/proc", "/sys")))
 #: `OwnFiles` replaces these functions.
-_delete, _open = os.unlink, open
+_delete, _move, _open = os.unlink, os.replace, open
 #: The names that torch and safetensors give the arguments of a function that saves: first the content, then the path.
 SAVING: Final = ("obj", "tensors", "f", "filename")
 #: A file that gets a name with one of these ends is a checkpoint. Lightning first writes a temporary file.
@@ -46,7 +46,6 @@ class OwnFiles:
         self._since = since
         self._folder = folder
         self._has_begun = has_begun
-        self._numbers = count()
         self._written: dict[Path, Path] = {}
         self._early: list[tuple[weakref.ref[IO[Any]], Path]] = []  # those that were created before the first step
         self._exclusive: set[Path] = set()  # locks and temporary files, which no other process uses
@@ -94,13 +93,15 @@ class OwnFiles:
 
         @wraps(old)
         def new(file: Any, mode: str = "r", *args: Any, **options: Any) -> Any:
+            if {*mode} & {*"wa+"} and self._is_in_copy(file):
+                _detach(file, keeps_content="w" not in mode)
             own = self._find(file)
             writes_result = own is None and {*mode} & {*"wax+"} and self._is_result(file)
             if writes_result and (self._has_begun() or "a" in mode or os.path.isfile(file)):
                 own = self._copy(file, file) if {*mode} & {*"ar"} and os.path.exists(file) else self._own(file)
             opened = old(own or file, mode, *args, **options)
             if writes_result and own is None:
-                self._early.append((weakref.ref(opened), _absolute(file)))
+                self._early.append((weakref.ref(opened), absolute_path(file)))
             return opened
 
         return new
@@ -112,7 +113,7 @@ class OwnFiles:
         def new(path: Any, flags: int, *args: Any, **options: Any) -> Any:
             descriptor = old(path, flags, *args, **options)
             if flags & os.O_EXCL and self._is_result(path):
-                self._exclusive.add(_absolute(path))
+                self._exclusive.add(absolute_path(path))
             return descriptor
 
         return new
@@ -124,7 +125,7 @@ class OwnFiles:
         def new(*args: Any, **options: Any) -> Any:
             path = old(*args, **options)
             if not self._has_begun() and self._is_result(path):
-                self._exclusive.add(_absolute(path))
+                self._exclusive.add(absolute_path(path))
             return path
 
         return new
@@ -136,19 +137,31 @@ class OwnFiles:
 
         @wraps(old)
         def new(source: Any, *target: Any, **options: Any) -> None:
-            own = [path for path in self._written if path.is_relative_to(_absolute(source))] if is_path(source) else []
+            own = (
+                [path for path in self._written if path.is_relative_to(absolute_path(source))]
+                if is_path(source)
+                else []
+            )
             for path in own:
                 file = self._written.pop(path)
-                unused: Path | None = file
-                if target and is_path(target[0]):
-                    moved = _absolute(target[0]) / path.relative_to(_absolute(source))
-                    unused, self._written[moved] = self._written.get(moved), file
-                if unused is not None:
-                    _delete(unused)
+                with suppress(FileNotFoundError):
+                    if target and is_path(target[0]):
+                        _move(file, self._own(absolute_path(target[0]) / path.relative_to(absolute_path(source))))
+                    else:
+                        _delete(file)
+                with suppress(OSError):
+                    while (file := file.parent) != self._folder:
+                        file.rmdir()
             if own or ("dir_fd" not in options and self._is_result(source) and not self._release(source, is_deleting)):
                 return
             if target and self._has_begun() and self._is_result(target[0]) and os.path.isfile(source):
                 self._copy(source, target[0])  # a temporary file becomes a result
+                _delete(source)
+            elif target and self._has_begun() and self._is_result(target[0]) and self._is_in_copy(source):
+                for file in [*filter(Path.is_file, absolute_path(source).rglob("*"))]:
+                    self._copy(file, absolute_path(target[0]) / file.relative_to(absolute_path(source)))
+                shutil.rmtree(source)
+            elif old.__name__ == "rmtree" and self._is_in_copy(source) and os.path.islink(source):
                 _delete(source)
             else:
                 old(source, *target, **options)
@@ -162,14 +175,14 @@ class OwnFiles:
         def new(source: Any, target: Any, *args: Any, **options: Any) -> None:
             if not (self._has_begun() and self._is_result(target)):
                 old(source, target, *args, **options)
-            elif own := self._find(Path(target).parent / source):
+            elif own := self._find(absolute_path(target).parent / os.fsdecode(source)):
                 self._copy(own, target)
 
         return by_position(new, "src", "dst")
 
     def _release(self, path: Any, is_deleting: bool) -> bool:
         """Return whether this process may move or delete a common file or folder. If so, it is no longer its own."""
-        path = _absolute(path)
+        path = absolute_path(path)
         is_exclusive = path in self._exclusive
         self._exclusive.discard(path)
         if is_exclusive or self._has_begun():
@@ -187,20 +200,27 @@ class OwnFiles:
 
     def _find(self, path: Any) -> Path | None:
         """Return the path of this process for a file that it has written. None: it has not."""
-        return self._written.get(_absolute(path)) if is_path(path) and self._written else None
+        return self._written.get(absolute_path(path)) if is_path(path) and self._written else None
 
     def _own(self, path: Any) -> Path:
         """Return the path of this process for a file that it writes."""
-        path = _absolute(path)
-        if path not in self._written:
-            self._written[path] = self._folder / f"{next(self._numbers)}-{path.name}"
-        return self._written[path]
+        path = absolute_path(path)
+        if self._is_in_copy(path):
+            _detach(path, keeps_content=False)
+            return path
+        own = self._written.setdefault(path, in_mirror(self._folder, place_of(path)))
+        own.parent.mkdir(parents=True, exist_ok=True)
+        return own
+
+    def _is_in_copy(self, path: Any) -> bool:
+        """Return whether a file is in a folder that only this process uses."""
+        return is_path(path) and is_private(place_of(path))
 
     def _is_result(self, path: Any) -> bool:
         """Return whether a file belongs to the results of the training. Hidden and temporary files do not, such as those of a compiler."""
-        if not is_path(path):
+        if not is_path(path) or self._is_in_copy(path):
             return False
-        absolute, here = _absolute(path), Path.cwd()
+        absolute, here = original(absolute_path(path)), original(Path.cwd())
         is_here = absolute.is_relative_to(here)
         for folder in SYSTEM_FOLDERS:
             if absolute.is_relative_to(folder) and not (is_here and folder in here.parents):
@@ -219,12 +239,28 @@ def by_position(function: Method, *names: str) -> Method:
     return new
 
 
-def _absolute(path: Any) -> Path:
-    return Path(os.path.abspath(path))
+def absolute_path(path: Any) -> Path:
+    return Path(os.path.abspath(os.fsdecode(path)))
+
+
+def place_of(path: Any) -> Path:
+    """Return the absolute path of a file, without links among its folders."""
+    path = absolute_path(path)
+    return Path(os.path.realpath(path.parent), path.name)
+
+
+def _detach(path: Any, *, keeps_content: bool) -> None:
+    """Replace a link from the private copy to an original file, so that the process can write it."""
+    target = Path(os.path.realpath(os.fsdecode(path)))
+    if not is_private(target) and target.is_file():
+        _delete(path)
+        if keeps_content:
+            with _open(target, "rb") as old, _open(path, "wb") as new:
+                shutil.copyfileobj(old, new)
 
 
 def is_path(value: Any) -> bool:
-    return isinstance(value, str | os.PathLike)
+    return isinstance(value, str | bytes | os.PathLike)
 
 
 def _is_named(path: Path) -> bool:
@@ -252,7 +288,7 @@ def recorded_files() -> Iterator[list[Path]]:
             done = save(content, target, *args, **options)
             path: Any = target if is_path(target) else getattr(target, "name", None)
             if is_path(path):
-                written.append(Path(path))
+                written.append(Path(os.fsdecode(path)))
             return done
 
         return by_position(new, *SAVING)
@@ -260,8 +296,8 @@ def recorded_files() -> Iterator[list[Path]]:
     def follow(move: Method) -> Method:
         @wraps(move)
         def new(source: Any, target: Any, **options: Any) -> None:
-            if is_path(target) and Path(target).suffix in CHECKPOINTS:
-                written.append(Path(target))
+            if is_path(target) and os.fsdecode(target).endswith(CHECKPOINTS):
+                written.append(Path(os.fsdecode(target)))
             move(source, target, **options)
 
         return by_position(new, "src", "dst")
@@ -282,7 +318,7 @@ def place_of_model(written: Sequence[Path]) -> Path | None:
         return None
     last = written[-1]
     num_together = len({path.absolute() for path in written if path.absolute().parent == last.absolute().parent})
-    return last if num_together == 1 or last.absolute().parent == Path.cwd() else last.parent
+    return original(last if num_together == 1 or last.absolute().parent == Path.cwd() else last.parent)
 
 
 @contextmanager

@@ -1,6 +1,7 @@
 """Gives all machines the same order of the files in a folder, because scripts number their samples and classes in this order.
 
-It is the order of the machine that lists the folder first. Sorting would give other numbers than `python` does."""
+It is the order of the machine that lists the folder first. Sorting would give other numbers than `python` does. A private
+copy of a folder has the order of its original."""
 
 from __future__ import annotations
 
@@ -8,11 +9,13 @@ import os
 import sys
 from array import array
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
+from pathlib import Path
 from typing import Any, TypeVar
 from zlib import crc32
 
 from grapevine.script.patching import Method, patched
+from grapevine.system.mirror import original
 
 T = TypeVar("T")
 
@@ -39,21 +42,46 @@ class _Entries:
         self._entries = iter(())
 
 
-@contextmanager
-def common_order(agree: Callable[[int, bytes], bytes]) -> Iterator[None]:
+def common_order(agree: Callable[[int, bytes], bytes]) -> AbstractContextManager[None]:
     """List folders in the common order inside a `with` block. agree: returns the first value that any machine has had for a key."""
     libraries = tuple(
         {os.path.join(prefix, name, "") for prefix in (sys.prefix, sys.base_prefix) for name in ("lib", "Lib")}
     )
 
     def ordered(path: Any, entries: list[T], names: Sequence[Any]) -> list[T]:
-        if len(entries) < 2 or isinstance(path, int) or os.path.abspath(os.fsdecode(path or ".")).startswith(libraries):
+        if os.path.abspath(os.fsdecode(path or ".")).startswith(libraries):
             return entries
         by_name = sorted(range(len(names)), key=names.__getitem__)
         ranks = array("I", sorted(range(len(names)), key=by_name.__getitem__))
         agreed = agree(crc32(b"/".join(os.fsencode(names[number]) for number in by_name)), ranks.tobytes())
         common = array("I", agreed) if len(agreed) == len(ranks) * ranks.itemsize else ranks
         return [entries[by_name[rank]] for rank in common] if sorted(common) == sorted(ranks) else entries
+
+    return _reordered(ordered)
+
+
+def original_order() -> AbstractContextManager[None]:
+    """List a private copy of a folder in the order of its original, inside a `with` block."""
+    listdir = os.listdir
+
+    def ordered(path: Any, entries: list[T], names: Sequence[Any]) -> list[T]:
+        folder = Path(os.path.realpath(os.fsdecode(path or ".")))
+        if original(folder) != folder:
+            with suppress(OSError):
+                ranks = {name: rank for rank, name in enumerate(listdir(original(folder)))}
+                order = sorted(range(len(names)), key=lambda each: ranks.get(os.fsdecode(names[each]), len(ranks)))
+                return [entries[each] for each in order]
+        return entries
+
+    return _reordered(ordered)
+
+
+@contextmanager
+def _reordered(order: Callable[[Any, list[Any], Sequence[Any]], list[Any]]) -> Iterator[None]:
+    """order: gets a folder, its entries and their names, and returns the entries."""
+
+    def ordered(path: Any, entries: list[Any], names: Sequence[Any]) -> list[Any]:
+        return entries if len(entries) < 2 or isinstance(path, int) else order(path, entries, names)
 
     def listing(old: Method) -> Method:
         def listdir(path: Any = ".") -> list[Any]:

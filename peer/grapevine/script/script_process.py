@@ -11,16 +11,18 @@ import builtins
 import gc
 import os
 import runpy
+import shutil
 import signal
 import sys
+import threading
 import time
 import warnings
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 from importlib.machinery import SourceFileLoader
+from multiprocessing.connection import Connection
 from pathlib import Path
-from tempfile import mkdtemp
 from types import CodeType, FrameType, ModuleType, TracebackType
 from typing import Any, Final, NoReturn
 
@@ -31,18 +33,23 @@ if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
 
 from grapevine.options.request import ClusterRequest
 from grapevine.script.calls.exchanges import Needless
+from grapevine.script.children import Children
 from grapevine.script.cluster import Cluster
-from grapevine.script.daemon_connection import ClusterError
+from grapevine.script.daemon_connection import ClusterError, connect
 from grapevine.script.files import common_folders, own_files, place_of_model, recorded_files
+from grapevine.script.folders import original_order
 from grapevine.script.split.batches import TrainingComplete
 from grapevine.script.split.passes import OWN_FOLDER
-from grapevine.sharing.channel import CORES, FILES, STARTED, VARIABLE, WARNINGS
+from grapevine.sharing.channel import CORES, FILES, FOR_LIFE, PRIVATE, STARTED, UNUSED, VARIABLE, WARNINGS
 from grapevine.system.exit_codes import ExitCode
+from grapevine.system.mirror import OUTSIDE
 from grapevine.system.own_process import print_notice
 from grapevine.system.user_modules import search_as_script
 
 #: If ctrl-C arrives again within so many seconds, it is the same one.
 SAME_SIGNAL_SECONDS: Final = 1.0
+#: How often this process checks that its parent runs, and reports its steps, in seconds.
+WATCH_SECONDS: Final = 0.25
 #: Tracebacks never contain calls in the files that start the script.
 STARTING: Final = {"<frozen runpy>", runpy.__file__, __file__}
 FIXED_SIZE: Final = (
@@ -52,12 +59,17 @@ FIXED_SIZE: Final = (
 
 
 def run(words: Sequence[str], *, is_module: bool) -> None:
-    """Run a script as `__main__`. words: its path, or the name of its module, and its arguments. Raises the exceptions of the script."""
-    name, *_ = sys.argv = list(words)
+    """Run a script as `__main__`. words: its path, or the name of its module or command, and its arguments. Raises the exceptions of the
+    script."""
+    name = words[0] if is_module or os.path.isfile(words[0]) else shutil.which(words[0]) or words[0]
+    sys.argv = [name, *words[1:]]
     gc.freeze()  # the cluster searches the objects of the script, and torch has ten times as many
     if is_module:
         search_as_script(Path.cwd())
         runpy.run_module(name, run_name="__main__", alter_sys=True)
+        return
+    if os.name == "nt" and name.lower().endswith(".exe"):  # pip appends the script of a command as a zip file
+        runpy.run_path(name, run_name="__main__")
         return
     path = Path(name).resolve()
     search_as_script(path.parent)
@@ -128,28 +140,52 @@ def _record_warnings(path: str) -> None:
     warnings.showwarning = record
 
 
+def _watch(daemon: Connection | None, parent: int, folder: Path, report: Callable[[], object]) -> None:
+    """Call `report` regularly. End this process when the command was killed, as `kill -9` ends `python SCRIPT`.
+
+    daemon: a connection without messages. None: this process is the child of a script. folder: the temporary one of the command."""
+    with suppress(OSError):
+        while os.getppid() == parent and not (daemon.poll(WATCH_SECONDS) if daemon else time.sleep(WATCH_SECONDS)):
+            report()
+    if daemon is not None:
+        shutil.rmtree(folder, ignore_errors=True)
+    os._exit(ExitCode.LOST)
+
+
 def main() -> NoReturn:
     """Run the script, and exit like it."""
     number, request, kind, *words = sys.argv[1:]
     signal.signal(signal.SIGINT, _interrupt_once())
     variable = os.environ.pop(VARIABLE)
-    started_at, folder = float(os.environ.pop(STARTED, 0)), os.environ.pop(FILES, None)
-    if WARNINGS in os.environ:
-        _record_warnings(os.environ.pop(WARNINGS))
-    cluster, code, written = None, 1, list[Path]()
+    own = {name: os.environ.pop(name) for name in (STARTED, FILES, PRIVATE, CORES, WARNINGS) if name in os.environ}
+    started_at, folder, unused = float(own.get(STARTED, 0)), Path(own[FILES]), os.environ.pop(UNUSED, None)
+    if WARNINGS in own:
+        _record_warnings(own[WARNINGS])
+    cluster, children, code, written, reporting = None, None, 1, list[Path](), threading.Lock()
+
+    def report() -> None:
+        with reporting:
+            if cluster is not None and cluster.has_trained and not int(number):
+                cluster.reached().save(folder)
+
     with ExitStack() as stack:
         try:
-            cluster = Cluster(
-                variable, int(number), ClusterRequest.from_json(request), folder=Path(folder) if folder else None
-            )
-            cluster.num_cores = int(os.environ.pop(CORES, 0))
-            if int(number):
-                files = own_files(Path(mkdtemp(dir=folder)), partial(getattr, cluster, "has_trained"), started_at)
+            daemon = None if unused else connect(variable, int(number) + FOR_LIFE)
+            threading.Thread(
+                target=_watch, args=(daemon, os.getppid(), folder, report), name="watch", daemon=True
+            ).start()
+            cluster = Cluster(variable, int(number), ClusterRequest.from_json(request), folder=folder)
+            cluster.num_cores = int(own.get(CORES, 0))
+            if PRIVATE in own:
+                files = own_files(Path(own[PRIVATE], OUTSIDE), partial(getattr, cluster, "has_trained"), started_at)
                 cluster.on_first_step = stack.enter_context(files).begin
-            else:
+                stack.enter_context(original_order())
+            if not int(number):
                 written = stack.enter_context(recorded_files())
             if started_at:
                 stack.enter_context(common_folders(started_at))
+            children = Children(cluster, [number, request], own, folder)
+            stack.enter_context(children.watched())
             cluster.activate()
             run(words, is_module=kind == "module")
             code = 0
@@ -174,8 +210,14 @@ def main() -> NoReturn:
                 print_error(error)
                 if cluster is not None and cluster.is_first_part:
                     print_notice(FIXED_SIZE)
+        is_unused = bool(unused and cluster and not cluster.is_used and not (children and children.has_trained))
         if cluster is not None:
-            cluster.close(is_complete=not code)
+            cluster.close(is_complete=not code and not is_unused)
+    report()
+    if unused and is_unused:
+        Path(unused).touch()
+    if is_unused or (children is not None and children.has_trained):
+        sys.exit(code)
     if cluster is not None and (not code or (code == ExitCode.INTERRUPTED and cluster.has_trained)):
         _summarize(cluster, words[0], place_of_model(written))
     sys.exit(code)

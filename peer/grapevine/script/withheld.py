@@ -16,8 +16,9 @@ from tempfile import mkdtemp
 from typing import Any, Final
 from zlib import crc32
 
-from grapevine.script.files import SAVING, OwnFiles, by_position, is_path, redirected, saving
+from grapevine.script.files import SAVING, OwnFiles, absolute_path, by_position, is_path, place_of, redirected, saving
 from grapevine.script.patching import Method, patched
+from grapevine.system.mirror import PREFIX, original
 from grapevine.system.own_process import print_notice
 
 #: The line at the end names so many files.
@@ -60,9 +61,16 @@ class WithheldFiles(OwnFiles):
     def begin(self) -> None:
         """Watch all files from now on, because a fast-forward begins."""
         if self._patches is None:
-            self._folder, self._patches = Path(mkdtemp(prefix="grapevine-")), ExitStack()
+            self._folder, self._patches = Path(mkdtemp(prefix=PREFIX)), ExitStack()
             self._since = self._folder.stat().st_mtime
             self._patches.enter_context(redirected(self))
+
+    def originals(self) -> list[str]:
+        """Return the files that the script has not written, as paths outside a private copy."""
+        return [str(original(place_of(path))) for path in [*self._written]]
+
+    def _is_in_copy(self, path: Any) -> bool:
+        return False  # a private copy may be published
 
     def _delete_copied_buffers(self) -> None:
         sizes = {size for size, _ in self._buffers}
@@ -88,13 +96,13 @@ class WithheldFiles(OwnFiles):
     def _target(self, path: Any) -> Any:
         """Return where a file with weights goes."""
         if self._withholds():
-            return path if Path(path).parent == self._folder else self._own(path)
+            return path if absolute_path(path).is_relative_to(self._folder) else self._own(path)
         self._forget(path)
         return path
 
     def _forget(self, path: Any) -> None:
         if self._find(path) is not None:
-            self._written.pop(Path(os.path.abspath(path))).unlink(missing_ok=True)
+            self._written.pop(absolute_path(path)).unlink(missing_ok=True)
 
     def write(self, save: Method) -> Method:
         @wraps(save)
@@ -136,7 +144,7 @@ class WithheldFiles(OwnFiles):
                     self._forget(file)
                     return old(file, mode, *args, **options)
                 if self._buffers:
-                    self._suspects.add(Path(os.path.abspath(file)))
+                    self._suspects.add(absolute_path(file))
                 return old(self._target(file), mode, *args, **options)
             if (own := self._find(file)) is not None and "r" in mode:
                 self._on_read()
@@ -152,7 +160,7 @@ class WithheldFiles(OwnFiles):
             if not is_path(source) or any(value is not None for name, value in options.items() if "dir_fd" in name):
                 old(source, *rest, **options)
                 return
-            inside, target = Path(os.path.abspath(source)), rest[0] if rest and is_path(rest[0]) else None
+            inside, target = absolute_path(source), rest[0] if rest and is_path(rest[0]) else None
             if any(path.is_relative_to(inside) for path in self._written):
                 redirect(source, *rest, **options)
                 if not os.path.lexists(source):
@@ -167,7 +175,7 @@ class WithheldFiles(OwnFiles):
                     os.unlink(source)
                     return
                 if self._buffers:
-                    self._suspects.add(Path(os.path.abspath(target)))
+                    self._suspects.add(absolute_path(target))
             old(source, *rest, **options)
             self._forget(target)
 

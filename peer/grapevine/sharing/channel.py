@@ -9,11 +9,13 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import json
 import mmap
 import os
 import shutil
 import socket
 import tempfile
+from collections.abc import Sequence
 from multiprocessing.connection import Client, Connection
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
@@ -30,14 +32,38 @@ if TYPE_CHECKING:
 VARIABLE: Final = "GRAPEVINE_LOOP"
 #: The environment variable with the number of cores, if several loops on this computer share them.
 CORES: Final = "GRAPEVINE_CORES"
-#: The environment variable with the time at which several loops on this computer were started.
+#: The environment variable with the time at which the scripts of this computer were started, if others run in the same folder.
 STARTED: Final = "GRAPEVINE_STARTED"
 #: The environment variable with a folder for the files of a loop that nobody needs after the run.
 FILES: Final = "GRAPEVINE_FILES"
 #: The environment variable with a file to which the first script adds its warnings, so that those of the others are not repeated.
 WARNINGS: Final = "GRAPEVINE_WARNINGS"
+#: The environment variable with the folder of a script that must not write results (launch/private_copy.py).
+PRIVATE: Final = "GRAPEVINE_PRIVATE"
+#: The environment variable with the file that a child of a script creates if it has not used the cluster (script/children.py).
+UNUSED: Final = "GRAPEVINE_UNUSED"
+#: A script enters with its number plus this one for a connection without messages, which shows that the daemon still runs.
+FOR_LIFE: Final = 2000
 #: A script has a second connection for shared calls (grapevine/calls). It enters with its number plus this one.
 FOR_CALLS: Final = 1000
+
+
+class Reached(NamedTuple):
+    """How far the first script of a daemon is. withheld: the files that it has not written, because it was fast-forwarding."""
+
+    steps: int = 0
+    withheld: Sequence[str] = ()
+
+    def save(self, folder: Path) -> None:
+        with contextlib.suppress(OSError):
+            (folder / "reached.new").write_text(json.dumps(self))
+            os.replace(folder / "reached.new", folder / "reached")
+
+    @classmethod
+    def load(cls, folder: Path) -> Reached:
+        with contextlib.suppress(OSError, ValueError):
+            return cls(*json.loads((folder / "reached").read_text()))
+        return cls()
 
 
 # from the loop

@@ -1,0 +1,73 @@
+"""Decides where each copy of a script runs: in the user's folder, or in a private copy of it."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+from grapevine.launch.private_copy import PrivateCopy, save_start
+from grapevine.launch.shared_folder import SharedFolder
+from grapevine.options.request import ClusterRequest
+from grapevine.sharing.channel import Reached
+from grapevine.system.own_process import print_notice
+
+
+class Workplaces:
+    """words: the script and its arguments. folder: the temporary one of the command. copies: for each process its private copy, or None
+    if it writes the results itself."""
+
+    def __init__(
+        self, request: ClusterRequest, words: Sequence[str], folder: Path, is_stopped: Callable[[], bool]
+    ) -> None:
+        self.copies: list[PrivateCopy | None] = [None] * request.num_loops
+        self._request, self._words, self._folder, self._is_stopped = request, words, folder, is_stopped
+        self._shared: SharedFolder | None = None
+        self._following: threading.Thread | None = None
+        self._has_ended = threading.Event()
+
+    def prepare(self) -> None:
+        """Make the private copies. Call this before any script starts."""
+        if self._request.seed is None:  # other machines may take part
+            with suppress(OSError):  # then no machine can write results to this folder
+                self._shared = SharedFolder(
+                    self._request.addresses[0], self._words, partial(Reached.load, self._folder)
+                )
+        if (shared := self._shared) is not None:
+            shared.begin(self._is_stopped)
+        numbers = range(1 if shared is None or shared.is_first else 0, len(self.copies))
+        if not numbers or self._is_stopped():
+            return
+        archive = self._folder / "start.tar" if shared is None else shared.archive
+        try:
+            if shared is None:
+                save_start(self._words, archive)
+            for number in numbers:
+                self.copies[number] = PrivateCopy(self._folder / str(number), archive)
+        except OSError as error:
+            print_notice(f"can't make a private copy of this folder, so libraries may write files twice: {error}")
+            for number in numbers:
+                self.copies[number] = self.copies[number] or PrivateCopy(self._folder / str(number), None)
+        if shared is not None and (copy := self.copies[0]) is not None:
+            print_notice("another machine writes the results to this folder; this one takes over if that one fails")
+            arguments = copy, self._has_ended, self._is_stopped
+            self._following = threading.Thread(target=shared.follow, args=arguments, name="publish", daemon=True)
+            self._following.start()
+
+    def finish(self, *, has_succeeded: bool) -> bool:
+        """As `SharedFolder.finish`."""
+        self._stop_following()
+        has_succeeded &= not self._is_stopped()
+        return not self._shared or self._shared.finish(self.copies[0], self._is_stopped, has_succeeded=has_succeeded)
+
+    def close(self) -> None:
+        self._stop_following()
+        if self._shared is not None:
+            self._shared.leave()
+
+    def _stop_following(self) -> None:
+        self._has_ended.set()
+        if self._following is not None:
+            self._following.join()

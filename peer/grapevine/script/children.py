@@ -1,0 +1,170 @@
+"""Shares a training that the script starts in a child process, as launchers do.
+
+A child that runs Python while the script waits for it gets the connections to the daemon. If it calls no model, the script gets them back.
+For any other child that may train, a line says that its work is not shared."""
+
+from __future__ import annotations
+
+import inspect
+import os
+import re
+import shutil
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import wraps
+from multiprocessing.process import BaseProcess
+from pathlib import Path
+from typing import Any, Final
+
+import torch
+
+from grapevine.script.calls.exchanges import Needless
+from grapevine.script.cluster import Cluster
+from grapevine.script.patching import Method, patched
+from grapevine.sharing.channel import UNUSED, VARIABLE
+from grapevine.system.own_process import command, print_notice
+
+#: These modules wait for the child that they start.
+WAITING: Final = ("subprocess", "accelerate.commands.launch")
+#: The options of Python that a child may have.
+FLAGS: Final = ("-u", "-B", "-O", "-OO", "-s")
+MAY_TRAIN: Final = re.compile(r"\.(py|sh)\b|\b(torchrun|accelerate|deepspeed)\b|python\S* (-u )?-m (?!pip\b)")
+NOT_SHARED: Final = (
+    "the script starts a child process ({}); if that trains, its work is not shared, "
+    "so give `grapevine run` the script that trains"
+)
+
+
+class Children:
+    """arguments: the first two of script_process.py. variables: its environment variables. folder: one for all scripts of the daemon.
+    has_trained: whether a child has used the cluster."""
+
+    def __init__(self, cluster: Cluster, arguments: Sequence[str], variables: Mapping[str, str], folder: Path) -> None:
+        self.has_trained = False
+        self._cluster, self._arguments, self._variables = cluster, arguments, variables
+        self._unused = folder / f"unused-{os.getpid()}"
+        self._borrower: subprocess.Popen[Any] | None = None
+        self._has_noticed = False
+        self._pid = os.getpid()
+
+    @contextmanager
+    def watched(self) -> Iterator[None]:
+        """Watch the children that the script starts inside a `with` block."""
+        with (
+            patched(subprocess.Popen, "__init__", self._start),
+            patched(subprocess.Popen, "wait", self._wait),
+            patched(os, "system", self._noticing(str)),
+            patched(BaseProcess, "start", self._noticing(_function_of)),
+        ):
+            yield
+
+    def _start(self, old: Method) -> Method:
+        @wraps(old)
+        def new(process: Any, args: Any, *rest: Any, **options: Any) -> None:
+            is_list = isinstance(args, list | tuple)
+            words = [os.fsdecode(word) for word in (args if is_list else [args])]
+            if not rest and is_list and (child := self._command(words, options)):
+                variable, descriptors = self._cluster.lend()
+                own = {**self._variables, VARIABLE: variable, UNUSED: str(self._unused)}
+                options["env"] = {**(os.environ if options.get("env") is None else options["env"]), **own}
+                options["pass_fds"], options["close_fds"] = (*options.get("pass_fds", ()), *descriptors), True
+                old(process, child, **options)
+                process.args, self._borrower = args, process
+            else:
+                self._notice(" ".join(words))
+                old(process, args, *rest, **options)
+
+        return new
+
+    def _command(self, words: Sequence[str], options: Mapping[str, Any]) -> list[str] | None:
+        """Return the command with which a child takes part in the cluster. None: it can't."""
+        variables = os.environ if options.get("env") is None else options["env"]
+        if (
+            os.name == "nt"
+            or os.getpid() != self._pid
+            or threading.current_thread() is not threading.main_thread()
+            or self.has_trained
+            or self._borrower is not None
+            or self._cluster.is_used
+            or options.get("shell")
+            or options.get("executable")
+            or "WORLD_SIZE" in variables
+            or not words
+            or not _is_this_python(shutil.which(words[0], path=variables.get("PATH")))
+            or not _is_awaited()
+        ):
+            return None
+        flags = [word for word in words[1:2] if word in FLAGS]
+        match words[1 + len(flags) :]:
+            case ["-m", module, *rest] if module != "pip":
+                script = ["module", module, *rest]
+            case [path, *rest] if path.endswith(".py") and Path(options.get("cwd") or "", path).is_file():
+                script = ["path", path, *rest]
+            case _:
+                return None
+        python, *rest = command("grapevine.script.script_process", *self._arguments, *script)
+        return [python, *flags, *rest]
+
+    def _wait(self, old: Method) -> Method:
+        @wraps(old)
+        def new(process: Any, *args: Any, **options: Any) -> Any:
+            code = old(process, *args, **options)
+            if process is self._borrower:
+                self._borrower = None
+                if self._unused.exists():
+                    self._unused.unlink()
+                else:
+                    self.has_trained = True
+                    self._cluster.close(is_complete=False)
+                    if not code and int(self._arguments[0]):
+                        raise Needless(0)
+            return code
+
+        return new
+
+    def _noticing(self, describe: Callable[[Any], str]) -> Callable[[Method], Method]:
+        def make(old: Method) -> Method:
+            @wraps(old)
+            def new(*args: Any, **options: Any) -> Any:
+                self._notice(describe(args[0]) if args else "")
+                return old(*args, **options)
+
+            return new
+
+        return make
+
+    def _notice(self, text: str) -> None:
+        is_of_torch = str(Path(torch.__file__).parent) in text  # such as its compiler
+        if not self._has_noticed and not self._cluster.has_trained and MAY_TRAIN.search(text) and not is_of_torch:
+            self._has_noticed = True
+            print_notice(NOT_SHARED.format(text if len(text) < 80 else f"{text[:77]}..."))
+
+
+def _function_of(process: Any) -> str:
+    """Describe the function of a process of multiprocessing. Return "" for workers, such as those of a DataLoader."""
+    target = getattr(process, "_target", None)
+    if getattr(target, "__module__", "") == "torch.multiprocessing.spawn":
+        target = process._args[0]
+    elif getattr(target, "__module__", "") != "__main__":
+        return ""
+    return f"{getattr(target, '__name__', 'a function')} in {Path(sys.argv[0]).stem}.py"
+
+
+def _is_this_python(path: str | None) -> bool:
+    """The interpreters of different environments are links to the same file."""
+    return (
+        path is not None
+        and os.path.samefile(path, sys.executable)
+        and os.path.samefile(Path(path).parent, Path(sys.executable).parent)
+    )
+
+
+def _is_awaited() -> bool:
+    """Return whether the function that now creates a `Popen` waits for it."""
+    frame = inspect.currentframe()
+    while frame is not None and (frame.f_globals["__name__"] == __name__ or frame.f_code.co_name == "__init__"):
+        frame = frame.f_back
+    return frame is not None and frame.f_globals["__name__"] in WAITING
