@@ -103,7 +103,7 @@ def _enter(words: list[str], folder: Path, log: Path, variables: Mapping[str, st
             os.dup2(file.fileno(), number)
     if words[0] == sys.executable:
         os.execve(words[0], words, variables)
-    subprocess.Popen = _Forked  # type: ignore[misc, assignment]
+    subprocess.Popen = _Forked  # type: ignore[misc]
     if words[0] == "run":
         _run(lambda: runpy.run_module("grapevine", run_name="__main__"), ["grapevine", *words], variables)
     sys.path.insert(0, str(Path(words[0]).resolve().parent))

@@ -8,6 +8,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -187,6 +188,18 @@ def test_a_script_can_prepare_data_and_use_temporary_files(training: Training, t
     Path(".cache/compiled").write_text("code")
     shutil.rmtree(".cache")
     assert {"data.txt"} == {*names(tmp_path)} - {"log.csv", "old.pt", "best.pt"}
+
+
+def test_a_library_in_c_can_read_what_datasets_has_cached(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HF_HOME", str(tmp_path / "hf"))
+    for folder, has_begun in (("data", False), ("hf", True)):
+        os.mkdir(folder)
+        with own_files(tmp_path / "own", partial(bool, has_begun), 0.0):
+            with tempfile.NamedTemporaryFile(dir=folder, delete=False) as file:
+                Path(file.name).write_bytes(b"rows")
+            shutil.move(file.name, f"{folder}/cache.arrow")
+        assert Path(folder, "cache.arrow").read_bytes() == b"rows"
 
 
 def test_the_place_of_the_model_is_known_after_it_was_moved(tmp_path: Path) -> None:

@@ -17,18 +17,16 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, nullcontext, suppress
 from functools import partial
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import IO, Final
 
 from grapevine.launch.door import Door
 from grapevine.launch.gpus import find_gpus
 from grapevine.launch.terminals import hidden_terminal
-from grapevine.launch.workplaces import Workplaces
+from grapevine.launch.workplaces import Workplaces, temporary_folder
 from grapevine.options.request import ClusterRequest
 from grapevine.sharing.channel import CORES, FILES, PRIVATE, STARTED, VARIABLE, WARNINGS
 from grapevine.system.event_loop import Signals
 from grapevine.system.exit_codes import ConfigError
-from grapevine.system.mirror import PREFIX
 from grapevine.system.own_process import command, print_notice
 
 #: This text in the arguments of the script is replaced by the number of the process.
@@ -86,7 +84,7 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
         door = Door()
         stack.callback(door.close)
         # This process deletes the files, because a copy can't do so after SIGTERM.
-        files = stack.enter_context(TemporaryDirectory(prefix=PREFIX, ignore_cleanup_errors=True))
+        files = stack.enter_context(temporary_folder())
         shared = {
             # else the words in a set have another order in each process, and scripts number their classes in this order
             "PYTHONHASHSEED": os.environ.get("PYTHONHASHSEED", "0"),
@@ -118,8 +116,9 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
             variables |= {} if number else {WARNINGS: str(warnings.path)}
             variables |= {STARTED: str(started_at)} if any(places.copies) else {}
             variables |= {PRIVATE: str(place.folder)} if place else {}
+            folder = place.cwd if place else None
             first, is_shown = copies[0] if copies else None, log_dir is None and not number
-            copies.append(ScriptCopy(number, command, variables, log, first, place and place.cwd, is_shown=is_shown))
+            copies.append(ScriptCopy(number, command, variables, log, first, folder, is_shown=is_shown))
             stack.callback(copies[-1].kill)
             if log_dir is None:
                 copies[-1].on_output = partial(warnings.see, number)
@@ -229,7 +228,7 @@ class ScriptCopy:
         env = {**{name: value for name, value in os.environ.items() if name not in RANKS}, **variables}
         env |= {"PWD": str(folder)} if folder else {}
         with nullcontext() if is_shown else hidden_terminal() as terminal:
-            self._terminal, inner = terminal or (None, None)
+            self._terminal, inner = (terminal[0] if terminal else None), (terminal[1] if terminal else None)
             stdin = inner if inner and os.isatty(0) else subprocess.DEVNULL
             stdout = inner if inner and log is None and os.isatty(1) else subprocess.PIPE
             self._process = subprocess.Popen(

@@ -50,7 +50,7 @@ def save_start(words: Sequence[str], archive: Path) -> None:
 
 def _select(words: Sequence[str]) -> dict[Path, Kind]:
     """Return the entries of the copy. Raises OSError."""
-    named = [Path(os.path.realpath(path)) for word in words[1:] if (path := _path_in(word))]
+    named = [Path(os.path.realpath(text)) for text in map(_path_in, words[1:]) if text]
     homes = [Path.cwd(), *([Path(words[0]).resolve().parent] if words and _is_users(words[0]) else [])]
     listed = cache(_links_to)
     kinds: dict[Path, Kind] = {}

@@ -2,17 +2,37 @@
 
 from __future__ import annotations
 
+import os
+import shutil
+import tempfile
 import threading
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
+from itertools import count
 from pathlib import Path
+from zlib import crc32
 
 from grapevine.launch.private_copy import PrivateCopy, save_start
 from grapevine.launch.shared_folder import SharedFolder
 from grapevine.options.request import ClusterRequest
 from grapevine.sharing.channel import Reached
+from grapevine.system.mirror import PREFIX
 from grapevine.system.own_process import print_notice
+
+
+@contextmanager
+def temporary_folder() -> Iterator[str]:
+    """Yield a new folder for a command. Its name is the same in each run if possible, because caches have paths of data in their keys."""
+    name = f"{PREFIX}{crc32(os.fsencode(Path.cwd())):08x}"
+    for number in count():
+        with suppress(FileExistsError):
+            os.mkdir(folder := os.path.join(tempfile.gettempdir(), f"{name}-{number}"), 0o700)
+            break
+    try:
+        yield folder
+    finally:
+        shutil.rmtree(folder, ignore_errors=True)
 
 
 class Workplaces:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import builtins
 import io
 import os
+import re
 import shutil
 import sys
 import tempfile
@@ -30,6 +31,8 @@ from grapevine.system.mirror import in_mirror, is_private, original
 TEMPORARY: Final = Path(tempfile.gettempdir())
 #: Files in these folders are no results of a training, unless the script runs in such a folder, or names a folder for temporary files.
 SYSTEM_FOLDERS: Final = (TEMPORARY, *map(Path, ("/dev", "/proc", "/sys")))
+#: These environment variables name caches, which libraries prepare for use by several processes.
+CACHES: Final = re.compile(r"(HF|TORCH)_HOME|\w+_CACHE(_DIR|_HOME)?")
 #: `OwnFiles` replaces these functions.
 _delete, _move, _open = os.unlink, os.replace, open
 #: The names that torch and safetensors give the arguments of a function that saves: first the content, then the path.
@@ -46,6 +49,7 @@ class OwnFiles:
         self._since = since
         self._folder = folder
         self._has_begun = has_begun
+        self._caches = [absolute_path(path) for name, path in os.environ.items() if CACHES.fullmatch(name) and path]
         self._written: dict[Path, Path] = {}
         self._early: list[tuple[weakref.ref[IO[Any]], Path]] = []  # those that were created before the first step
         self._exclusive: set[Path] = set()  # locks and temporary files, which no other process uses
@@ -97,6 +101,7 @@ class OwnFiles:
                 _detach(file, keeps_content="w" not in mode)
             own = self._find(file)
             writes_result = own is None and {*mode} & {*"wax+"} and self._is_result(file)
+            writes_result = writes_result and (self._has_begun() or absolute_path(file) not in self._exclusive)
             if writes_result and (self._has_begun() or "a" in mode or os.path.isfile(file)):
                 own = self._copy(file, file) if {*mode} & {*"ar"} and os.path.exists(file) else self._own(file)
             opened = old(own or file, mode, *args, **options)
@@ -207,7 +212,7 @@ class OwnFiles:
         path = absolute_path(path)
         if self._is_in_copy(path):
             _detach(path, keeps_content=False)
-            return path
+            return Path(path)
         own = self._written.setdefault(path, in_mirror(self._folder, place_of(path)))
         own.parent.mkdir(parents=True, exist_ok=True)
         return own
@@ -217,10 +222,12 @@ class OwnFiles:
         return is_path(path) and is_private(place_of(path))
 
     def _is_result(self, path: Any) -> bool:
-        """Return whether a file belongs to the results of the training. Hidden and temporary files do not, such as those of a compiler."""
+        """Return whether a file belongs to the results of the training. Hidden, cached and temporary files do not."""
         if not is_path(path) or self._is_in_copy(path):
             return False
         absolute, here = original(absolute_path(path)), original(Path.cwd())
+        if any(absolute.is_relative_to(cache) and not here.is_relative_to(cache) for cache in self._caches):
+            return False
         is_here = absolute.is_relative_to(here)
         for folder in SYSTEM_FOLDERS:
             if absolute.is_relative_to(folder) and not (is_here and folder in here.parents):

@@ -140,14 +140,15 @@ def _record_warnings(path: str) -> None:
     warnings.showwarning = record
 
 
-def _watch(daemon: Connection | None, parent: int, folder: Path, report: Callable[[], object]) -> None:
+def _watch(daemon: Connection | None, parent: int, folder: Path | None, report: Callable[[], object]) -> None:
     """Call `report` regularly. End this process when the command was killed, as `kill -9` ends `python SCRIPT`.
 
-    daemon: a connection without messages. None: this process is the child of a script. folder: the temporary one of the command."""
+    daemon: a connection without messages. None: this process is the child of a script. folder: what it deletes at that end."""
     with suppress(OSError):
-        while os.getppid() == parent and not (daemon.poll(WATCH_SECONDS) if daemon else time.sleep(WATCH_SECONDS)):
+        while os.getppid() == parent and not (daemon and daemon.poll()):
             report()
-    if daemon is not None:
+            time.sleep(WATCH_SECONDS)
+    if folder is not None:
         shutil.rmtree(folder, ignore_errors=True)
     os._exit(ExitCode.LOST)
 
@@ -171,9 +172,8 @@ def main() -> NoReturn:
     with ExitStack() as stack:
         try:
             daemon = None if unused else connect(variable, int(number) + FOR_LIFE)
-            threading.Thread(
-                target=_watch, args=(daemon, os.getppid(), folder, report), name="watch", daemon=True
-            ).start()
+            watched = daemon, os.getppid(), None if unused or int(number) else folder, report
+            threading.Thread(target=_watch, args=watched, name="watch", daemon=True).start()
             cluster = Cluster(variable, int(number), ClusterRequest.from_json(request), folder=folder)
             cluster.num_cores = int(own.get(CORES, 0))
             if PRIVATE in own:
