@@ -145,9 +145,9 @@ def _watch(daemon: Connection | None, parent: int, folder: Path | None, report: 
 
     daemon: a connection without messages. None: this process is the child of a script. folder: what it deletes at that end."""
     with suppress(OSError):
-        while os.getppid() == parent and not (daemon and daemon.poll()):
+        while os.getppid() == parent and not (daemon and daemon.poll(WATCH_SECONDS)):
             report()
-            time.sleep(WATCH_SECONDS)
+            time.sleep(0 if daemon else WATCH_SECONDS)
     if folder is not None:
         shutil.rmtree(folder, ignore_errors=True)
     os._exit(ExitCode.LOST)

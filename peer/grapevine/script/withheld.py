@@ -54,8 +54,8 @@ class WithheldFiles(OwnFiles):
         finally:
             if self._patches is not None:
                 self._patches.close()
-                shutil.rmtree(self._folder, ignore_errors=True)
                 self._delete_copied_buffers()
+                shutil.rmtree(self._folder, ignore_errors=True)
                 self._report()
 
     def begin(self) -> None:
