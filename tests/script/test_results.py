@@ -43,8 +43,8 @@ LAUNCHER: Final = f"""#!{sys.executable}
 import os, subprocess, sys
 
 subprocess.run([sys.executable, "prepare.py"], check=True)
+os.system("true download.py")
 subprocess.check_call([sys.executable, "train.py", *sys.argv[1:]])
-os.system("true evaluate.py")
 """
 
 
@@ -75,7 +75,7 @@ def test_a_command_shares_the_training_of_its_child_and_writes_once(machine: Sta
     assert_written_once(home, results, 8)
     assert len([*results.glob("run-*")]) == 1
     assert "2 machines: " in output
-    assert "child process (true evaluate.py); if that trains, its work is not shared" in output
+    assert "child process (true download.py); if that trains, its work is not shared" in output
     assert "exit code" not in output
     assert "without a step" not in output
 

@@ -113,17 +113,21 @@ class Children:
         def new(process: Any, *args: Any, **options: Any) -> Any:
             code = old(process, *args, **options)
             if process is self._borrower:
-                self._borrower = None
-                if self._unused.exists():
-                    self._unused.unlink()
-                else:
-                    self.has_trained = True
-                    self._cluster.close(is_complete=False)
-                    if not code and int(self._arguments[0]):
-                        raise Needless(0)
+                self.take_back()
+                if self.has_trained and not code and int(self._arguments[0]):
+                    raise Needless(0)
             return code
 
         return new
+
+    def take_back(self) -> None:
+        """End the loan of the connections, if there is one. If the child has used them, this process leaves the cluster."""
+        borrower, self._borrower = self._borrower, None
+        if self._unused.exists():
+            self._unused.unlink()
+        elif borrower is not None:
+            self.has_trained = True
+            self._cluster.close(is_complete=False)
 
     def _noticing(self, describe: Callable[[Any], str]) -> Callable[[Method], Method]:
         def make(old: Method) -> Method:

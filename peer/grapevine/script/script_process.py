@@ -210,6 +210,8 @@ def main() -> NoReturn:
                 print_error(error)
                 if cluster is not None and cluster.is_first_part:
                     print_notice(FIXED_SIZE)
+        if children is not None:
+            children.take_back()  # accelerate waits without `Popen.wait`
         is_unused = bool(unused and cluster and not cluster.is_used and not (children and children.has_trained))
         if cluster is not None:
             cluster.close(is_complete=not code and not is_unused)
