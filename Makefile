@@ -6,7 +6,7 @@ PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 
-.PHONY: run test test-fast lint types contracts unit unit-fast test-docker test-scripts test-trackers explore soak proto docs options dashboards race agreement study laboratory bench-scripts bench-exchange bench-relay clean
+.PHONY: run test test-fast lint types contracts unit unit-fast test-docker test-scripts test-clusters test-trackers explore soak proto docs options dashboards race agreement study laboratory bench-scripts bench-exchange bench-relay clean
 
 run: $(VENV)/run-ready
 	$(BIN)/grapevine up --peers 8 --straggler 0=4x --batch-size 64 --lr 0.3 --chunk-seconds 0.1 --target-loss 0.1 --alone
@@ -26,7 +26,7 @@ contracts: $(VENV)/test-ready
 	$(BIN)/lint-imports
 
 # bytecode is written whatever the environment says: else each of the many processes that tests start compiles all modules anew
-unit unit-fast test-scripts: export PYTHONDONTWRITEBYTECODE =
+unit unit-fast test-scripts test-clusters: export PYTHONDONTWRITEBYTECODE =
 unit: $(VENV)/test-ready
 	$(BIN)/pytest
 
@@ -37,7 +37,13 @@ unit-fast: $(VENV)/test-ready
 # TESTS=FILE runs only the tests of one file
 TESTS ?= tests
 test-scripts: $(VENV)/scripts-ready
-	$(BIN)/pytest -n 3 -m scripts --ignore tests/script/test_trackers.py $(TESTS)
+	$(BIN)/pytest -n 3 -m scripts --ignore tests/script/test_trackers.py --ignore $(CLUSTERS) $(TESTS)
+
+# `grapevine run` through ssh and under Slurm, in network namespaces: about 5 minutes. It needs root, and the Debian packages iproute2,
+# openssh-server, slurmd, slurmctld and slurm-client. ONLY=WORD runs only the tests with this word in their name
+CLUSTERS := tests/launch/ssh/test_clusters.py
+test-clusters: $(VENV)/test-ready
+	$(BIN)/pytest -n 0 -m scripts $(CLUSTERS) -k '$(ONLY)'
 
 # --track with the real TensorBoard, Weights & Biases and MLflow. Installs them
 test-trackers: $(VENV)/test-ready

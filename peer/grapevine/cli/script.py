@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import secrets
 from enum import Enum
 from pathlib import Path
@@ -10,7 +11,9 @@ from typing import Annotated
 
 import typer
 
+from grapevine.cli import places
 from grapevine.cli.options import Certificates, SecretFile, switch
+from grapevine.launch import slurm
 from grapevine.launch.addresses import check_address, check_page_ports, free_address
 from grapevine.launch.copies import launch
 from grapevine.launch.door import MIN_SHARED_SECONDS, SLOTS
@@ -19,6 +22,47 @@ from grapevine.security.keyring import find_keyring
 from grapevine.system.event_loop import run_loop
 from grapevine.system.exit_codes import ConfigError
 
+Local = Annotated[
+    int | None,
+    typer.Option(
+        "--local",
+        min=1,
+        help="Number of processes on this machine, or on each host (default: 1, but one for each GPU with --hosts or Slurm)",
+    ),
+]
+Join = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--join",
+        metavar="HOST:PORT",
+        help="Address of a machine of the cluster; may be repeated. The first machine begins the run",
+    ),
+]
+MinPeers = Annotated[
+    int | None,
+    typer.Option(
+        "--min-peers",
+        min=1,
+        help="Training begins when so many peers are connected (default: the number of --local, or else 1)",
+    ),
+]
+LogDir = Annotated[
+    Path | None,
+    typer.Option(
+        "--log-dir",
+        help="With --local, --hosts or Slurm, write what each process or host prints to a file in this folder",
+    ),
+]
+MetricsPort = Annotated[
+    int,
+    typer.Option(
+        "--metrics-port",
+        min=-1,
+        max=65535,
+        help="Port of the web page and of /metrics. With --local, the first process has this port, and the others have the next ones. "
+        "0: any free port, -1: none",
+    ),
+]
 PresetName = Enum("PresetName", {"local": "local", "lan": "lan", "wan": "wan"}, type=str)
 Preset = Annotated[
     PresetName | None,
@@ -88,41 +132,22 @@ ResumeChanged = Annotated[
 
 
 def run(
+    context: typer.Context,
     script: Annotated[str, typer.Argument(metavar="SCRIPT", help="A PyTorch script, unchanged")],
     arguments: Annotated[list[str] | None, typer.Argument(metavar="ARGS...", help="Arguments of the script")] = None,
-    local: Annotated[int | None, typer.Option("--local", min=1, help="Number of processes on this machine")] = None,
-    join: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--join",
-            metavar="HOST:PORT",
-            help="Address of a machine of the cluster; may be repeated. The first machine begins the run",
-        ),
-    ] = None,
+    local: Local = None,
+    hosts: places.Hosts = None,
+    hostfile: places.Hostfile = None,
+    python: places.Python = None,
+    copy: places.Copy = None,
+    env: places.Env = None,
+    port: places.Port = None,
+    join: Join = None,
     listen: Listen = None,
-    min_peers: Annotated[
-        int | None,
-        typer.Option(
-            "--min-peers",
-            min=1,
-            help="Training begins when so many peers are connected (default: the number of --local, or else 1)",
-        ),
-    ] = None,
+    min_peers: MinPeers = None,
     module: Annotated[bool, switch("-m", "SCRIPT is a module, as in python -m")] = False,
-    log_dir: Annotated[
-        Path | None,
-        typer.Option("--log-dir", help="With --local, write what each process prints to a file in this folder"),
-    ] = None,
-    metrics_port: Annotated[
-        int,
-        typer.Option(
-            "--metrics-port",
-            min=-1,
-            max=65535,
-            help="Port of the web page and of /metrics. With --local, the first process has this port, and the others have the next ones. "
-            "0: any free port, -1: none",
-        ),
-    ] = 0,
+    log_dir: LogDir = None,
+    metrics_port: MetricsPort = 0,
     preset: Preset = None,
     split: Split = None,
     min_batch_norm: MinBatchNorm = MIN_BATCH_NORM,
@@ -136,10 +161,12 @@ def run(
     certificates: Certificates = None,
 ) -> None:
     """Run an unmodified PyTorch script, which trains its model together with the same script on other machines."""
-    if log_dir is not None and local is None:
-        raise ConfigError("--log-dir: this option needs --local; a single process prints to the terminal")
-    if listen is not None and not join:
-        raise ConfigError("--listen: this option needs --join, with the address that the other machines use")
+    has_hosts = hosts is not None or hostfile is not None
+    step = None if has_hosts or join else slurm.find_step(os.environ)
+    places.check_place(context.params, has_hosts=has_hosts, has_tasks=step is not None and step.num_tasks > 1)
+    slurm.hide_ranks()
+    if step is not None:
+        local = places.take_gpus(step, local)
     try:
         splits = splits_loader(
             split and split.value, whole_batches=whole_batches, local_steps=local_steps, min_batch_norm=min_batch_norm
@@ -169,8 +196,14 @@ def run(
     _check_checkpoint(request)
     _check_cluster(request)
     find_keyring(certificates, secret_file, os.environ)  # the daemon would report an error only at the first step
-    _check_script(script, is_module=module)
-    raise typer.Exit(run_loop(launch(request, [script, *(arguments or [])], is_module=module, log_dir=log_dir)))
+    if not (has_hosts and re.fullmatch(r"(?!python)\w[\w-]*", script)):  # only the hosts need a command
+        _check_script(script, is_module=module)
+    words = [script, *(arguments or [])]
+    if has_hosts:
+        raise typer.Exit(places.run_on_hosts(context, request, words))
+    if step is not None and step.num_tasks > 1:
+        raise typer.Exit(places.run_task(context, request, words, step))
+    raise typer.Exit(run_loop(launch(request, words, is_module=module, log_dir=log_dir)))
 
 
 def _check_checkpoint(request: ClusterRequest) -> None:

@@ -1,0 +1,74 @@
+"""One start of `grapevine run` on a host, and what its output shows about it."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from typing import Final
+
+from grapevine.launch.ssh.connection import Connection
+from grapevine.launch.ssh.messages import Ready
+from grapevine.launch.ssh.output import Lines, Notices
+from grapevine.launch.ssh.results import Seen
+
+#: Notices of a script's process.
+JOINED: Final = re.compile(r"(?:joined|started a cluster) .*?as peer (\d+)")
+BEHIND: Final = re.compile(r"this machine .*fast-forward")
+WITHHELD: Final = re.compile(r"not written, because|this machine has ended before it got the weights")
+IDLE, LEFT = "ended without a step", "has left the cluster"
+LAST_LINES, LAST_BYTES = 20, 1 << 14
+
+
+class Attempt:
+    """begins: whether it may begin the run. peer: its number in the cluster, after it has joined. was_behind: whether it has
+    fast-forwarded. differs: whether it has left the cluster to train alone. withheld: its notices about files that it has not written.
+    is_idle: whether its script has ended without a step. is_dropped: whether its output and files count no longer."""
+
+    def __init__(self, name: str, connection: Connection, ready: Ready, *, begins: bool, is_late: bool) -> None:
+        self.name, self.connection, self.ready, self.begins = name, connection, ready, begins
+        self.ended: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        self.lines, self.notices, self.seen = {1: Lines(), 2: Lines()}, Notices(), Seen()
+        self.peer: str | None = None
+        self.was_behind, self.differs, self.is_dropped, self.withheld = is_late, False, False, ""
+        self.is_idle, self.began_at = False, time.monotonic()
+        self._last = b""
+
+    @property
+    def is_open(self) -> bool:
+        return not self.connection.closed.done()
+
+    @property
+    def is_running(self) -> bool:
+        return self.is_open and not self.ended.done() and not self.is_dropped
+
+    @property
+    def has_succeeded(self) -> bool:
+        return self.is_open and self.ended.done() and self.ended.result() == 0 and not self.is_dropped
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether it has all results of the training."""
+        return self.has_succeeded and not (self.differs or self.is_idle or self.withheld)
+
+    @property
+    def rank(self) -> tuple[bool, ...]:
+        """The attempt with the lowest rank has the most complete output and files."""
+        return self.differs, self.is_idle, bool(self.withheld), self.was_behind, not self.ready.is_shared
+
+    @property
+    def last_lines(self) -> list[str]:
+        """The end of its standard error."""
+        return self._last.decode(errors="replace").strip().splitlines()[-LAST_LINES:]
+
+    def see_errors(self, data: bytes) -> None:
+        self._last = (self._last + data)[-LAST_BYTES:]
+
+    def see_notice(self, sentence: str) -> None:
+        if found := JOINED.match(sentence):
+            self.peer = found[1]
+        self.was_behind |= bool(BEHIND.match(sentence))
+        self.differs |= sentence.startswith(f"machine {self.peer} ") and LEFT in sentence
+        self.is_idle |= IDLE in sentence
+        if WITHHELD.match(sentence):
+            self.withheld += f"{sentence}\n"

@@ -1,0 +1,217 @@
+"""One ssh connection to the agent of a host. It finds a Python with Grapevine there."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import shlex
+import sys
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import Final, TypeVar
+
+from grapevine.launch.ssh import messages
+from grapevine.launch.ssh.messages import Ended, Failed, Message, Output, Part, Ping
+from grapevine.system.version import __version__
+
+T = TypeVar("T")
+
+#: Several connections can't ask for passwords in one terminal. All other settings come from the user's configuration.
+OPTIONS: Final = (
+    "BatchMode=yes",
+    "ConnectTimeout=10",
+    "ServerAliveInterval=5",
+    "ServerAliveCountMax=3",
+    "RemoteCommand=none",
+)
+#: How long an agent has to start, and to end.
+START_SECONDS, END_SECONDS = 90.0, 20.0
+#: This goes to the input of `sh`, so it needs no quoting for the user's shell. It is one command, which `sh` reads before it runs it.
+SEARCH: Final = """{{
+attempt() {{
+  [ -n "$1" ] && command -v "$1" >/dev/null || return 0
+  "$1" -P -c 'import grapevine.launch.ssh' </dev/null >/dev/null 2>&1 && exec "$1" -P -m grapevine.launch.ssh.agent
+  found=${{found:-$(command -v "$1")}}
+}}
+{attempts}
+echo; echo "grapevine missing $found"; exit
+}}
+"""
+#: The Pythons of the command `grapevine` and of the shell, also with the PATH of a login and of a terminal, where conda is activated.
+USUAL: Final = """
+attempt "$(sed -n '1s/^#!//p' "$(command -v grapevine)" 2>/dev/null)"
+attempt python3
+for flag in -lc -ic; do
+  attempt "$("${SHELL:-sh}" $flag 'command -v python3' </dev/null 2>/dev/null | tail -n 1)"
+done
+"""
+#: Errors of ssh that another attempt does not cure.
+REFUSED: Final = re.compile("Permission denied|Host key verification failed|Too many authentication failures")
+
+
+class Lost(Exception):
+    """The host can't be reached, or no longer."""
+
+
+class Unusable(Exception):
+    """The user must change something before the host can take part. The message is the reason and the cure."""
+
+
+def search_script(pythons: Sequence[str]) -> str:
+    """Return the script that starts the agent. pythons: those of `--python`. Without them, the same path as here comes first."""
+    same = [sys.executable]
+    with suppress(ValueError, RuntimeError):
+        same.append(f"~/{Path(sys.executable).relative_to(Path.home())}")
+    quoted = [f'"$HOME"/{shlex.quote(path[2:])}' if path[:2] == "~/" else shlex.quote(path) for path in pythons or same]
+    return SEARCH.format(attempts="\n".join(f"attempt {path}" for path in quoted) + ("" if pythons else USUAL))
+
+
+class Connection:
+    """on_event: called with each Output and Ended. on_part: called with each Part. closed: done when the connection has ended, with the
+    reason."""
+
+    def __init__(self, process: asyncio.subprocess.Process) -> None:
+        assert process.stdin is not None
+        assert process.stdout is not None
+        self.on_event: Callable[[Message, bytes], object] = lambda message, data: None
+        self.on_part: Callable[[Part, bytes], object] = lambda part, data: None
+        self.closed: asyncio.Future[Lost | Unusable] = asyncio.get_running_loop().create_future()
+        self._process, self._input, self._output = process, process.stdin, process.stdout
+        self._answers: asyncio.Queue[Message | None] = asyncio.Queue()
+        self._errors = b""
+        self._tasks = [asyncio.create_task(self._read_errors())]
+
+    def post(self, message: Message, data: bytes = b"") -> None:
+        if not self.closed.done() and not self._input.is_closing():
+            self._input.write(messages.encode(message, data))
+
+    async def send(self, message: Message, data: bytes = b"") -> None:
+        """Wait until the connection has room for more. Raise Lost or Unusable."""
+        self.post(message, data)
+        try:
+            await self._input.drain()
+        except OSError:
+            await asyncio.shield(self.closed)
+        if self.closed.done():
+            raise self.closed.result()
+
+    async def ask(self, message: Message, kind: type[T]) -> T:
+        """Return the answer to a message. Raise Lost or Unusable."""
+        await self.send(message)
+        if (answer := await self._answers.get()) is None:
+            raise self.closed.result()
+        assert isinstance(answer, kind)
+        return answer
+
+    async def open(self, name: str, pythons: Sequence[str]) -> None:
+        """Start the agent. Raise Lost or Unusable."""
+        self._input.write(os.fsencode(search_script(pythons)))
+        install = "-m pip install PATH`, with the path of a clone of Grapevine"
+        while line := (await self._output.readline()).decode(errors="replace"):
+            if line.startswith(messages.GREETING):
+                if (version := line.split()[-1]) != __version__:
+                    raise Unusable(f"it has Grapevine {version}; install {__version__} there, as on this machine")
+                self._tasks += [asyncio.create_task(self._read()), asyncio.create_task(self._ping())]
+                return
+            if line.startswith("grapevine missing"):
+                if python := line.removeprefix("grapevine missing").strip():
+                    raise Unusable(
+                        f"its {python} lacks Grapevine {__version__}; run there `{python} {install}, or name another Python with --python"
+                    )
+                raise Unusable(
+                    f"it has no {' or '.join(pythons) or 'python3'}; install Python 3.11 or newer and Grapevine there, or name its "
+                    "Python with --python"
+                )
+        reason = await self._reason()
+        if REFUSED.search(reason):
+            raise Unusable(
+                f"{reason}; `ssh {name}` must work without a question, so run it once, and use ssh-copy-id or ssh-add"
+            )
+        raise Lost(reason) if self._process.returncode == 255 else Unusable(f"Grapevine can't start there: {reason}")
+
+    async def close(self) -> None:
+        """Wait until the agent has removed its processes and files."""
+        self._end(Lost("the connection was closed"))
+        self._input.close()
+        ending = asyncio.create_task(asyncio.wait_for(self._process.wait(), END_SECONDS))
+        try:
+            await asyncio.wait([ending])
+        finally:
+            await asyncio.gather(ending, return_exceptions=True)  # also if the launcher ends meanwhile
+            for task in self._tasks:
+                task.cancel()
+            with suppress(ProcessLookupError):
+                self._process.kill()
+
+    def _end(self, reason: Lost | Unusable) -> None:
+        if not self.closed.done():
+            self.closed.set_result(reason)
+            self._answers.put_nowait(None)
+
+    async def _reason(self) -> str:
+        """Return the last line of the errors of ssh, after it has ended."""
+        await asyncio.wait(self._tasks[:1], timeout=1.0)
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._process.wait(), 1.0)
+        lines = self._errors.decode(errors="replace").strip().splitlines()
+        return lines[-1].rstrip(".") if lines else "the connection has ended"
+
+    async def _read_errors(self) -> None:
+        assert self._process.stderr is not None
+        while data := await self._process.stderr.read(4096):
+            self._errors = (self._errors + data)[-4096:]
+
+    async def _read(self) -> None:
+        try:
+            while True:
+                lengths = messages.LENGTHS.unpack(await self._output.readexactly(messages.LENGTHS.size))
+                text, data = [await self._output.readexactly(length) for length in lengths]
+                message = messages.decode(text)
+                if self.closed.done():
+                    continue
+                if isinstance(message, Failed):
+                    self._end(Unusable(message.sentence))
+                elif isinstance(message, Output | Ended):
+                    self.on_event(message, data)
+                elif isinstance(message, Part):
+                    self.on_part(message, data)
+                else:
+                    self._answers.put_nowait(message)
+        except (asyncio.IncompleteReadError, OSError):
+            self._end(Lost(await self._reason()))
+        except Exception as error:  # else the launcher would wait for this host forever
+            self._end(Unusable(f"its message caused {error!r}"))
+
+    async def _ping(self) -> None:
+        while True:
+            await asyncio.sleep(messages.PING_SECONDS)
+            self.post(Ping())
+
+
+@asynccontextmanager
+async def connect(name: str, pythons: Sequence[str]) -> AsyncIterator[Connection]:
+    """Yield a connection to a new agent on a host. Raise Lost or Unusable."""
+    pipe = asyncio.subprocess.PIPE
+    # In a session of its own, ssh does not get the terminal's ctrl-C, and can still fetch the results.
+    process = await asyncio.create_subprocess_exec(
+        *("ssh", "-T", *(f"-o{option}" for option in OPTIONS), "--", name, "sh"),
+        stdin=pipe,
+        stdout=pipe,
+        stderr=pipe,
+        start_new_session=True,
+    )
+    connection = Connection(process)
+    try:
+        try:
+            await asyncio.wait_for(connection.open(name, pythons), START_SECONDS)
+        except (TimeoutError, asyncio.CancelledError) as error:
+            with suppress(ProcessLookupError):
+                process.kill()
+            if isinstance(error, TimeoutError):
+                raise Lost(f"no answer within {START_SECONDS:g} s") from None
+            raise
+        yield connection
+    finally:
+        await connection.close()

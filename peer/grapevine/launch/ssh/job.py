@@ -1,0 +1,105 @@
+"""What `grapevine run --hosts` runs, and how a host is prepared for it."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import secrets
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import cached_property
+from pathlib import Path
+from typing import Final
+
+from grapevine.launch.ssh.connection import Connection, Unusable
+from grapevine.launch.ssh.folder import Copy
+from grapevine.launch.ssh.hosts import Host
+from grapevine.launch.ssh.messages import Listing, Ready, Setup
+from grapevine.launch.ssh.transfer import CHECKPOINTS, parts, stamp
+from grapevine.system.exit_codes import ConfigError
+
+PORT: Final = 7000
+#: This file in the folder of `--checkpoint` names the folders on the hosts. So a user who deletes the folder begins a new training.
+KEY_FILE: Final = "hosts.key"
+
+
+@dataclass
+class Job:
+    """script: its path, or else None. words: the options that each host gets, the script and its arguments. named: the paths of `--copy`.
+    variables: for the environment of the script. waits: whether the training should begin only with all hosts. All paths are absolute."""
+
+    hosts: Sequence[Host]
+    script: Path | None
+    words: Sequence[str]
+    secret: str = field(repr=False)
+    port: int
+    pythons: Sequence[str]
+    named: Sequence[Path]
+    variables: Mapping[str, str] = field(repr=False)
+    checkpoints: Path | None
+    log_dir: Path | None
+    waits: bool
+
+    @cached_property
+    def folders(self) -> list[Path]:
+        """The current folder, and that of the script if it is elsewhere."""
+        here = Path.cwd()
+        return [here, *([self.script.parent] if self.script and not self.script.is_relative_to(here) else [])]
+
+    @cached_property
+    def copy(self) -> Copy:
+        """Raises ConfigError."""
+        left_out = {path for path in (self.checkpoints, self.log_dir) if path}
+        return Copy(self.folders, [self.script] if self.script else [], self.named, left_out)
+
+    @cached_property
+    def key(self) -> str:
+        """Raises ConfigError."""
+        if self.checkpoints is None:
+            return ""
+        try:
+            self.checkpoints.mkdir(parents=True, exist_ok=True)
+            if not (path := self.checkpoints / KEY_FILE).exists():
+                path.write_text(secrets.token_hex(8))
+            return path.read_text(errors="replace")
+        except OSError as error:
+            raise ConfigError(f"--checkpoint: can't write {error.filename}: {error.strerror}") from None
+
+    async def set_up(self, host: Host, connection: Connection) -> Ready:
+        """Raise Lost or Unusable."""
+        # Hosts that share their home folder need different folders in it.
+        key = hashlib.sha256(f"{self.key} {host.name}".encode()).hexdigest()[:16]
+        with self._marker() as marker:
+            setup = Setup(str(self.folders[0]), str(self.checkpoints or ""), marker, key, self.port)
+            return await connection.ask(setup, Ready)
+
+    async def upload(self, connection: Connection, ready: Ready) -> None:
+        """Send the files and the checkpoints that a host lacks. Raise Lost or Unusable."""
+        try:
+            for part, data in () if ready.is_shared else self.copy.parts():
+                await connection.send(part, data)
+            if self.checkpoints is not None and not ready.shares_checkpoints:
+                present = (await connection.ask(Listing({}), Listing)).stamps
+                for path in self.checkpoints.glob(CHECKPOINTS):
+                    for part, data in () if present.get(path.name) == stamp(path) else parts(path.name, path):
+                        await connection.send(part, data)
+        except OSError as error:
+            raise Unusable(f"can't copy {error.filename} to it: {error.strerror}") from None
+        except ConfigError as error:  # a late host is the first that needs a copy
+            raise Unusable(str(error)) from None
+
+    @contextmanager
+    def _marker(self) -> Iterator[str]:
+        """Yield the name of a new file in the current folder and in that of the checkpoints."""
+        name = f".grapevine-{secrets.token_hex(8)}"
+        paths = [folder / name for folder in (self.folders[0], self.checkpoints) if folder]
+        try:
+            for path in paths:
+                with suppress(OSError):
+                    path.touch()
+            yield name
+        finally:
+            for path in paths:
+                with suppress(OSError):
+                    os.unlink(path)

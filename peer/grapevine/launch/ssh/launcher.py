@@ -1,0 +1,155 @@
+"""Runs a script on several hosts until one of them has delivered its results."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import signal
+import time
+from contextlib import closing, suppress
+from typing import Final
+
+from grapevine.launch.ssh.attempt import Attempt
+from grapevine.launch.ssh.connection import Lost, Unusable
+from grapevine.launch.ssh.job import Job
+from grapevine.launch.ssh.messages import DropCheckpoints, Keep, Stop
+from grapevine.launch.ssh.results import Results
+from grapevine.launch.ssh.supervisor import Supervisor
+from grapevine.launch.ssh.terminal import Terminal
+from grapevine.system.event_loop import Interrupted, Signals, first_of, unless_stopped
+from grapevine.system.exit_codes import ConfigError, ExitCode
+
+#: New files are fetched after a pause of so many seconds, or of so many times the duration of the last fetch.
+FETCH_SECONDS, FETCH_FACTOR = 5.0, 4
+#: How long the scripts have to end after a signal, or after the first one has ended.
+END_SECONDS: Final = 30.0
+
+
+async def launch_on_hosts(job: Job) -> int:
+    """Return the exit code. Raise ConfigError."""
+    if shutil.which("ssh") is None:
+        raise ConfigError("--hosts: this machine has no program ssh; install the client of OpenSSH")
+    with closing(Terminal([host.name for host in job.hosts], job.log_dir)) as terminal:
+        launcher, at_once = Launcher(job, terminal), asyncio.Event()
+        with Signals(launcher.stop, at_once.set), suppress(Interrupted):
+            await unless_stopped(at_once, first_of(launcher.hosts.run(), launcher.run()))
+            return launcher.code
+        return ExitCode.INTERRUPTED
+
+
+class Launcher:
+    """code: the exit code, after `run`."""
+
+    def __init__(self, job: Job, terminal: Terminal) -> None:
+        self.hosts, self.code = Supervisor(job, terminal), 0
+        self._job, self._terminal = job, terminal
+        self._results = Results([*job.folders, *job.named], job.checkpoints, terminal.notify)
+        self._signal: signal.Signals | None = None
+
+    def stop(self, name: str) -> None:
+        """Pass a signal on to all scripts."""
+        self._signal, self.hosts.is_ending = signal.Signals[name], True
+        for attempt in self.hosts.running:
+            attempt.connection.post(Stop(self._signal))
+        self.hosts.changed.set()
+
+    async def run(self) -> None:
+        hosts, fetch_at = self.hosts, time.monotonic() + FETCH_SECONDS
+        while not hosts.is_ending:
+            best = next(iter(hosts.ranked), None)
+            if any(each.is_complete or (each.has_succeeded and not hosts.running) for each in hosts.attempts):
+                await self._wait_for_scripts()
+                for attempt in hosts.running:
+                    attempt.is_dropped = True
+                if await self._bring_all():
+                    break
+            elif hosts.is_hopeless:
+                hosts.is_ending = True
+            elif best is not None and best.is_running and time.monotonic() > fetch_at:
+                began = time.monotonic()
+                with suppress(Lost, Unusable, OSError):  # the last fetch reports errors
+                    await self._bring(best, is_final=False)
+                fetch_at = time.monotonic() + max(FETCH_SECONDS, FETCH_FACTOR * (time.monotonic() - began))
+            else:
+                await self._wait_for_change()
+        else:
+            for attempt in () if self._signal else hosts.running:
+                attempt.connection.post(Stop(signal.SIGTERM))
+            await self._wait_for_scripts()
+            if not await self._bring_all() and self._signal is None:
+                self._terminal.notify("no host can run the script")
+            self.code = hosts.code if self._signal is None else 128 + self._signal
+        hosts.is_ending = True
+        await self._bring_checkpoints()
+
+    async def _wait_for_change(self) -> None:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self.hosts.changed.wait(), 1.0)
+        self.hosts.changed.clear()
+
+    async def _wait_for_scripts(self) -> None:
+        """Give the scripts time to end. One in a shared folder may be the one that writes the results, so it gets as long as it needs."""
+        until, has_told = time.monotonic() + END_SECONDS, False
+        while running := self.hosts.running:
+            if time.monotonic() > until:
+                writing = [each.name for each in running if each.ready.is_shared and each.peer]
+                if self.hosts.is_ending or not writing:
+                    return
+                if not has_told:
+                    has_told = True
+                    self._terminal.notify(
+                        f"waiting for the script on {', '.join(writing)}, which may still write results"
+                    )
+            await self._wait_for_change()
+
+    async def _bring(self, attempt: Attempt, *, is_final: bool = True, lacking: str | None = None) -> None:
+        if not attempt.ready.is_shared:
+            self._results.known = self._job.copy.stamps | self._results.known
+            await self._results.bring(attempt.connection, attempt.seen, is_final=is_final, lacking=lacking)
+
+    async def _bring_all(self) -> bool:
+        """Fetch the files of the best host. Return False if no host has delivered them."""
+        ranked = [each for each in self.hosts.ranked if each.has_succeeded or self.hosts.is_ending]
+        for best in ranked:
+            if best.has_succeeded:
+                self._terminal.follow(best)
+            try:
+                await self._bring(best)
+            except (Lost, Unusable):
+                continue
+            except OSError as error:
+                self.code, where = ExitCode.CONFIG, ""
+                with suppress(Lost, Unusable):
+                    where = f"; the results stay in {best.name}:{(await best.connection.ask(Keep(), Keep)).folder}"
+                self._terminal.notify(f"can't write {error.filename}: {error.strerror}{where}")
+                return True
+            for other in ranked if best.withheld else ():
+                if other is not best and not other.differs:
+                    with suppress(Lost, Unusable, OSError):
+                        await self._bring(other, lacking=best.withheld)
+                        self._terminal.notify(
+                            f"files that {best.name} has not written were taken from {other.name}, if it has them"
+                        )
+            return True
+        return False
+
+    async def _bring_checkpoints(self) -> None:
+        """The hosts keep their checkpoints unless this machine has got those of the best one."""
+        if self._job.checkpoints is None:
+            return
+        attempts = [each for each in self.hosts.ranked if not each.differs]
+        for attempt in attempts:
+            try:
+                if attempt.ready.shares_checkpoints or await self._results.bring_checkpoints(attempt.connection):
+                    break
+            except (Lost, Unusable):
+                continue
+            except OSError as error:
+                self._terminal.notify(
+                    f"can't write {error.filename}: {error.strerror}; the hosts keep their checkpoints"
+                )
+                return
+        else:
+            return
+        for attempt in self.hosts.attempts:
+            attempt.connection.post(DropCheckpoints())

@@ -1,0 +1,134 @@
+"""The messages between the launcher and an agent, on the standard streams of ssh.
+
+A frame has two lengths, a message as JSON, and bytes. The name of a file is its absolute path on the launcher's machine, and that of a
+folder ends with a slash. A checkpoint has only its base name."""
+
+from __future__ import annotations
+
+import json
+import struct
+from typing import Final, NamedTuple, TypeAlias, get_args
+
+#: The first line of an agent, before its version. The start files of a shell may print other lines before it.
+GREETING: Final = "grapevine agent"
+LENGTHS: Final = struct.Struct(">II")
+#: The launcher sends a Ping after each pause. An agent ends after so many seconds without a message.
+PING_SECONDS, SILENT_SECONDS = 2.0, 30.0
+
+
+class Setup(NamedTuple):
+    """folder, checkpoints: the current folder and that of `--checkpoint`. marker: the name of a file in both; a host that sees it shares
+    the folder. key: names the host's own folder for checkpoints. The answer is Ready."""
+
+    folder: str
+    checkpoints: str
+    marker: str
+    key: str
+    port: int
+
+
+class Ready(NamedTuple):
+    """addresses: those at which the agent listens until Start, the most likely one first. problem: why it can't listen."""
+
+    python: str
+    is_shared: bool
+    shares_checkpoints: bool
+    num_gpus: int
+    addresses: list[str]
+    problem: str
+
+
+class Probe(NamedTuple):
+    """The answer is a Probe with the addresses that have accepted a connection."""
+
+    addresses: list[str]
+
+
+class Part(NamedTuple):
+    """The next bytes of a file, or the target of a link. mode: as in `os.stat`."""
+
+    name: str
+    mode: int
+    mtime_ns: int
+    is_first: bool = True
+    is_last: bool = True
+
+
+class Start(NamedTuple):
+    """words: those after `grapevine run`, except for `--secret-file` and `--checkpoint`."""
+
+    words: list[str]
+    variables: dict[str, str]
+    secret: str
+
+
+class Output(NamedTuple):
+    stream: int
+
+
+class Stop(NamedTuple):
+    signal: int
+
+
+class Ended(NamedTuple):
+    code: int
+
+
+class Listing(NamedTuple):
+    """The size and the time of all checkpoints, and of the files that differ from the copy. An empty Listing requests one."""
+
+    stamps: dict[str, list[int]]
+
+
+class Fetch(NamedTuple):
+    """The answer is the Parts of these files, and then a Fetch."""
+
+    names: list[str]
+
+
+class Keep(NamedTuple):
+    """Keep the files, because the launcher can't write them. The answer is a Keep with their folder."""
+
+    folder: str = ""
+
+
+class DropCheckpoints(NamedTuple):
+    """The launcher has the newest checkpoints, so the host needs its own no longer."""
+
+
+class Failed(NamedTuple):
+    sentence: str
+
+
+class Ping(NamedTuple):
+    pass
+
+
+Message: TypeAlias = (
+    Setup
+    | Ready
+    | Probe
+    | Part
+    | Start
+    | Output
+    | Stop
+    | Ended
+    | Listing
+    | Fetch
+    | Keep
+    | DropCheckpoints
+    | Failed
+    | Ping
+)
+KINDS: Final = {kind.__name__: kind for kind in get_args(Message)}
+
+
+def encode(message: Message, data: bytes = b"") -> bytes:
+    text = json.dumps([type(message).__name__, *message]).encode()
+    return LENGTHS.pack(len(text), len(data)) + text + data
+
+
+def decode(text: bytes) -> Message:
+    kind, *fields = json.loads(text)
+    message: Message = KINDS[kind](*fields)
+    return message

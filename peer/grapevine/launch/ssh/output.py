@@ -1,0 +1,116 @@
+"""Makes one output from those of several hosts that run the same script.
+
+The terminal follows one host. If that fails, it continues with the next line of another one. Grapevine's own lines differ between the
+hosts, so they do not count."""
+
+from __future__ import annotations
+
+import re
+from collections import deque
+from collections.abc import Callable
+from typing import Final
+
+#: The outputs of two hosts may be shifted by so many lines, for instance by warnings that only one of them has.
+SHIFT: Final = 100
+#: A host keeps at most so many lines that the terminal has not shown.
+MAX_LINES: Final = 100_000
+NOTICE: Final = re.compile(rb"grapevine: (.*)(\n?)")
+TRACEBACK: Final = b"Traceback (most recent call last):"
+
+
+class Lines:
+    """One stream of one host. count: the number of its complete lines. kept: the last of them. rest: the incomplete line."""
+
+    def __init__(self) -> None:
+        self.count, self.kept, self.rest = 0, deque[bytes](maxlen=MAX_LINES), b""
+
+    def add(self, data: bytes) -> None:
+        *lines, rest = (self.rest + data).split(b"\n")
+        self.kept.extend(map(_visible, lines))
+        self.count, self.rest = self.count + len(lines), _visible(rest)
+
+    def forget_before(self, number: int) -> None:
+        while self.kept and self.count - len(self.kept) < number:
+            self.kept.popleft()
+
+
+def _visible(line: bytes) -> bytes:
+    """Return a line without the earlier states of a progress bar."""
+    return line[max(line.rfind(b"\r", 0, -1), 0) :]
+
+
+class Notices:
+    """Takes Grapevine's lines out of a stream. They can begin in the middle of a progress bar."""
+
+    def __init__(self) -> None:
+        self._held = b""
+
+    def split(self, data: bytes) -> list[bytes | str]:
+        """Return the script's output as bytes and the notices as text, in their order."""
+        data, self._held, start = self._held + data, b"", 0
+        pieces: list[bytes | str] = []
+        for found in NOTICE.finditer(data):
+            pieces.append(data[start : found.start()])
+            start = found.end()
+            if found[2]:
+                pieces.append(found[1].decode(errors="replace"))
+            else:
+                self._held = found[0]
+        return [piece for piece in (*pieces, data[start:]) if piece]
+
+
+class Stream:
+    """One stream of the terminal. write: shows bytes."""
+
+    def __init__(self, write: Callable[[bytes], object]) -> None:
+        self._write = write
+        self._source: Lines | None = None
+        self._is_live = False  # whether the terminal has shown all of the source
+        self._count, self._recent, self._rest = 0, list[bytes](), b""  # what it had shown when it left the last source
+
+    def follow(self, source: Lines, *, has_failed: bool = False) -> None:
+        """Continue with another host. has_failed: whether the last one has ended with an error, which the new one does not have."""
+        if (old := self._source) is not None and self._is_live:
+            self._count, self._recent, self._rest = old.count, list(old.kept)[-SHIFT:], old.rest
+            if has_failed and TRACEBACK in self._recent:
+                start = self._recent.index(TRACEBACK)
+                self._count -= len(self._recent) - start
+                del self._recent[start:]
+        self._source, self._is_live = source, False
+        self._catch_up(source)
+
+    def add(self, source: Lines, data: bytes) -> None:
+        """Handle new output of any host."""
+        source.add(data)
+        if source is self._source and self._is_live:
+            self._write(data)
+        elif source is self._source:
+            self._catch_up(source)
+        source.forget_before((self._source.count if self._source and self._is_live else self._count) - SHIFT)
+
+    def _catch_up(self, source: Lines) -> None:
+        if (start := self._next_line(source)) is None:
+            return
+        lines = list(source.kept)[max(len(source.kept) - (source.count - start), 0) :]
+        text = b"\n".join([*lines, source.rest])
+        if self._rest.startswith(text) and len(text) < len(self._rest):
+            return
+        if text.startswith(self._rest):
+            text = text.removeprefix(self._rest)
+        elif not text.startswith(b"\r"):
+            text = b"\n" + text
+        self._is_live = True
+        self._write(text)
+
+    def _next_line(self, source: Lines) -> int | None:
+        """Return the number of the first line of a source that the terminal has not shown. None: the source is not so far yet.
+
+        That is the line after the last one shown. If this has no unique text, or contains a time, the numbers of the lines decide."""
+        count, recent = self._count, self._recent
+        if recent and recent.count(recent[-1]) == 1:
+            numbered = enumerate(source.kept, source.count - len(source.kept) + 1)
+            if after := [number for number, line in numbered if line == recent[-1] and abs(number - count) <= SHIFT]:
+                return min(after, key=lambda number: abs(number - count))
+            if source.kept and source.kept[-1] in recent and source.count < count + SHIFT:
+                return None
+        return count if source.count >= count else None

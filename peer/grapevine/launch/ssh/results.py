@@ -1,0 +1,125 @@
+"""Brings the files that the script writes on a host to the launcher's machine, also during the training."""
+
+from __future__ import annotations
+
+import filecmp
+import os
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+from typing import Final
+
+from grapevine.launch.ssh.connection import Connection
+from grapevine.launch.ssh.messages import Fetch, Listing, Part
+from grapevine.launch.ssh.transfer import CHECKPOINTS, SMALL_BYTES, Receiver, stamp
+
+#: Results outside the copied folders, such as ../model.pt, arrive in this folder. There they replace nothing.
+OUTSIDE: Final = "grapevine-outside"
+
+
+class Seen:
+    """The stamps of the files of one host. listed: in its last Listing. fetched: when they were fetched."""
+
+    def __init__(self) -> None:
+        self.listed: Mapping[str, list[int]] = {}
+        self.fetched: dict[str, list[int]] = {}
+
+
+class Results:
+    """folders: the copied ones; the first is the current folder. checkpoints: the folder of `--checkpoint`. notify: shows a sentence.
+    known: the stamps of the local files that a result may replace, because the script has had them or has written them."""
+
+    def __init__(self, folders: list[Path], checkpoints: Path | None, notify: Callable[[str], None]) -> None:
+        self.known: dict[Path, list[int]] = {}
+        self._folders, self._checkpoints, self._notify = folders, checkpoints, notify
+        self._brought: set[str] = set()
+        self._has_outside = False
+
+    async def bring(self, connection: Connection, seen: Seen, *, is_final: bool, lacking: str | None = None) -> None:
+        """Fetch the new files of a host, and delete those that its script has deleted again. Raise OSError, Lost or Unusable.
+
+        lacking: fetch only the files that no host has delivered, and those that this text names."""
+        listed = (await connection.ask(Listing({}), Listing)).stamps
+        listed = {name: now for name, now in listed.items() if name.startswith("/")}
+        due = {
+            name: now
+            for name, now in listed.items()
+            if now != seen.fetched.get(name)
+            and (is_final or now[0] <= SMALL_BYTES or now == seen.listed.get(name))
+            and (lacking is None or name not in self._brought or self._relative(name) in lacking)
+        }
+        seen.listed = listed
+        seen.fetched |= {name: due[name] for name in await self._fetch(connection, sorted(due))}
+        for name in sorted(seen.fetched.keys() - listed.keys(), reverse=True):
+            del seen.fetched[name]
+            with suppress(OSError):
+                if name.endswith("/"):
+                    self._path(name).rmdir()
+                elif stamp(path := self._path(name)) == self.known.get(path):
+                    path.unlink()
+
+    async def bring_checkpoints(self, connection: Connection) -> bool:
+        """Replace the local checkpoints by those of a host. Return False if it has none. Raise OSError, Lost or Unusable."""
+        assert self._checkpoints is not None
+        listed = (await connection.ask(Listing({}), Listing)).stamps
+        saved = {name: now for name, now in listed.items() if not name.startswith("/")}
+        due = [name for name, now in saved.items() if stamp(self._path(name)) != now]
+        if not saved or len(await self._fetch(connection, due)) < len(due):
+            return False
+        for path in self._checkpoints.glob(CHECKPOINTS):
+            if path.name not in saved:
+                path.unlink()
+        return True
+
+    async def _fetch(self, connection: Connection, names: list[str]) -> list[str]:
+        """Return the names of the files that have arrived."""
+        receiver, arrived, errors = Receiver(self._back_up), list[str](), list[OSError]()
+
+        def add(part: Part, data: bytes) -> None:
+            try:
+                receiver.add(part, data, path := self._path(part.name))
+            except OSError as error:
+                errors.append(OSError(error.errno, error.strerror, part.name))
+                receiver.discard()
+                return
+            if part.is_last and not (errors and errors[-1].filename == part.name):
+                arrived.append(part.name)
+                self._brought.add(part.name)
+                self.known[path] = stamp(path)
+
+        connection.on_part = add
+        try:
+            await connection.ask(Fetch(names), Fetch)
+        finally:
+            connection.on_part = lambda part, data: None
+            receiver.discard()
+        if errors:
+            raise errors[0]
+        return arrived
+
+    def _relative(self, path: str | Path) -> str:
+        return os.path.relpath(path, self._folders[0])
+
+    def _path(self, name: str) -> Path:
+        if not name.startswith("/"):
+            assert self._checkpoints is not None
+            return self._checkpoints / Path(name).name
+        path = Path(os.path.normpath(name))
+        if any(path.is_relative_to(folder) for folder in self._folders):
+            return path
+        if not self._has_outside:
+            self._has_outside = True
+            self._notify(f"the script has written {path} outside its folder; such files arrive in {OUTSIDE}")
+        steps = Path(self._relative(path)).parts
+        return self._folders[0].joinpath(OUTSIDE, *(step for step in steps if step != ".."))
+
+    def _back_up(self, new: Path, target: Path) -> None:
+        """Keep a file that the script has not seen. With `python`, it might have appended to it, or chosen another name."""
+        if target.parent == self._checkpoints or target.is_symlink() or not target.is_file():
+            return
+        if stamp(target) == self.known.get(target) or (new.is_file() and filecmp.cmp(new, target, shallow=False)):
+            return
+        backup = next(path for i in count(1) if not (path := Path(f"{target}.~{i}~")).exists())
+        target.rename(backup)
+        self._notify(f"the hosts did not have {self._relative(target)}; the older file is now {backup.name}")

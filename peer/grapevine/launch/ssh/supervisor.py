@@ -1,0 +1,274 @@
+"""Keeps the script running on each host: it checks the host, starts the script, and starts it again after a failure."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from grapevine.launch.door import SLOTS
+from grapevine.launch.ssh.attempt import Attempt
+from grapevine.launch.ssh.connection import Connection, Lost, Unusable, connect
+from grapevine.launch.ssh.hosts import Host
+from grapevine.launch.ssh.job import Job
+from grapevine.launch.ssh.messages import Ended, Message, Output, Probe, Ready, Start
+from grapevine.launch.ssh.terminal import Terminal
+from grapevine.system.exit_codes import ConfigError, ExitCode
+
+#: The pause between two connections grows from the first number of seconds to the second.
+FIRST_PAUSE, LAST_PAUSE = 1.0, 30.0
+#: If the other hosts fail within so many seconds too, the cause is the script.
+SAME_ERROR_SECONDS: Final = 3.0
+#: A host starts again so often after errors of its script. A kill counts only if no other host survives it.
+MAX_RESTARTS: Final = 3
+#: A script that has run for so many seconds has overcome its last failure.
+STABLE_SECONDS: Final = 60.0
+#: How long the launcher tries to connect if all hosts are lost.
+LOST_SECONDS: Final = 600.0
+MISSING: Final = re.compile(r"(?:ModuleNotFound|Import)Error: No module named '?([\w.]+)")
+
+
+class Supervisor:
+    """attempts: the current one of each host, the oldest first. changed: set after each event. is_ending: whether no host starts any more.
+    code: the exit code of the last failure."""
+
+    def __init__(self, job: Job, terminal: Terminal) -> None:
+        self.attempts: list[Attempt] = []
+        self.changed, self.is_ending, self.code = asyncio.Event(), False, int(ExitCode.ABSENT)
+        self._job, self._terminal = job, terminal
+        self._addresses: dict[Host, str] = {}
+        self._sizes: dict[Host, int] = {}
+        self._errors: dict[str, list[str]] = {host.name: [] for host in job.hosts}  # the last line of each
+        self._states = dict.fromkeys(job.hosts, "starting")  # or "lost", or "done"
+        self._ran_at: float | None = None
+        self._first_has_begun = asyncio.Event()  # or has failed
+
+    @property
+    def running(self) -> list[Attempt]:
+        return [each for each in self.attempts if each.is_running]
+
+    @property
+    def ranked(self) -> list[Attempt]:
+        """The attempts whose output and files count, the best first."""
+        return sorted(
+            (each for each in self.attempts if each.is_open and not each.is_dropped), key=lambda each: each.rank
+        )
+
+    @property
+    def is_hopeless(self) -> bool:
+        """Whether no host runs the script, and none is likely to."""
+        states = set(self._states.values())
+        may_return = "lost" in states and self._ran_at is not None and time.monotonic() < self._ran_at + LOST_SECONDS
+        return "starting" not in states and not may_return
+
+    async def run(self) -> None:
+        """Keep the hosts running until this is cancelled. Raise ConfigError."""
+        events = asyncio.get_running_loop()
+        firsts: dict[Host, asyncio.Future[tuple[Connection, Ready] | None]] = {
+            host: events.create_future() for host in self._job.hosts
+        }
+        verdicts: asyncio.Future[Mapping[Host, str]] = events.create_future()
+        tasks = [asyncio.create_task(self._keep(host, first, verdicts)) for host, first in firsts.items()]
+
+        async def survey() -> None:
+            found = {host: each for host, first in firsts.items() if (each := await asyncio.shield(first))}
+            verdicts.set_result(await self._survey(found))
+
+        tasks.append(asyncio.create_task(survey()))
+        try:
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_EXCEPTION)
+            for task in done:
+                task.result()
+            await asyncio.Event().wait()
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+    # the first start
+
+    async def _survey(self, found: Mapping[Host, tuple[Connection, Ready]]) -> dict[Host, str]:
+        """Choose the address of each host at which most others reach it. Return the problems of the hosts that must stay out."""
+
+        async def probe(connection: Connection, own: Ready) -> list[str]:
+            # Several hosts can have the same private address, such as that of Docker's bridge.
+            others = [each for _, ready in found.values() for each in ready.addresses if each not in own.addresses]
+            with suppress(Lost, Unusable):
+                return (await connection.ask(Probe(others), Probe)).addresses
+            return []
+
+        reached = [
+            each for answer in await asyncio.gather(*(probe(*each) for each in found.values())) for each in answer
+        ]
+        problems = {}
+        for host, (_, ready) in found.items():
+            address = self._addresses[host] = max(ready.addresses, key=reached.count)
+            if address not in reached and (reached or host != next(iter(found))):
+                problems[host] = (
+                    f"no other host reaches {address}; open this port in its firewall, or choose another with --port"
+                )
+            else:
+                self._sizes[host] = host.slots or ready.num_gpus or 1
+        if (total := sum(self._sizes.values())) > SLOTS:
+            raise ConfigError(
+                f"--hosts: a cluster has at most {SLOTS} processes, not {total}; use fewer hosts, or --local"
+            )
+        if not all(found[host][1].is_shared for host in self._sizes):
+            await asyncio.to_thread(getattr, self._job, "copy")
+        if self._sizes:
+            described = (
+                f"{host.name} ({size} process{'es' * (size > 1)}, {'shared folder' if found[host][1].is_shared else 'copy'})"
+                for host, size in self._sizes.items()
+            )
+            self._terminal.notify(f"starting on {', '.join(described)}")
+        return problems
+
+    # one host
+
+    async def _keep(
+        self,
+        host: Host,
+        first: asyncio.Future[tuple[Connection, Ready] | None],
+        verdicts: asyncio.Future[Mapping[Host, str]],
+    ) -> None:
+        pause = FIRST_PAUSE
+        while not self.is_ending:
+            began = time.monotonic()
+            try:
+                async with connect(host.name, self._job.pythons) as connection:
+                    ready, is_late = await self._job.set_up(host, connection), first.done()
+                    if ready.problem:  # after a lost connection, the earlier agent may have the port for a while
+                        problem = (
+                            f"it can't listen on port {self._job.port}: {ready.problem}; choose another with --port"
+                        )
+                        raise Lost(problem) if host in self._sizes else Unusable(problem)
+                    if not is_late:
+                        first.set_result((connection, ready))
+                    if (problem := (await asyncio.shield(verdicts)).get(host, "")) and not is_late:
+                        raise Unusable(problem)
+                    if self._states[host] == "lost":
+                        self._terminal.notify(f"{host.name} is back")
+                    self._states[host] = "starting"
+                    await self._job.upload(connection, ready)
+                    await self._run_once(host, connection, ready, is_late=is_late)
+            except Lost as lost:
+                if self._states[host] != "lost" and not self.is_ending:
+                    self._terminal.notify(f"can't reach {host.name}: {lost}; trying again while the others train")
+                self._states[host] = "lost"
+            except Unusable as unusable:
+                self._terminal.notify(f"{host.name} takes no part: {unusable}")
+                self.code = ExitCode.CONFIG
+                break
+            finally:
+                if not first.done():
+                    first.set_result(None)
+                if self._is_first(host):
+                    self._first_has_begun.set()
+                self.changed.set()
+            pause = FIRST_PAUSE if time.monotonic() > began + STABLE_SECONDS else pause
+            await asyncio.sleep(pause)
+            pause = min(2 * pause, LAST_PAUSE)
+        self._states[host] = "done"
+
+    async def _run_once(self, host: Host, connection: Connection, ready: Ready, *, is_late: bool) -> None:
+        """Run the script, and return if it should start again. Else keep the connection for the results. Raise Lost or Unusable."""
+        if not is_late and not self._is_first(host):
+            await self._first_has_begun.wait()
+        while self.is_ending or any(each.has_succeeded for each in self.attempts):  # the training is complete
+            await self._wait(connection, timeout=FIRST_PAUSE)
+        attempt = self._start(host, connection, ready, is_late=is_late)
+        self._first_has_begun.set()
+        try:
+            await self._wait(connection, attempt.ended)
+            self._check_founder()
+            if not attempt.is_dropped and not await self._starts_again(attempt):
+                self._states[host] = "done"
+                self.changed.set()
+                await self._wait(connection)
+        finally:
+            self._ran_at = time.monotonic()
+            self.attempts.remove(attempt)
+            self._check_founder()
+            self._follow()
+
+    def _is_first(self, host: Host) -> bool:
+        return host == next(iter(self._sizes), None)
+
+    async def _wait(self, connection: Connection, *events: asyncio.Future[int], timeout: float | None = None) -> None:
+        await asyncio.wait([connection.closed, *events], timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+        if connection.closed.done():
+            raise connection.closed.result()
+
+    def _start(self, host: Host, connection: Connection, ready: Ready, *, is_late: bool) -> Attempt:
+        if self._addresses.get(host) not in ready.addresses:
+            self._addresses[host] = ready.addresses[0]
+        running = self.running
+        by_name = {each.name: address for each, address in self._addresses.items()}
+        addresses = [by_name[each.name] for each in running] or [self._addresses[host]]
+        attempt = Attempt(host.name, connection, ready, begins=not running, is_late=is_late and bool(running))
+        words = [f"--join={address}" for address in addresses]
+        self._sizes[host] = size = host.slots or ready.num_gpus or 1
+        words += [f"--local={size}"] * (size > 1)
+        words += [f"--min-peers={sum(self._sizes.values())}"] * (self._job.waits and not is_late)
+        connection.on_event = partial(self._see, attempt)
+        connection.post(Start([*words, *self._job.words], dict(self._job.variables), self._job.secret))
+        self.attempts.append(attempt)
+        self._follow()
+        return attempt
+
+    def _see(self, attempt: Attempt, message: Message, data: bytes) -> None:
+        if isinstance(message, Output):
+            self._terminal.add(attempt, message.stream, data)
+            self._follow()
+        elif isinstance(message, Ended) and not attempt.ended.done():
+            attempt.ended.set_result(message.code)
+            self.changed.set()
+
+    def _follow(self) -> None:
+        if (ranked := self.ranked) and not self.is_ending:
+            self._terminal.follow(ranked[0])
+
+    def _check_founder(self) -> None:
+        """Start the hosts again that wait for a cluster which no longer exists."""
+        running = self.running
+        if not self.is_ending and not any(each.begins or each.peer for each in running):
+            for each in running:
+                each.is_dropped = True
+                each.ended.set_result(ExitCode.ABSENT)
+
+    async def _starts_again(self, attempt: Attempt) -> bool:
+        """Report a failure, and return whether another start may cure it. Raise Unusable."""
+        if not (code := attempt.ended.result()) or self.is_ending:
+            return False
+        lines, earlier = attempt.last_lines, self.running
+        if missing := MISSING.match("".join(lines[-1:])):
+            raise Unusable(
+                f"it lacks the module {missing[1]}; install its package there with `{attempt.ready.python} -m pip install`"
+            )
+        await asyncio.sleep(SAME_ERROR_SECONDS)
+        if self.is_ending:
+            return False
+        is_error, last = code < 128 and code not in (ExitCode.LOST, ExitCode.ABSENT), "".join(lines[-1:])
+        hopeful = [each for each in self.running if not self._will_fail(each, last)]
+        has_survivor = any(each.has_succeeded or (each in earlier and each in hopeful) for each in self.attempts)
+        errors, shown, self.code = self._errors[attempt.name], self._terminal.shown, code
+        is_known = not is_error or last in errors or (shown is not None and shown.last_lines[-1:] == lines[-1:])
+        if is_error or not has_survivor:
+            errors.append(last)
+        self.is_ending = is_error and not has_survivor and not hopeful
+        again = not self.is_ending and len(errors) <= MAX_RESTARTS and code not in (ExitCode.CONFIG, ExitCode.REFUSED)
+        attempt.is_dropped = has_survivor
+        sentence = f"the script on {attempt.name} ended with exit code {code}{'; it starts again' * again}"
+        if is_error and last.startswith("FileNotFoundError") and not attempt.ready.is_shared:
+            sentence += "; a host gets files that git ignores only with --copy PATH"
+        self._terminal.notify("\n".join([sentence, *([] if is_known else lines)]))
+        self._follow()
+        return again
+
+    def _will_fail(self, attempt: Attempt, error: str) -> bool:
+        """Return whether an attempt has only just begun, after its host has had the same error."""
+        return error in self._errors[attempt.name] and time.monotonic() < attempt.began_at + STABLE_SECONDS

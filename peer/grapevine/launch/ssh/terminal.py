@@ -1,0 +1,81 @@
+"""What the user sees of the hosts: the output of one of them, the warnings of all, and the files of `--log-dir`."""
+
+from __future__ import annotations
+
+import os
+import re
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+from grapevine.launch.ssh.attempt import Attempt
+from grapevine.launch.ssh.output import Stream
+from grapevine.system.exit_codes import ConfigError
+
+
+class Terminal:
+    """shown: the attempt that the terminal follows. Raises ConfigError."""
+
+    def __init__(self, names: list[str], log_dir: Path | None) -> None:
+        self.shown: Attempt | None = None
+        # A reader such as `less` can block a write for long, and the agents would end without their Pings.
+        self._writer = ThreadPoolExecutor(1, "output")
+        self._streams = {number: Stream(partial(self._write, number)) for number in (1, 2)}
+        self._is_in_line = False
+        self._warnings: set[str] = set()
+        self._logs = {name: log_dir / (re.sub(r"[/:]", "_", name) + ".log") for name in names} if log_dir else {}
+        try:
+            for path in self._logs.values():
+                path.parent.mkdir(parents=True, exist_ok=True)
+                path.write_bytes(b"")
+        except OSError as error:
+            raise ConfigError(f"--log-dir: can't write {error.filename}: {error.strerror}") from None
+
+    def follow(self, attempt: Attempt) -> None:
+        if (old := self.shown) is not attempt:
+            self.shown = attempt
+            for number, stream in self._streams.items():
+                stream.follow(attempt.lines[number], has_failed=old is not None and old.ended.done())
+
+    def add(self, attempt: Attempt, number: int, data: bytes) -> None:
+        """Handle output of any host. number: that of the stream."""
+        self._log(attempt.name, data)
+        if number == 2:
+            attempt.see_errors(data)
+        for piece in attempt.notices.split(data) if number == 2 else [data]:
+            if isinstance(piece, bytes):
+                self._streams[number].add(attempt.lines[number], piece)
+                continue
+            attempt.see_notice(piece)
+            if piece.startswith("warning: "):
+                if piece not in self._warnings:
+                    self._warnings.add(piece)
+                    self.notify(f"{attempt.name}: {piece}")
+            elif attempt is self.shown:
+                self.notify(f"{attempt.name}: {piece}")
+
+    def notify(self, sentence: str) -> None:
+        self._write(2, b"\n" * self._is_in_line + f"grapevine: {sentence}\n".encode(errors="backslashreplace"))
+
+    def close(self) -> None:
+        self._writer.shutdown()
+
+    def _write(self, number: int, data: bytes) -> None:
+        if data:
+            self._is_in_line = not data.endswith(b"\n") if number == 2 else self._is_in_line
+            self._writer.submit(_write_all, number, data)
+
+    def _log(self, name: str, data: bytes) -> None:
+        if name in self._logs:
+            try:
+                with self._logs[name].open("ab") as file:
+                    file.write(data)
+            except OSError as error:
+                self.notify(f"can't write {self._logs.pop(name)}: {error.strerror}; the rest of this output is lost")
+
+
+def _write_all(number: int, data: bytes) -> None:
+    with suppress(OSError):  # the stream may be closed, but the training goes on
+        while data:
+            data = data[os.write(number, data) :]

@@ -1,0 +1,79 @@
+"""Sends and receives files in Parts, in both directions."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import stat
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Final
+
+from grapevine.launch.ssh.messages import Part
+
+PART_BYTES: Final = 1 << 18
+#: A smaller file is sent also while it grows, as a log does. A larger one is sent when it is complete.
+SMALL_BYTES: Final = 1 << 20
+CHECKPOINTS: Final = "script-*.ckpt"
+
+
+def stamp(path: Path) -> list[int]:
+    """Return the size and the time of a file. Empty if there is none."""
+    try:
+        status = path.lstat()
+    except OSError:
+        return []
+    return [0, 0] if stat.S_ISDIR(status.st_mode) else [status.st_size, status.st_mtime_ns]
+
+
+def parts(name: str, path: Path) -> Iterator[tuple[Part, bytes]]:
+    """Yield the Parts of a file or an empty folder. The last one is missing if a large file changes meanwhile. Raise OSError."""
+    status = path.stat()
+    part = Part(name, status.st_mode, status.st_mtime_ns)
+    if stat.S_ISDIR(status.st_mode):
+        yield part, b""
+        return
+    with path.open("rb") as file:
+        for start in range(0, status.st_size or 1, PART_BYTES):
+            data, is_last = file.read(PART_BYTES), start + PART_BYTES >= status.st_size
+            if is_last and status.st_size > SMALL_BYTES and os.fstat(file.fileno()).st_mtime_ns != status.st_mtime_ns:
+                return
+            yield part._replace(is_first=not start, is_last=is_last), data
+
+
+class Receiver:
+    """Writes files so that each appears at once. before_replace: called with the complete temporary file and its target."""
+
+    def __init__(self, before_replace: Callable[[Path, Path], object] = lambda new, target: None) -> None:
+        self._before_replace = before_replace
+        self._temporary: Path | None = None
+
+    def add(self, part: Part, data: bytes, target: Path) -> None:
+        """Raise OSError."""
+        if stat.S_ISDIR(part.mode):
+            target.mkdir(parents=True, exist_ok=True)
+            return
+        if part.is_first:
+            self.discard()
+            target.parent.mkdir(parents=True, exist_ok=True)
+            self._temporary = target.with_name(f".grapevine-{secrets.token_hex(8)}")
+        if (temporary := self._temporary) is None:
+            return
+        if stat.S_ISLNK(part.mode):
+            temporary.symlink_to(os.fsdecode(data))
+        else:
+            with temporary.open("ab") as file:
+                file.write(data)
+            if not part.is_last:
+                return
+            temporary.chmod(part.mode & 0o777)
+            os.utime(temporary, ns=(part.mtime_ns, part.mtime_ns))
+        self._before_replace(temporary, target)
+        temporary.replace(target)
+        self._temporary = None
+
+    def discard(self) -> None:
+        """Delete an incomplete file."""
+        if self._temporary is not None:
+            self._temporary.unlink(missing_ok=True)
+            self._temporary = None

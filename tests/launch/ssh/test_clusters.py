@@ -1,0 +1,190 @@
+"""Tests the guide "Start a cluster" with the daemons of OpenSSH and Slurm: `make test-clusters`."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import shutil
+import signal
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from bench import slow_links
+from tests.launch.ssh.lab import NAMES, Expected, Lab, guide_commands, laboratory, wait_until
+
+pytestmark = [pytest.mark.scripts, pytest.mark.skipif(not slow_links.is_possible(), reason="needs root and iproute2")]
+needs_slurm = pytest.mark.skipif(not shutil.which("slurmd"), reason="needs slurmd, slurmctld and srun")
+RUN = "exec grapevine run --hosts alice,bob,carol"
+
+
+@pytest.fixture(scope="module")
+def expected(tmp_path_factory: pytest.TempPathFactory) -> Expected:
+    return Expected(tmp_path_factory.mktemp("python"))
+
+
+@pytest.fixture
+def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
+    if not Path("/usr/sbin/sshd").exists():
+        pytest.skip("needs the server of OpenSSH")
+    with laboratory(tmp_path_factory.mktemp("lab")) as made:
+        yield made
+
+
+def wait_for_step(lab: Lab, step: int, *names: str) -> None:
+    """Wait until hosts of a run with `--log-dir ../logs` have made a step."""
+    for name in names:
+        log = lab.project.parent / "logs" / f"{name}.log"
+        wait_until(lambda log=log: log.exists() and f"step {step} " in log.read_text())  # type: ignore[misc]
+
+
+def test_the_ssh_command_of_the_guide_has_the_result_of_python(lab: Lab, expected: Expected) -> None:
+    lab.start_sshd()
+    done = lab.start(guide_commands("--hosts")).finish()
+    expected.check(done, lab.project)
+    assert "carol (1 process, copy)" in done.err
+    assert not lab.leftovers()
+    assert sorted(os.listdir(lab.project)) == ["out", "train.py"]
+
+
+def test_the_hostfile_of_the_guide_works_in_a_shared_folder(lab: Lab, expected: Expected) -> None:
+    lab.start_sshd(shares_folder=True)
+    done = lab.start(guide_commands("--hostfile")).finish()
+    expected.check(done, lab.project)
+    assert "alice (2 processes, shared folder), bob (1 process, shared folder)" in done.err
+    assert not lab.leftovers()
+
+
+def test_output_and_files_survive_the_host_that_was_shown(lab: Lab, expected: Expected) -> None:
+    lab.start_sshd()
+    words = ["two words", 'it\'s "quoted"', "$HOME;*", "", "é\n"]
+    secret = lab.start("grapevine secret ../secret; cat ../secret").finish().out.split()[-1]
+    options = "--min-peers 3 --log-dir ../logs --secret-file ../secret --env GREETING='good day'"
+    run = lab.start(f"{RUN} {options} train.py --epochs 3 --until {lab.folder}/go {shlex.join(words)}")
+    wait_for_step(lab, 9, *NAMES[1:])
+    assert not any(lab.processes(name, secret) for name in NAMES)
+    wait_until((lab.project / "out/early.pt").exists)  # during the training
+    lab.kill("alice", "grapevine.launch.ssh.agent")
+    (lab.folder / "go").touch()
+    run.wait_for("step 19")
+    wait_until(lambda: (lab.project.parent / "logs/alice.log").read_text().count("step 9 ") == 2)
+    lab.kill("bob", "script_process")
+    run.wait_for("the script on bob ended with exit code 137; it starts again")
+    (lab.folder / "go.2").touch()
+    expected.check(run.finish(), lab.project)
+    assert run.out.splitlines()[0] == f"words {json.dumps(words)} good day"
+    assert not lab.leftovers()
+
+
+def test_hosts_that_lack_something_are_named_with_the_cure(lab: Lab, expected: Expected) -> None:
+    lab.start_sshd()
+    (lab.home("bob") / "env/bin").mkdir(parents=True)
+    (lab.home("bob") / "env/bin/python").symlink_to(Path(sys.executable).resolve())
+    (lab.home("carol") / "env").symlink_to(sys.prefix)
+    done = lab.start(f"{RUN} --python '~/env/bin/python' train.py --epochs 3").finish()
+    expected.check(done, lab.project)
+    assert re.search("alice takes no part: it has no ~/env/bin/python; install Python .* --python", done.err)
+    assert re.search("bob takes no part: its .*env/bin/python lacks Grapevine .* -m pip install", done.err)
+
+
+def test_the_others_train_if_the_first_host_lacks_a_package_and_one_the_port(lab: Lab, expected: Expected) -> None:
+    lab.start_sshd()
+    (lab.home("carol") / "modules").mkdir()
+    (lab.home("carol") / "modules/rare.py").touch()
+    lab.start(f"exec python -m http.server --bind {lab.address('bob')} 7000", on="bob").wait_for("Serving")
+    done = lab.start(f"{RUN} train.py --epochs 3 --needs rare").finish()
+    expected.check(done, lab.project)
+    assert re.search("alice takes no part: it lacks the module rare; .* -m pip install", done.err)
+    assert re.search("bob takes no part: it can't listen on port 7000: .* --port", done.err)
+
+
+def test_a_host_that_the_others_do_not_reach_is_named(lab: Lab, expected: Expected) -> None:
+    lab.start_sshd()
+    lab.start(f"ip route add prohibit {lab.address('alice')}", on="bob").finish()
+    lab.start(f"ip route add prohibit {lab.address('alice')}", on="carol").finish()
+    done = lab.start(f"{RUN} train.py --epochs 3").finish()
+    expected.check(done, lab.project)
+    assert f"alice takes no part: no other host reaches {lab.address('alice')}:7000; open this port" in done.err
+
+
+def test_an_error_of_the_script_appears_once_and_ends_all(lab: Lab) -> None:
+    lab.start_sshd()
+    done = lab.start(f"{RUN} --min-peers 3 train.py --fails").finish(1)
+    assert done.err.count("RuntimeError: the script has a bug") == 1, done.err
+    assert f'File "{lab.project}/train.py"' in done.err
+    assert (lab.project / "out/early.pt").exists()
+    assert not lab.leftovers()
+
+
+@pytest.mark.parametrize("end", ["ctrl-C", "kill", "cut"])
+def test_nothing_stays_on_the_hosts(lab: Lab, end: str) -> None:
+    lab.start_sshd()
+    run = lab.start(
+        f"exec grapevine run --hosts alice,bob --log-dir ../logs train.py --epochs 3 --until {lab.folder}/go"
+    )
+    wait_for_step(lab, 9, "alice", "bob")
+    assert lab.leftovers()
+    if end == "ctrl-C":
+        os.killpg(run.process.pid, signal.SIGINT)
+        run.finish(130)
+        assert (lab.project / "out/early.pt").exists()
+        assert not lab.leftovers()
+    elif end == "kill":
+        run.kill()
+    else:
+        lab.start(f"ip link set {slow_links.INTERFACE} down").finish()
+    wait_until(lambda: not lab.leftovers(), lab.leftovers)
+
+
+def test_checkpoints_survive_on_the_hosts_and_end_in_the_folder_of_the_user(lab: Lab) -> None:
+    """The script writes files with the names of checkpoints, so that the test sees where each one travels."""
+    lab.start_sshd()
+    (lab.project / "train.py").write_text(
+        "import json, pathlib, sys, time\n"
+        "request = next(word for word in pathlib.Path('/proc/self/cmdline').read_text().split('\\0') if word[:1] == '{')\n"
+        "folder = pathlib.Path(json.loads(request)['checkpoint'])\n"
+        "folder.mkdir(parents=True, exist_ok=True)\n"
+        "found = sorted(folder.glob('script-*.ckpt'))\n"
+        "[path.unlink() for path in found]\n"
+        "(folder / f'script-{sys.argv[1]}.ckpt').write_text('a')\n"
+        "print('found', *[path.name for path in found], '.')\n"
+        "time.sleep(float(sys.argv[2]))\n"
+    )
+    command = "exec grapevine run --hosts alice --checkpoint saved train.py"
+    killed = lab.start(f"{command} 1 1000")
+    killed.wait_for(r"found \.")
+    killed.kill()
+    wait_until(lambda: not lab.processes("alice", "grapevine"))
+    assert "found script-1.ckpt ." in lab.start(f"{command} 2 0").finish().out
+    assert not lab.leftovers()
+    assert "found script-2.ckpt ." in lab.start(f"{command} 3 0".replace("alice", "bob")).finish().out
+    assert [path.name for path in (lab.project / "saved").glob("*.ckpt")] == ["script-3.ckpt"]
+
+
+@needs_slurm
+def test_the_slurm_command_of_the_guide_has_the_result_of_python(lab: Lab, expected: Expected) -> None:
+    lab.start_slurm()
+    done = lab.start(guide_commands("srun")).finish()
+    expected.check(done, lab.project)
+    assert "3 machines" in done.err
+    assert not [*(lab.folder / "state/grapevine/slurm").iterdir()]
+
+
+@needs_slurm
+def test_a_batch_job_with_several_tasks_on_a_node(lab: Lab, expected: Expected) -> None:
+    lab.start_slurm()
+    job = "sbatch --wait --nodes 2 --ntasks 3 -o ../out -e ../err --wrap 'srun grapevine run train.py --epochs 3' >/dev/null"
+    done = lab.start(f"{job}; cat ../out; cat ../err >&2").finish()
+    expected.check(done, lab.project)
+    assert "3 machines" in done.err
+
+
+@needs_slurm
+def test_a_script_that_fails_at_once_frees_its_nodes(lab: Lab) -> None:
+    lab.start_slurm()
+    done = lab.start("srun --nodes 2 grapevine run train.py --needs rare").finish(1)
+    assert "No module named 'rare'" in done.err

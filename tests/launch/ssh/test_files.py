@@ -1,0 +1,142 @@
+"""Tests which files go to a host, and how its results return. The agent is a thread, and no script runs."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+import subprocess
+import threading
+from collections.abc import AsyncIterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from grapevine.launch.ssh.agent import PREFIX, Agent, Workplace
+from grapevine.launch.ssh.connection import Connection
+from grapevine.launch.ssh.folder import Copy
+from grapevine.launch.ssh.results import Results, Seen
+from grapevine.system.exit_codes import ConfigError
+
+
+def write(folder: Path, *names: str, text: str = "old") -> None:
+    for name in names:
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text(text)
+
+
+def copied(folder: Path, *named: str) -> set[str]:
+    copy = Copy([folder], [], [folder / name for name in named], ())
+    return {os.path.relpath(part.name, folder) for part, _ in copy.parts()} - {"."}
+
+
+@pytest.mark.parametrize("is_repository", [True, False])
+def test_the_copy_leaves_out_what_git_ignores(tmp_path: Path, is_repository: bool) -> None:
+    write(tmp_path, "train.py", "a.log", "data/x", "env/pyvenv.cfg", "lib/b.py", "lib/__pycache__/b.pyc", "logs/b.log")
+    write(tmp_path, ".gitignore", text="*.log\ndata/\n")
+    (tmp_path / "lib/loop").symlink_to(tmp_path)
+    if is_repository:
+        subprocess.run(["git", "init", "--quiet", tmp_path], check=True)
+    usual = {".gitignore", "train.py", "data", "lib", "lib/b.py", "logs"}
+    assert copied(tmp_path) == usual
+    assert copied(tmp_path, "data") == usual | {"data/x"}
+
+
+def test_a_large_folder_is_copied_only_on_request(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("grapevine.launch.ssh.folder.MAX_MEGABYTES", 0.001)
+    monkeypatch.chdir(tmp_path)
+    write(tmp_path, "train.py", "images/1", "images/2", text="x" * 400)
+    with pytest.raises(ConfigError, match="above all in images; add --copy images"):
+        copied(tmp_path)
+    assert "images/2" in copied(tmp_path, "images")
+
+
+def test_an_agent_deletes_only_the_folders_of_dead_ones(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    monkeypatch.setattr("tempfile.tempdir", None)
+    write(tmp_path, f"{PREFIX}dead/.lock")
+    first, second = Workplace(), Workplace()
+    second.close()
+    assert {*tmp_path.iterdir()} == {first.root, first.temporary}
+    first.close()
+    assert not [*tmp_path.iterdir()]
+
+
+class Rig:
+    """here, there: the user's folder and its copy."""
+
+    def __init__(self, folder: Path, connection: Connection) -> None:
+        self.here = folder / "project"
+        self.there = folder / "host" / self.here.relative_to("/")
+        self.notices: list[str] = []
+        self.results, self._seen, self._connection = Results([self.here], None, self.notices.append), Seen(), connection
+        write(self.here, "train.py")
+
+    async def bring(self, **options: Any) -> None:
+        await self.results.bring(self._connection, self._seen, **{"is_final": True, **options})
+
+
+@pytest.fixture
+async def rig(tmp_path: Path) -> AsyncIterator[Rig]:
+    near, far = socket.socketpair()
+    reader, writer = await asyncio.open_connection(sock=near)
+    with far, far.makefile("rb") as source, far.makefile("wb") as output:
+        agent = Agent(cast(Workplace, SimpleNamespace(root=tmp_path / "host")), output)
+        serving = threading.Thread(target=agent.serve, args=(source,))
+        serving.start()
+        process = SimpleNamespace(stdin=writer, stdout=reader, stderr=asyncio.StreamReader())
+        connection = Connection(cast(Any, process))
+        reading = asyncio.create_task(connection._read())
+        made = Rig(tmp_path, connection)
+        made.there.mkdir(parents=True)
+        agent._copied = agent._scan()
+        yield made
+        for task in (reading, *connection._tasks):
+            task.cancel()
+        writer.close()
+        await asyncio.to_thread(serving.join)
+
+
+async def test_results_follow_the_script_but_destroy_no_other_file(rig: Rig) -> None:
+    write(rig.here, "log.csv", "runs/mine")
+    rig.results.known = {rig.here / "train.py": Copy([rig.here], [], [], ()).stamps[rig.here / "train.py"]}
+    write(rig.there, "train.py", "log.csv", "runs/step-1/model.pt", "../beside.txt", text="new")
+    (rig.there / "last").symlink_to(rig.there / "runs/step-1")
+    await rig.bring()
+    assert (rig.here / "last/model.pt").read_text() == (rig.here / "log.csv").read_text() == "new"
+    assert os.readlink(rig.here / "last") == str(rig.here / "runs/step-1")
+    assert (rig.here / "grapevine-outside/beside.txt").exists()
+    assert [(path.name, path.read_text()) for path in rig.here.glob("*~")] == [("log.csv.~1~", "old")]
+    (rig.there / "runs/step-1").rename(rig.there / "runs/step-2")
+    await rig.bring()
+    assert sorted(os.listdir(rig.here / "runs")) == ["mine", "step-2"]
+
+
+async def test_a_large_file_arrives_when_it_no_longer_changes(rig: Rig) -> None:
+    (rig.there / "model.pt").write_bytes(content := os.urandom(1_500_000))
+    await rig.bring(is_final=False)
+    assert not (rig.here / "model.pt").exists()
+    await rig.bring(is_final=False)
+    assert (rig.here / "model.pt").read_bytes() == content
+
+
+async def test_a_second_host_adds_only_what_the_first_has_withheld(rig: Rig) -> None:
+    write(rig.there, "log.csv", "best.pt", text="first")
+    await rig.bring()
+    write(rig.there, "log.csv", "best.pt", "step-5.pt", text="second")
+    await rig.bring(lacking="still the older file: best.pt; take them from another machine")
+    assert [(rig.here / name).read_text() for name in ("log.csv", "best.pt", "step-5.pt")] == [
+        "first",
+        "second",
+        "second",
+    ]
+
+
+async def test_a_file_that_cannot_be_written_is_reported_and_the_others_arrive(rig: Rig) -> None:
+    write(rig.here, "out")
+    write(rig.there, "out/model.pt", "z.txt")
+    with pytest.raises(OSError, match="project/out"):
+        await rig.bring()
+    assert (rig.here / "z.txt").exists()

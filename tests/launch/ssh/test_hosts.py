@@ -1,0 +1,78 @@
+"""Tests the lists of hosts, the options of `--hosts`, and the search for Python."""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from grapevine.launch.ssh.connection import search_script
+from grapevine.launch.ssh.hosts import Host, parse_hosts, read_hostfile
+from grapevine.launch.ssh.job import Job
+from tests.conftest import Grapevine
+
+
+def test_the_hostfiles_of_deepspeed_and_mpi_are_understood(tmp_path: Path) -> None:
+    (path := tmp_path / "hostfile").write_text("# ours\na slots=4\n\nme@b:2 # old\nc\nd\nd\ne slots=1 max_slots=8\n")
+    assert read_hostfile(path) == [Host("a", 4), Host("me@b", 2), Host("c"), Host("d", 2), Host("e", 1)]
+    assert parse_hosts("a, fd00::2,b:3") == [Host("a"), Host("fd00::2"), Host("b", 3)]
+
+
+@pytest.mark.parametrize(
+    ("words", "sentence"),
+    [
+        ("--hosts ,", "--hosts: there is no host"),
+        ("--hosts a:0", "'a:0' is not a host"),
+        ("--hosts a,-v", "'-v' is not a host"),
+        ("--hostfile absent", "can't read absent"),
+        ("--hosts a --hostfile b", "use either this option or --hosts"),
+        ("--hosts a --join 127.0.0.1:1", "the hosts find each other"),
+        ("--hosts a --copy absent", "--copy: there is no file or folder absent"),
+        ("--hosts a --env ABSENT_VARIABLE", "write NAME=VALUE"),
+        ("--copy .", "--copy: this option needs --hosts"),
+        ("--port 7000", "--port: this option needs --hosts"),
+    ],
+)
+def test_a_wrong_option_causes_one_line(
+    words: str, sentence: str, grapevine: Grapevine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PATH", "")  # no ssh starts, even if a check fails
+    done = grapevine("run", *words.split(), __file__)
+    (line,) = done.err.splitlines()
+    assert done.code == 2
+    assert sentence in line
+
+
+def test_the_hosts_get_all_other_options(grapevine: Grapevine, monkeypatch: pytest.MonkeyPatch) -> None:
+    jobs: list[Job] = []
+
+    async def launch(job: Job) -> int:
+        jobs.append(job)
+        return 0
+
+    monkeypatch.setattr("grapevine.cli.places.launch_on_hosts", launch)
+    monkeypatch.chdir(Path(__file__).parent)
+    options = "--hosts a,b:4 --local 2 --preset wan --full-precision --metrics-port -1 --checkpoint saved --checkpoint-every 0"
+    assert grapevine("run", *options.split(), __file__, "--hosts", "two words").code == 0
+    (job,) = jobs
+    assert job.hosts == [Host("a", 2), Host("b", 2)]
+    assert job.checkpoints == Path.cwd() / "saved"
+    assert job.words == [
+        *("--metrics-port=-1", "--preset=wan", "--full-precision", "--checkpoint-every=0.0"),
+        *("test_hosts.py", "--hosts", "two words"),
+    ]
+
+
+def test_a_python_that_only_a_login_shell_has_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, script in (
+        ("python3", "exit 1"),
+        ("venv/python3", 'echo "$@"'),
+        ("shell", f"echo {tmp_path}/venv/python3"),
+    ):
+        (path := tmp_path / name).parent.mkdir(exist_ok=True)
+        path.write_text(f"#!/bin/sh\n{script}\n")
+        path.chmod(0o755)
+    monkeypatch.setattr("sys.executable", "/absent/python")
+    variables = {"PATH": f"{tmp_path}:/usr/bin:/bin", "SHELL": str(tmp_path / "shell")}
+    assert "ssh.agent" in subprocess.check_output(["sh"], input=search_script([]), env=variables, text=True)

@@ -1,0 +1,73 @@
+"""Tests that the output continues without a gap or a repetition when the terminal follows another host."""
+
+from __future__ import annotations
+
+import ast
+from pathlib import Path
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+import grapevine.script
+from grapevine.launch.ssh import attempt
+from grapevine.launch.ssh.output import Lines, Notices, Stream
+
+
+def shown(first: bytes, before: bytes, after: bytes, *, has_failed: bool = False) -> bytes:
+    """first: the output of the first host. before, after: that of the second one, before and after the change."""
+    written: list[bytes] = []
+    stream, one, two = Stream(written.append), Lines(), Lines()
+    stream.follow(one)
+    stream.add(one, first)
+    stream.add(two, before)
+    stream.follow(two, has_failed=has_failed)
+    for line in after.splitlines(keepends=True):
+        stream.add(two, line)
+    return b"".join(written)
+
+
+@settings(max_examples=25)
+@given(st.lists(st.sampled_from([b"\n", b"same\n", b"a", b"b\n"]), max_size=30).map(b"".join), st.data())
+def test_equal_outputs_can_change_at_any_byte(text: bytes, data: st.DataObject) -> None:
+    one, two = (data.draw(st.integers(0, len(text))) for _ in range(2))
+    assert shown(text[:one], text[:two], text[two:]) == text
+
+
+@pytest.mark.parametrize(
+    ("first", "before", "after", "expected"),
+    [
+        (b"warning\n1\n2\n", b"1\n2\n3\n", b"4\n", b"warning\n1\n2\n3\n4\n"),
+        (b"1\n2\n", b"warning\n1\n", b"2\n3\n", b"1\n2\n3\n"),
+        (b"1 in 3 s\n2 in 4 s\n", b"1 in 5 s\n", b"2 in 6 s\n3 in 7 s\n", b"1 in 3 s\n2 in 4 s\n3 in 7 s\n"),
+        (b"\r1%\r2%", b"\r1%\r2%\r3%", b"\r4%\n", b"\r1%\r2%\r3%\r4%\n"),
+    ],
+)
+def test_hosts_can_differ_in_warnings_times_and_progress(
+    first: bytes, before: bytes, after: bytes, expected: bytes
+) -> None:
+    assert shown(first, before, after) == expected
+
+
+def test_the_traceback_of_one_host_hides_no_line_of_the_next() -> None:
+    first = b"1\nTraceback (most recent call last):\nMemoryError\n"
+    assert shown(first, b"1\n2\n", b"3\n4\n", has_failed=True) == first + b"2\n3\n4\n"
+
+
+def test_a_notice_can_interrupt_a_line_and_arrive_in_pieces() -> None:
+    notices = Notices()
+    assert notices.split(b"\r5%grapevine: connected") == [b"\r5%"]
+    assert notices.split(b" now\n\r6%") == ["connected now", b"\r6%"]
+
+
+def test_the_scripts_still_print_the_notices_that_the_launcher_reads() -> None:
+    texts = []
+    for name in ("daemon_connection", "withheld", "cluster", "script_process", "calls/fast_forward", "calls/exchanges"):
+        for node in ast.walk(ast.parse(Path(grapevine.script.__file__).parent.joinpath(f"{name}.py").read_text())):
+            if isinstance(node, ast.JoinedStr | ast.Constant):
+                pieces = node.values if isinstance(node, ast.JoinedStr) else [node]
+                texts.append("".join(str(each.value) if isinstance(each, ast.Constant) else "0" for each in pieces))
+    for pattern in (attempt.JOINED, attempt.BEHIND, attempt.WITHHELD):
+        assert len({*filter(pattern.match, texts)}) >= 2, pattern
+    for phrase in (attempt.IDLE, attempt.LEFT):
+        assert any(phrase in text for text in texts), phrase

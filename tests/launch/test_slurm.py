@@ -1,0 +1,85 @@
+"""Tests how the variables of Slurm become a cluster. tests/launch/ssh/test_clusters.py runs the real Slurm."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from grapevine.launch import slurm
+from grapevine.launch.gpus import Gpus
+from grapevine.options.request import ClusterRequest
+from grapevine.system.exit_codes import ConfigError
+
+VARIABLES = {
+    "SLURM_JOB_ID": "41",
+    "SLURM_STEP_ID": "0",
+    "SLURM_STEP_NODELIST": "gpu[09-11]",
+    "SLURM_STEP_TASKS_PER_NODE": "2(x2),1",
+    "SLURM_PROCID": "3",
+    "SLURM_NODEID": "1",
+    "SLURM_LOCALID": "1",
+}
+
+
+def step(**changes: str) -> slurm.Step:
+    found = slurm.find_step(VARIABLES | changes)
+    assert found is not None
+    return found
+
+
+def test_compressed_lists_of_nodes_are_expanded() -> None:
+    assert " ".join(slurm.expand("a,gpu[08-10,3],r[1-2]n[7,9]x")) == "a gpu08 gpu09 gpu10 gpu3 r1n7x r1n9x r2n7x r2n9x"
+
+
+def test_only_a_task_of_srun_is_in_a_step() -> None:
+    assert (step().num_tasks, step().num_local, step(SLURM_NODEID="2").num_local) == (5, 2, 1)
+    assert slurm.find_step({"SLURM_JOB_ID": "41", "SLURM_NTASKS": "4", "SLURM_PROCID": "0"}) is None
+    assert slurm.find_step(VARIABLES | {"SLURM_PTY_PORT": "1"}) is None
+    with pytest.raises(ConfigError, match="--join"):
+        step(SLURM_NODEID="7")
+
+
+def test_jobs_steps_and_requeued_jobs_have_their_own_port_and_secret() -> None:
+    steps = [step(), step(SLURM_JOB_ID="42"), step(SLURM_STEP_ID="1"), step(SLURM_RESTART_COUNT="1")]
+    assert len({each.port for each in steps}) == len({each.secret_file for each in steps}) == 4
+
+
+def test_the_tasks_of_a_node_divide_the_gpus_that_all_of_them_see() -> None:
+    four = Gpus("CUDA_VISIBLE_DEVICES", ("0", "1", "2", "3"))
+    assert (step(SLURM_LOCALID="0").gpus(four), step().gpus(four)) == (("0", "2"), ("1", "3"))
+    assert step(SLURM_GPUS_PER_TASK="4").gpus(four) == four.names
+    assert step().gpus(four._replace(names=("0",))) == ("0",)
+
+
+def test_tasks_that_start_together_get_the_same_private_secret() -> None:
+    with ThreadPoolExecutor(8) as tasks:
+        assert len({*tasks.map(lambda _: slurm.create_step_secret(step()).read_text(), range(8))}) == 1
+    assert step().secret_file.stat().st_mode & 0o077 == 0
+
+
+def test_the_script_gets_the_job_but_no_rank(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "environ", VARIABLES | {"SLURM_NTASKS": "5", "PMIX_RANK": "3"})
+    slurm.hide_ranks()
+    assert {*os.environ} == {"SLURM_JOB_ID", "SLURM_STEP_ID", "SLURM_STEP_NODELIST"}
+
+
+@pytest.mark.parametrize(("line", "code"), [("", 0), ("grapevine: joined 2 other peers as peer 3", 9)])
+async def test_only_a_task_that_has_not_joined_ends_with_the_first_one(
+    line: str, code: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def launch(*_: object, log_dir: Path, **__: object) -> int:
+        (log_dir / "peer-0.log").write_text(line)
+        await asyncio.sleep(0.1)
+        return 9
+
+    monkeypatch.setattr(slurm, "launch", launch)
+    monkeypatch.setattr(slurm, "WATCH_SECONDS", 0)
+    if not line:
+        monkeypatch.setattr(slurm, "launch", lambda *_, **__: asyncio.Event().wait())
+    assert (
+        await slurm.launch_task(step(SLURM_JOB_ID="7"), ClusterRequest([]), [], is_module=False, log_dir=None) == code
+    )
