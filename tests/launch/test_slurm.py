@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -11,7 +10,6 @@ import pytest
 
 from grapevine.launch import slurm
 from grapevine.launch.gpus import Gpus
-from grapevine.options.request import ClusterRequest
 from grapevine.system.exit_codes import ConfigError
 
 VARIABLES = {
@@ -67,19 +65,12 @@ def test_the_script_gets_the_job_but_no_rank(monkeypatch: pytest.MonkeyPatch) ->
     assert {*os.environ} == {"SLURM_JOB_ID", "SLURM_STEP_ID", "SLURM_STEP_NODELIST"}
 
 
-@pytest.mark.parametrize(("line", "code"), [("", 0), ("grapevine: joined 2 other peers as peer 3", 9)])
+@pytest.mark.parametrize(("line", "is_stopped"), [("", True), ("grapevine: joined 2 other peers as peer 3", False)])
 async def test_only_a_task_that_has_not_joined_ends_with_the_first_one(
-    line: str, code: int, monkeypatch: pytest.MonkeyPatch
+    line: str, is_stopped: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def launch(*_: object, log_dir: Path, **__: object) -> int:
-        (log_dir / "peer-0.log").write_text(line)
-        await asyncio.sleep(0.1)
-        return 9
-
-    monkeypatch.setattr(slurm, "launch", launch)
+    signals: list[int] = []
+    monkeypatch.setattr("signal.raise_signal", signals.append)
     monkeypatch.setattr(slurm, "WATCH_SECONDS", 0)
-    if not line:
-        monkeypatch.setattr(slurm, "launch", lambda *_, **__: asyncio.Event().wait())
-    assert (
-        await slurm.launch_task(step(SLURM_JOB_ID="7"), ClusterRequest([]), [], is_module=False, log_dir=None) == code
-    )
+    (log := tmp_path / "peer-0.log").write_text(line)
+    assert await slurm._stop_if_too_late(step(SLURM_JOB_ID="7"), log) == bool(signals) == is_stopped

@@ -7,6 +7,7 @@ from __future__ import annotations
 import asyncio
 import os
 import re
+import signal
 import socket
 import subprocess
 import time
@@ -23,7 +24,6 @@ from grapevine.launch.gpus import Gpus
 from grapevine.launch.ssh.attempt import JOINED
 from grapevine.options.request import ClusterRequest
 from grapevine.security.secret import create_secret, state_folder
-from grapevine.system.event_loop import first_of
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.system.own_process import print_notice
 
@@ -172,21 +172,26 @@ async def launch_task(
         if not step.task or log_dir is None:
             stack.callback(step.secret_file.unlink, missing_ok=True)
             return await running
-        code = await first_of(running, _wait_until_too_late(step, log_dir / "peer-0.log"))
+        watching = asyncio.create_task(_stop_if_too_late(step, log_dir / "peer-0.log"))
+        stack.callback(watching.cancel)
+        code = await running
+        if watching.done() and watching.result():
+            return ExitCode.OK
     if code == ExitCode.ABSENT and request.secret_file == str(step.secret_file):
         print_notice(f"the nodes must share {step.secret_file.parent}; if they do not, give all the same --secret-file")
     return code
 
 
-async def _wait_until_too_late(step: Step, log: Path) -> int:
-    """Return an exit code if the first task has ended before this one has joined. Else a script with an early error would keep its nodes
-    for ten minutes."""
+async def _stop_if_too_late(step: Step, log: Path) -> bool:
+    """Stop this task and return True if the first one ends before this one has joined. Else a script with an early error would keep its
+    nodes for ten minutes."""
     while True:
         has_ended = not step.secret_file.exists()
         await asyncio.sleep(WATCH_SECONDS)
         with suppress(OSError), log.open(errors="replace") as lines:
             if any(map(JOINED.search, lines)):
-                await asyncio.Event().wait()
+                return False
         if has_ended:
             print_notice(f"task {step.task} ends, because the first task has ended before this one could join")
-            return ExitCode.OK
+            signal.raise_signal(signal.SIGTERM)
+            return True

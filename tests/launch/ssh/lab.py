@@ -17,8 +17,8 @@ from typing import Final
 import torch
 
 from bench import slow_links
-from tests.script.machines import PATIENCE_SECONDS
 
+PATIENCE_SECONDS: Final = 240.0
 ROOT: Final = Path(__file__).parents[3]
 GUIDE: Final = (ROOT / "docs/guides/start-a-cluster.md").read_text()
 NAMES: Final = ("laptop", "alice", "bob", "carol")

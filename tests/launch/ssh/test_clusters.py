@@ -17,7 +17,11 @@ import pytest
 from bench import slow_links
 from tests.launch.ssh.lab import NAMES, Expected, Lab, guide_commands, laboratory, wait_until
 
-pytestmark = [pytest.mark.scripts, pytest.mark.skipif(not slow_links.is_possible(), reason="needs root and iproute2")]
+pytestmark = [
+    pytest.mark.scripts,
+    pytest.mark.timeout(600),
+    pytest.mark.skipif(not slow_links.is_possible(), reason="needs root and iproute2"),
+]
 needs_slurm = pytest.mark.skipif(not shutil.which("slurmd"), reason="needs slurmd, slurmctld and srun")
 RUN = "exec grapevine run --hosts alice,bob,carol"
 
@@ -120,6 +124,14 @@ def test_an_error_of_the_script_appears_once_and_ends_all(lab: Lab) -> None:
     assert not lab.leftovers()
 
 
+def test_an_error_before_the_hosts_have_met_appears_once_too(lab: Lab) -> None:
+    lab.start_sshd()
+    (lab.project / "train.py").write_text("open('data/rows.csv')\n")
+    done = lab.start("grapevine run --hosts alice,bob train.py").finish(1)
+    assert done.err.count("FileNotFoundError") == 1, done.err
+    assert "only with --copy PATH" in done.err
+
+
 @pytest.mark.parametrize("end", ["ctrl-C", "kill", "cut"])
 def test_nothing_stays_on_the_hosts(lab: Lab, end: str) -> None:
     lab.start_sshd()
@@ -188,3 +200,4 @@ def test_a_script_that_fails_at_once_frees_its_nodes(lab: Lab) -> None:
     lab.start_slurm()
     done = lab.start("srun --nodes 2 grapevine run train.py --needs rare").finish(1)
     assert "No module named 'rare'" in done.err
+    assert "asyncio" not in done.err

@@ -54,6 +54,11 @@ def test_the_traceback_of_one_host_hides_no_line_of_the_next() -> None:
     assert shown(first, b"1\n2\n", b"3\n4\n", has_failed=True) == first + b"2\n3\n4\n"
 
 
+def test_the_same_traceback_appears_once() -> None:
+    first = b"1\nTraceback (most recent call last):\nNameError\n"
+    assert shown(first, b"", first, has_failed=True) == first
+
+
 def test_a_notice_can_interrupt_a_line_and_arrive_in_pieces() -> None:
     notices = Notices()
     assert notices.split(b"\r5%grapevine: connected") == [b"\r5%"]

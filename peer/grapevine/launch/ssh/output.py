@@ -63,7 +63,8 @@ class Stream:
     """One stream of the terminal. write: shows bytes."""
 
     def __init__(self, write: Callable[[bytes], object]) -> None:
-        self._write = write
+        self._show = write
+        self._error = self._held = b""  # a traceback that the next host may repeat, and what it has repeated so far
         self._source: Lines | None = None
         self._is_live = False  # whether the terminal has shown all of the source
         self._count, self._recent, self._rest = 0, list[bytes](), b""  # what it had shown when it left the last source
@@ -75,6 +76,7 @@ class Stream:
             if has_failed and TRACEBACK in self._recent:
                 start = self._recent.index(TRACEBACK)
                 self._count -= len(self._recent) - start
+                self._error, self._held = b"\n".join([*self._recent[start:], b""]), b""
                 del self._recent[start:]
         self._source, self._is_live = source, False
         self._catch_up(source)
@@ -87,6 +89,14 @@ class Stream:
         elif source is self._source:
             self._catch_up(source)
         source.forget_before((self._source.count if self._source and self._is_live else self._count) - SHIFT)
+
+    def _write(self, data: bytes) -> None:
+        data, self._held = self._held + data, b""
+        if self._error.startswith(data):
+            self._held = data
+            return
+        data, self._error = data.removeprefix(self._error), b""
+        self._show(data)
 
     def _catch_up(self, source: Lines) -> None:
         if (start := self._next_line(source)) is None:

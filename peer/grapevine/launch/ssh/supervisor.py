@@ -8,7 +8,7 @@ import time
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from grapevine.launch.door import SLOTS
 from grapevine.launch.ssh.attempt import Attempt
@@ -199,7 +199,8 @@ class Supervisor:
         return host == next(iter(self._sizes), None)
 
     async def _wait(self, connection: Connection, *events: asyncio.Future[int], timeout: float | None = None) -> None:
-        await asyncio.wait([connection.closed, *events], timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+        awaited: list[asyncio.Future[Any]] = [connection.closed, *events]
+        await asyncio.wait(awaited, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
         if connection.closed.done():
             raise connection.closed.result()
 
@@ -259,7 +260,11 @@ class Supervisor:
         is_known = not is_error or last in errors or (shown is not None and shown.last_lines[-1:] == lines[-1:])
         if is_error or not has_survivor:
             errors.append(last)
-        self.is_ending = is_error and not has_survivor and not hopeful
+        begun = {each.name for each in self.attempts if not each.is_dropped}
+        coming = [host.name for host, state in self._states.items() if state == "starting" and host.name not in begun]
+        self.is_ending = is_error and not (
+            has_survivor or hopeful or any(last not in self._errors[name] for name in coming)
+        )
         again = not self.is_ending and len(errors) <= MAX_RESTARTS and code not in (ExitCode.CONFIG, ExitCode.REFUSED)
         attempt.is_dropped = has_survivor
         sentence = f"the script on {attempt.name} ended with exit code {code}{'; it starts again' * again}"
