@@ -178,7 +178,7 @@ class Supervisor:
         """Run the script, and return if it should start again. Else keep the connection for the results. Raise Lost or Unusable."""
         if not is_late and not self._is_first(host):
             await self._first_has_begun.wait()
-        while self.is_ending or any(each.has_succeeded for each in self.attempts):  # the training is complete
+        while not self._may_start(host):
             await self._wait(connection, timeout=FIRST_PAUSE)
         attempt = self._start(host, connection, ready, is_late=is_late)
         self._first_has_begun.set()
@@ -195,6 +195,13 @@ class Supervisor:
             self._check_founder()
             self._follow()
 
+    def _may_start(self, host: Host) -> bool:
+        """A host that has had an error lets another one begin the run, so that it does not end that run again."""
+        if self.is_ending or any(each.has_succeeded for each in self.attempts):
+            return False
+        has_better = any(state == "starting" and not self._errors[each.name] for each, state in self._states.items())
+        return bool(self.running) or not (self._errors[host.name] and has_better)
+
     def _is_first(self, host: Host) -> bool:
         return host == next(iter(self._sizes), None)
 
@@ -209,7 +216,12 @@ class Supervisor:
             self._addresses[host] = ready.addresses[0]
         running = self.running
         by_name = {each.name: address for each, address in self._addresses.items()}
-        addresses = [by_name[each.name] for each in running] or [self._addresses[host]]
+        # Only the host with the first address can begin a run. The others can join at any host.
+        others = [
+            *(by_name[each.name] for each in running),
+            *(by_name[each.name] for each in self._sizes if each != host),
+        ]
+        addresses = dict.fromkeys(others) if running else [self._addresses[host]]
         attempt = Attempt(host.name, connection, ready, begins=not running, is_late=is_late and bool(running))
         words = [f"--join={address}" for address in addresses]
         self._sizes[host] = size = host.slots or ready.num_gpus or 1
