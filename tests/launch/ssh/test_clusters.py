@@ -132,6 +132,15 @@ def test_an_error_before_the_hosts_have_met_appears_once_too(lab: Lab) -> None:
     assert "only with --copy PATH" in done.err
 
 
+def test_results_that_cannot_be_written_here_stay_on_the_host(lab: Lab, expected: Expected) -> None:
+    lab.start_sshd()
+    (lab.project / ".gitignore").write_text("out\n")
+    (lab.project / "out").touch()
+    done = lab.start("grapevine run --hosts alice --split loader train.py --epochs 3").finish(2)
+    (kept,) = re.findall("can't write .*; the results stay in alice:(.+)", done.err)
+    expected.check_files(Path(kept))
+
+
 @pytest.mark.parametrize("end", ["ctrl-C", "kill", "cut"])
 def test_nothing_stays_on_the_hosts(lab: Lab, end: str) -> None:
     lab.start_sshd()
