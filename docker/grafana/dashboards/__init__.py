@@ -16,6 +16,7 @@ from grafana_foundation_sdk.models.dashboard import Dashboard
 from dashboards.cluster import cluster_overview
 from dashboards.laboratory import algorithm_laboratory
 from dashboards.one_peer import one_peer
+from dashboards.script import script_overview
 
 FOLDER = Path(__file__).parents[1] / "provisioning" / "dashboards"
 
@@ -27,7 +28,12 @@ WITHOUT_PANEL = {
 
 def all_dashboards() -> dict[str, Dashboard]:
     """Return all dashboards. The keys are the names of their JSON files."""
-    return {"cluster.json": cluster_overview(), "peer.json": one_peer(), "laboratory.json": algorithm_laboratory()}
+    return {
+        "cluster.json": cluster_overview(),
+        "peer.json": one_peer(),
+        "laboratory.json": algorithm_laboratory(),
+        "script.json": script_overview(),
+    }
 
 
 def rendered() -> dict[str, str]:

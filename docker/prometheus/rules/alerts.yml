@@ -51,7 +51,8 @@ groups:
           description: 'The reason is {{ $labels.field }}.'
           runbook: docs/guides/monitoring.md#grapevinepeerrefused
 
-      # Compared with the mean length of the earlier rounds. There is none before the first round has ended.
+      # Compared with the mean length of the earlier rounds. There is none before the first round has ended. A script that has ended or
+      # trains outside the cluster reports no steps.
       - alert: GrapevineNoProgress
         expr: |
           (
@@ -59,11 +60,12 @@ groups:
             or sum by (run, peer) (grapevine_round_age_seconds) > 3600 unless run_peer:grapevine_round_seconds:mean > 0
           ) > 180
           and on (run, peer) grapevine_state{state="training"} == 1
+          unless on (run, peer) grapevine_script_state{state=~"ended|differs|left_out"} == 1
         labels:
           severity: critical
         annotations:
-          summary: Peer {{ $labels.peer }} of run {{ $labels.run }} finishes no rounds
-          description: Its state is training, but its last round ended {{ $value | humanizeDuration }} ago.
+          summary: Peer {{ $labels.peer }} of run {{ $labels.run }} makes no progress
+          description: Its state is training, but its last round or step ended {{ $value | humanizeDuration }} ago.
           runbook: docs/guides/monitoring.md#grapevinenoprogress
 
       # The peer can't reach its neighbours, or they refuse its model.
@@ -76,8 +78,38 @@ groups:
           severity: critical
         annotations:
           summary: Peer {{ $labels.peer }} of run {{ $labels.run }} trains alone
-          description: All its model exchanges in the last {{ $value }} rounds were lost, so the other peers do not receive its work.
+          description: It has exchanged nothing in its last {{ $value }} rounds or steps, so the other peers do not receive its work.
           runbook: docs/guides/monitoring.md#grapevinepeeralone
+
+      # Prometheus reaches a peer that its neighbours have lost. This also detects groups of peers that train without each other.
+      - alert: GrapevineRunSplit
+        expr: |
+          count by (run) (
+            max by (run, peer) (
+              label_replace(grapevine_neighbor_state{state="suspect"} == 1, "peer", "$1", "neighbor", "(.*)")
+            )
+            and on (run, peer) grapevine_state{state=~"training|resting"} == 1
+          )
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: Peers of run {{ $labels.run }} can't reach each other
+          description: 'Peers that train, although a neighbour has lost them: {{ $value }}.'
+          runbook: docs/guides/monitoring.md#grapevinerunsplit
+
+      # A script whose weights differ first copies those of the others, and then takes part again.
+      - alert: GrapevineScriptLeftOut
+        expr: |
+          max by (run, peer) (grapevine_script_state{state=~"differs|left_out"} == 1)
+          * on (run, peer) group_left (host) topk by (run, peer) (1, grapevine_script_info)
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: Peer {{ $labels.peer }} of run {{ $labels.run }} on {{ $labels.host }} contributes nothing
+          description: Its script differs from the others, or could not stay in the cluster. Its terminal and the page have the reason.
+          runbook: docs/guides/monitoring.md#grapevinescriptleftout
 
       # The distance always grows in the first minutes, so the alert compares it with its value five minutes earlier. The second condition
       # detects NaN, which is not equal to itself.

@@ -225,14 +225,19 @@ class Notice(NamedTuple):
 
 
 class Totals(NamedTuple):
-    """What a script has computed so far, for the metrics and the page. loss: of its last step, or NaN. reason: why the gain is poor."""
+    """What a script has computed so far, for the metrics and the page. loss: of its last step, or NaN. differs: whether `problem` is
+    that it differs from the others. The other fields: as in `ScriptStatus`. samples, seconds and recomputed never fall."""
 
     steps: Number = 0
     samples: Amount = 0.0
     seconds: Amount = 0.0
     loss: float = float("nan")
     gain: Amount = 1.0
+    limit: str = ""
     reason: str = ""
+    recomputed: dict[Number, Number] = {}  # noqa: RUF012
+    problem: str = ""
+    differs: bool = False
 
 
 class Ask(NamedTuple):

@@ -9,13 +9,23 @@ from collections.abc import Sequence
 from google.protobuf.json_format import MessageToDict
 from rich.console import Console
 from rich.table import Table
+from rich.text import Text
 
 from grapevine.members.digest import ALONE_ROUNDS
+from grapevine.members.script_status import MAX_TEXT, ScriptStatus
 from grapevine.options.config import SCRIPT
 from grapevine.security.keyring import Keyring
-from grapevine.terminal.table import by_reason, format_bytes, shares_batches, what_trains
+from grapevine.terminal.table import (
+    by_reason,
+    format_bytes,
+    format_progress,
+    printable,
+    script_state,
+    shares_batches,
+    what_trains,
+)
 from grapevine.transport.client import connect
-from grapevine.transport.records import state_name
+from grapevine.transport.records import decode_script, state_name
 from grapevine.wire.gossip_pb2 import StatusReply
 
 
@@ -46,29 +56,54 @@ def _facts(reply: StatusReply) -> Table:
     table.add_column()
     shared = shares_batches(reply)
     num_peers = len(reply.neighbors) + 1 if reply.task == SCRIPT else reply.num_peers
-    table.add_row("peer", f"{reply.peer} of {num_peers}, run {reply.run!r}, {state_name(reply.state)}")
+    script = decode_script(reply)
+    state = state_name(reply.state) if script is None else script_state(script)
+    table.add_row("peer", f"{reply.peer} of {num_peers}, run {reply.run!r}, {state}")
     how = "the peers share each batch" if shared else f"{reply.algorithm} on {reply.topology}"
-    model = "" if reply.task == SCRIPT else f", model {reply.fingerprint[:12]}"
-    table.add_row("training", f"{how}, {what_trains(reply)}{model}")
-    if reply.trainer and reply.task != SCRIPT:
+    if script is None:
+        table.add_row("training", f"{how}, {what_trains(reply)}, model {reply.fingerprint[:12]}")
+    for name, text in ({} if script is None else _about_script(script)).items():
+        table.add_row(name, Text(printable(text, 2 * MAX_TEXT), style="red" if name == "warning" else ""))
+    if reply.trainer and script is None:
         table.add_row("trainer", f"in a separate {reply.trainer}")
     reasons = "" if shared or reply.rounds_by_reason.keys() <= {"quota"} else by_reason(reply.rounds_by_reason)
     table.add_row("step" if shared else "round", f"{reply.round}{reasons and f', closed: {reasons}'}")
     redone = "" if shared else f", {reply.samples_redone:,} redone"
-    table.add_row("samples", f"{reply.samples:,} in updates{redone}, {reply.samples_nonfinite:,} non-finite")
+    fates = f" in updates{redone}, {reply.samples_nonfinite:,} non-finite" if script is None else " computed here"
+    table.add_row("samples", f"{reply.samples:,}{fates}")
     if not math.isnan(reply.train_loss):
         table.add_row("batch loss", f"{reply.train_loss:.4f}")
     age = "" if shared else f"; gradient age at most {reply.max_staleness} updates"
     table.add_row("idle", f"{reply.idle_fraction:.1%} of {reply.seconds:.1f} s{age}")
     table.add_row("bytes", f"{format_bytes(reply.bytes_sent)} sent, {format_bytes(reply.bytes_received)} received")
     if reply.rounds_alone >= ALONE_ROUNDS:
-        table.add_row(
-            "warning",
-            f"[red]all exchanges of the last {reply.rounds_alone} rounds were dropped; this peer trains alone",
+        why = (
+            "all other machines are lost"
+            if shared
+            else f"all exchanges of the last {reply.rounds_alone} rounds were dropped"
         )
+        table.add_row("warning", f"[red]{why}; this peer trains alone")
     if reply.metrics_port:
         table.add_row("metrics", f"port {reply.metrics_port}: /metrics, and the web page at /")
     return table
+
+
+def _about_script(script: ScriptStatus) -> dict[str, str]:
+    """Return the lines that only a script has, by their names."""
+    limit = script.reason and f"; it is not more because {script.reason}"
+    lines = {
+        "script": ", ".join(filter(None, (f"on {script.host}", script.device))),
+        "warning": script.problem and f"this machine {script.problem}",
+        "progress": format_progress(script),
+        "part": f"{script.part:.0%} of each batch" if script.part else "",
+        "gain": f"{script.gain:.1f} times as fast as the fastest machine alone{limit}"
+        if script.state == "training"
+        else "",
+        "computed again": ", ".join(
+            f"{rows:,} rows of peer {owner}" for owner, rows in sorted(script.recomputed.items())
+        ),
+    }
+    return {name: text for name, text in lines.items() if text}
 
 
 def _neighbors(reply: StatusReply) -> Table:

@@ -13,11 +13,22 @@ from rich.console import Console
 from rich.live import Live
 from rich.text import Text
 
+from grapevine.members.script_status import MAX_TEXT
 from grapevine.options.config import SCRIPT
 from grapevine.security.keyring import Keyring
 from grapevine.system.event_loop import Interrupted, add_signal_handler, unless_stopped
 from grapevine.terminal.crawl import Crawl
-from grapevine.terminal.table import RECENT, Screen, format_loss, on_topology, shares_batches, what_trains
+from grapevine.terminal.table import (
+    RECENT,
+    Screen,
+    format_loss,
+    format_progress,
+    on_topology,
+    printable,
+    script_of_run,
+    shares_batches,
+    what_trains,
+)
 
 #: The command ends when no peer has answered for so many seconds.
 SILENT_SECONDS = 10.0
@@ -77,12 +88,21 @@ def _print(crawl: Crawl, console: Console, span: str = RECENT) -> None:
 
 
 def _header(crawl: Crawl) -> Text:
-    """Return a line with the options of the run, and a line with its totals."""
+    """Return a line with the options of the run, a line with its totals, and lines with the problems of its scripts."""
     first = crawl.first
     run, algorithm, topology, what = map(printable, (first.run, first.algorithm, first.topology, what_trains(first)))
     how = " share each batch" if shares_batches(first) else f", {algorithm} {on_topology(topology)}"
+    if first.task == SCRIPT:
+        num_hosts = len({script.host for row in crawl.rows.values() if (script := row.script) is not None})
+        how = f" on {num_hosts} hosts" if num_hosts > 1 else " on one host"
     text = Text(f"run {run!r}: {_num_peers(crawl)} peers{how}, {what}\n", style="dim")
-    return text.append_text(_totals(crawl))
+    text.append_text(_totals(crawl))
+    if (script := script_of_run(crawl.answering)) is not None and script.reason:
+        text.append(f"\nthe gain is not higher because {printable(script.reason, MAX_TEXT)}")
+    for peer, row in sorted(crawl.rows.items()):
+        if row.answers and (script := row.script) is not None and script.problem:
+            text.append(f"\npeer {peer} {printable(script.problem, MAX_TEXT)}", style="red not dim")
+    return text
 
 
 def _totals(crawl: Crawl) -> Text:
@@ -97,12 +117,17 @@ def _totals(crawl: Crawl) -> Text:
             row.status.round for row in crawl.rows.values() if row.answers and row.is_parameter_server and row.status
         ]
         rounds = of_server or rounds  # only the rounds of the parameter server are steps of the model
+        if (script := script_of_run(answering)) is not None:  # the table shows who is behind
+            rounds = [max(rounds)]
         between = str(rounds[0]) if len(set(rounds)) == 1 else f"{min(rounds)} to {max(rounds)}"
         text.append(f"{max(status.seconds for status in answering):.1f} s  ", style="bold")
         text.append(f"{'step' if shares_batches(crawl.first) else 'round'} {between}  ")
         if losses:
             text.append(f"batch loss {format_loss(sum(losses) / len(losses))}  ")
         text.append(f"{samples:.0f} samples/s  ")
+        if script is not None:
+            text.append(f"gain {script.gain:.1f}  " if len(crawl.rows) > 1 else "")
+            text.append(f"{format_progress(script)}  " if script.counter else "", style="bold")
     all_answer = len(answering) == _num_peers(crawl)
     return text.append(f"{len(answering)} of {_num_peers(crawl)} peers answer", style="" if all_answer else "red")
 
@@ -110,8 +135,3 @@ def _totals(crawl: Crawl) -> Text:
 def _num_peers(crawl: Crawl) -> int:
     """Return the planned number of peers. Any number of machines can join a run of scripts, so there it is the number of found ones."""
     return len(crawl.rows) if crawl.first.task == SCRIPT else crawl.first.num_peers
-
-
-def printable(text: str) -> str:
-    """Return text from a peer without control characters, at most 64 characters."""
-    return "".join(c if c.isprintable() else "?" for c in text[:64])

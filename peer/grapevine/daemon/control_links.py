@@ -40,12 +40,12 @@ class RefusedLink(NamedTuple):
 
 
 class Progress(NamedTuple):
-    """parts: which part of each batch every peer computes. gain: as in `Pace`. reason: returns why it is not larger."""
+    """parts: which part of each batch every peer computes. gain: as in `Pace`. limit: as in `Pace`."""
 
     steps: int
     parts: Mapping[int, float]
     gain: float
-    reason: Callable[[], str]
+    limit: Callable[[], tuple[str, str]]
 
 
 class Change(asyncio.Event):
@@ -182,12 +182,12 @@ class ControlLinks:
         """Return the figures of the protocol with which this peer shares its batches."""
         if self.calling is not None and self.calling.member.status.position:
             totals = self.calling.totals
-            return Progress(totals.steps, self.calling.parts(), totals.gain, lambda: totals.reason)
+            return Progress(totals.steps, self.calling.parts(), totals.gain, lambda: (totals.limit, totals.reason))
         if self.stepping is None:
-            return Progress(0, {}, 0.0, str)
+            return Progress(0, {}, 0.0, lambda: ("", ""))
         steps = self.stepping.steps
         parts = {} if steps.plan is None else {peer: part.size for peer, part in steps.plan.parts.items()}
-        return Progress(steps.num_steps, parts, self.stepping.pace.gain, self.stepping.reason)
+        return Progress(steps.num_steps, parts, self.stepping.pace.gain, self.stepping.limit)
 
     # the state of this peer
 

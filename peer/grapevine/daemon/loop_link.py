@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
@@ -31,7 +32,8 @@ class LoopLink:
 
     stepping: set it before `run`. on_finished: called when the loop has ended, with whether it has ended normally. is_complete: this or
     another machine has completed the training. was_interrupted: the loop has sent `Interrupt`.
-    is_stopped: returns whether a signal has stopped the loop. Then its normal end does not mean that the training is complete."""
+    is_stopped: returns whether a signal has stopped the loop. Then its normal end does not mean that the training is complete.
+    on_advanced: gets the reports of the loop about its progress."""
 
     stepping: Stepping
 
@@ -41,8 +43,9 @@ class LoopLink:
         self.position = 0
         self.is_complete = self.was_interrupted = False
         self.is_stopped: Callable[[], bool] = lambda: False
-        self._num_samples = self._seconds = 0.0
-        self._began_at = time.monotonic()
+        self.on_advanced: Callable[[channel.Advanced], object] = lambda advanced: None
+        self._num_samples = self._seconds = self._idle = 0.0
+        self._began_at = math.inf
         self._slot = slot
         self._connection = connection
         self._on_finished = on_finished
@@ -84,6 +87,8 @@ class LoopLink:
                 self._add(message)
             case channel.Saved(path):
                 self.stepping.saved(_take(Path(path), Path(path).stat().st_size, torch.uint8))
+            case channel.Advanced():
+                self.on_advanced(message)
             case channel.Interrupt():
                 self.was_interrupted = True
             case channel.Finish() if self.is_stopped():
@@ -136,8 +141,11 @@ class LoopLink:
 
     @property
     def seconds(self) -> tuple[float, float]:
-        """How many seconds the loop has computed, and how many it has waited."""
-        return self._seconds, max(time.monotonic() - self._began_at - self._seconds, 0.0)
+        """How many seconds the loop has computed, and how many it has waited. Neither ever falls.
+
+        The loop reports a step after its end. Until then the step looks like waiting, so the second value can be one step too large."""
+        self._idle = max(time.monotonic() - self._began_at - self._seconds, self._idle)
+        return self._seconds, self._idle
 
     # what the peer reads of its optimizer
 

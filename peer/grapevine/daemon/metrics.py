@@ -22,6 +22,7 @@ from grapevine.daemon.evaluation import Evaluation
 from grapevine.gossip.broadcast import Broadcast
 from grapevine.gossip.coordination import Coordination, Status
 from grapevine.members.records import State
+from grapevine.members.script_status import LIMITS, STATES, ScriptStatus
 from grapevine.options.config import SCRIPT, Config
 from grapevine.report.figures import CLOSE_REASONS, Measured, PeerSummary
 from grapevine.report.totals import Exchanges, Totals
@@ -41,7 +42,8 @@ class MeteredPeer:
     measure: returns the measurements for the figures of the peer, which `figures` declares.
     deadline: returns how many seconds the peer waits for the vector of a neighbour.
     fates: the number of computed chunks, by what happened to them, for instance "finished" or "redone".
-    evaluation: evaluates the model at regular intervals, if the user wants this."""
+    evaluation: evaluates the model at regular intervals, if the user wants this.
+    script: returns the status of the script, or None if the peer runs a task."""
 
     config: Config
     schedule: Schedule
@@ -57,6 +59,7 @@ class MeteredPeer:
     fates: Mapping[str, int]
     evaluation: Evaluation | None
     figures: type[PeerSummary] = PeerSummary
+    script: Callable[[], ScriptStatus | None] = lambda: None
 
     @property
     def neighbors(self) -> tuple[int, ...]:
@@ -171,6 +174,16 @@ def _peers(peer: MeteredPeer) -> Values:
     return {status: numbers[status] for status in Status}
 
 
+def _of_script(read: Callable[[ScriptStatus], Values]) -> Callable[[MeteredPeer], Values]:
+    """Return the function that reads a metric which only scripts have."""
+    return lambda peer: None if (script := peer.script()) is None else read(script)
+
+
+def _recomputed(peer: MeteredPeer) -> Values:
+    script = peer.script()
+    return None if script is None else dict.fromkeys(peer.coordination.members.held, 0) | dict(script.recomputed)
+
+
 #: All metrics by section.
 SECTIONS: Final[dict[str, list[Metric]]] = {"Training": metrics_of(PeerSummary)}
 
@@ -200,6 +213,48 @@ SECTIONS["What runs"] = [
             "still answers other peers. Draining: it closes its connections and exits"
         },
         read=lambda peer: _chosen(peer.state(), (*(state.name.lower() for state in State), "resting")),
+    ),
+]
+
+SECTIONS["Scripts"] = [
+    Metric(
+        "grapevine_script_info",
+        "Where the script of this peer runs",
+        {"host": "name of the computer", "device": "where the trained parameters are; absent before the first step"},
+        read=_of_script(lambda script: {(script.host, script.device): 1}),
+    ),
+    Metric(
+        "grapevine_script_state",
+        "1 for the current state of the script, 0 for the other states",
+        {"state": f"{', '.join(STATES)}. The guide on monitoring explains them"},
+        read=_of_script(lambda script: _chosen(script.state, STATES)),
+    ),
+    Metric(
+        "grapevine_script_part_ratio",
+        "Which part of the largest call of the model, or of each batch, this peer computes. 1 on all peers: they share nothing",
+        read=_of_script(lambda script: script.part),
+    ),
+    Metric(
+        "grapevine_script_gain_limit",
+        "1 for the largest limit of grapevine_gain_ratio, 0 for the others. All are 0 if the gain is at least 75 % of the number of peers",
+        {"limit": ", ".join(f"{name} ({text})" for name, text in LIMITS.items())},
+        read=_of_script(lambda script: _chosen(script.limit, LIMITS)),
+    ),
+    Metric(
+        "grapevine_script_recomputed_rows_total",
+        "Rows that this peer has computed for another one, which was late, lost or wrong",
+        {"owner": "id of that peer"},
+        read=_recomputed,
+    ),
+    Metric(
+        "grapevine_script_progress_ratio",
+        "Which part of the training is done. Only with Trainer, Lightning, Ignite, or a tqdm bar around the steps",
+        read=_of_script(lambda script: script.progress if script.counter else None),
+    ),
+    Metric(
+        "grapevine_script_remaining_seconds",
+        "An estimate of the seconds until the end of the training, from its recent progress",
+        read=_of_script(lambda script: None if math.isnan(script.seconds_left) else script.seconds_left),
     ),
 ]
 

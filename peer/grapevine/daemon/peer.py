@@ -24,6 +24,7 @@ from grapevine.daemon.metrics import MeteredPeer
 from grapevine.daemon.peer_parts import Parts, assemble
 from grapevine.daemon.prometheus_metrics import LoopLag, PeerMetrics
 from grapevine.daemon.round_runner import RoundRunner
+from grapevine.daemon.script_watch import is_cut_off
 from grapevine.daemon.snapshots import Snapshots
 from grapevine.daemon.task_steps import TaskSteps
 from grapevine.daemon.tracing import open_tracing
@@ -35,6 +36,7 @@ from grapevine.gossip.round import RoundReport
 from grapevine.members.deadlines import PRESETS
 from grapevine.members.digest import Digest
 from grapevine.members.records import Member, State
+from grapevine.members.script_status import ScriptStatus
 from grapevine.options.config import SCRIPT, Config, options_of_run
 from grapevine.report.figures import Measured, PeerSummary, with_further
 from grapevine.security.keyring import is_local
@@ -46,6 +48,7 @@ from grapevine.training.gradient_process import GradientWorkerDied, GradientWork
 from grapevine.training.task import Task
 from grapevine.training.trainer import ChunkEvent
 from grapevine.transport.base import ExchangeKey, Traffic, Transport
+from grapevine.transport.records import encode_script
 from grapevine.web.cluster_monitor import ClusterMonitor, PeerEnd
 from grapevine.wire.gossip_pb2 import Invitation, Neighbor, StatusReply
 from grapevine.wire.gossip_pb2 import State as StateInReply
@@ -91,7 +94,7 @@ class Peer:
     make_transport: may use `peer` and `parts` of its argument.
     begins: whether this peer may start a new run together with others. Otherwise it waits for peers that already train.
     stop_reason: why the training ended; "" before its end. has_reached_limit: whether a limit for rounds, samples or seconds has ended it.
-    on_start: functions to call when the training starts.
+    on_start: functions to call when the training starts. script_status: returns the status of its script, or None with a task.
     newer_peer: after the training, the peer with the newest model if this one has missed steps, for instance because it rested."""
 
     def __init__(
@@ -110,6 +113,7 @@ class Peer:
         self.has_reached_limit = False
         self.on_start: list[Callable[[], object]] = []
         self.newer_peer: int | None = None
+        self.script_status: Callable[[], ScriptStatus | None] = lambda: None
         self._loop = asyncio.get_running_loop()
         self._offered: dict[int, float] = {}  # slots that a machine is about to take, and until when
         self._is_complete = False  # whether the training has ended because its goal is reached
@@ -189,6 +193,7 @@ class Peer:
             fates=self._fates,
             evaluation=self._evaluation if self.config.metrics_eval_every else None,
             figures=PeerSummary,
+            script=lambda: self.script_status(),
         )
 
     @property
@@ -322,6 +327,8 @@ class Peer:
             report = await self.runner.run_round()
             if report is None:
                 continue
+            if self.parts.algorithm.shares_batches:  # a step has no exchanges that could be dropped
+                self.runner.totals.count_alone(is_cut_off(control))
             self.metrics.round(report)
             self.monitor.round(report)
             self._log_refused(report)
@@ -503,7 +510,7 @@ class Peer:
         """Return the present statistics of this peer, which it publishes for the web pages of all peers."""
         digest = self.monitor.recent_rounds.digest(self.runner.totals, self.runner.exchanges, self.seconds())
         figures = with_further(PeerSummary.shown_in("state", self._measure()), Digest._fields)
-        return digest._replace(**figures, **self.runner.awaited_peers())
+        return digest._replace(**figures, **self.runner.awaited_peers(), script=self.script_status())
 
     def summary(self) -> PeerSummary:
         return PeerSummary.of(self._measure())
@@ -547,7 +554,7 @@ class Peer:
         )
 
     def _reason(self) -> str:
-        return self.control.progress().reason()
+        return self.control.progress().limit()[1]
 
     def _shown_state(self) -> str:
         return "resting" if self.state == "training" and self.monitor.rests(self.peer) else self.state
@@ -569,6 +576,7 @@ class Peer:
             samples_clock=parts.algorithm.state.samples_clock,
             process=parts.identity.process,
             gain_reason=self._reason(),
+            script=encode_script(self.script_status()),
             **with_further(PeerSummary.shown_in("status", self._measure()), StatusReply.DESCRIPTOR.fields_by_name),
         )
 

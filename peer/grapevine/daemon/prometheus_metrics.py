@@ -39,6 +39,7 @@ class PeerMetrics(Collector):
         ProcessCollector(registry=self._counted)
         self._counters: dict[str, Counter] = {}
         self._histograms: dict[str, Histogram] = {}
+        self._exported: dict[str, dict[Any, Any]] = {}  # the last values of the counters that are read
         for metric in METRICS:
             about = metric.name, metric.help, tuple(metric.labels)
             if metric.buckets:
@@ -97,7 +98,15 @@ class PeerMetrics(Collector):
         for metric in declared.values():
             values = None if metric.read is None else metric.read(self.source)
             if values is not None and values != {}:
-                yield _family(metric, values if isinstance(values, Mapping) else {(): values})
+                values = values if isinstance(values, Mapping) else {(): values}
+                yield _family(metric, self._never_lower(metric, values) if metric.kind == "counter" else values)
+
+    def _never_lower(self, metric: Metric, values: Mapping[Any, Any]) -> Mapping[Any, Any]:
+        """Return the values of a counter, but none below the last one. Prometheus would take the smallest fall for a restart, and count
+        the whole value again. A value can fall because another thread changes it, or because it is corrected."""
+        last = self._exported.setdefault(metric.name, {})
+        last.update({key: max(value, last.get(key, 0)) for key, value in values.items()})
+        return last
 
 
 def _family(metric: Metric, values: Mapping[Any, float | tuple[float, int]]) -> Family:

@@ -317,6 +317,7 @@ class RoundRunner:
         assert stepping is not None
         while not (stepping.num_new_steps and time.monotonic() >= self.host.began + REPORT_SECONDS):
             control.round = control.progress().steps
+            self.totals.first_round = control.round - self.totals.rounds
             self.host.check_stop()
             await control.state_changed.next(REPORT_SECONDS)
         control.round = control.progress().steps - 1

@@ -100,10 +100,10 @@ class Stepping:
         for task in self._tasks:
             task.cancel()
 
-    def reason(self) -> str:
-        """Return why the machines are not much faster together than one of them. Empty if they are."""
+    def limit(self) -> tuple[str, str]:
+        """Return why the machines are not much faster together than one of them, as `Pace.limit` does."""
         self.pace.num_gone = max(self.pace.num_machines - 1 - len(self.steps.links), 0)
-        return self.pace.reason()
+        return self.pace.limit()
 
     # events of the loop
 

@@ -29,6 +29,7 @@ from grapevine.daemon.calling import Calling
 from grapevine.daemon.loop_link import LoopLink
 from grapevine.daemon.peer import BoundPorts, Peer
 from grapevine.daemon.peer_parts import Parts, identity
+from grapevine.daemon.script_watch import ScriptWatch
 from grapevine.daemon.stepping import FINAL_SECONDS, Stepping
 from grapevine.gossip.algorithm import PeerState
 from grapevine.gossip.algorithms.shared_batch import ScriptSteps
@@ -153,6 +154,8 @@ class Session:
             host.on_start.append(joined)
             host.control.stepping = loop.stepping = self._make_stepping(number, host, loop)
             host.control.calling = calling = self._make_calling(number, host, loop)
+            watch = ScriptWatch(host.control)
+            host.script_status, loop.on_advanced = watch.status, watch.advance
             await host.run(listening)
 
     def _make_stepping(self, number: int, host: Peer, loop: LoopLink) -> Stepping:

@@ -7,6 +7,8 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
+from grapevine.members.script_status import ScriptStatus
+
 #: In a small cluster, each peer publishes a record about itself after this number of seconds.
 PUBLISH_SECONDS = 1.0
 #: How many of these records may pass over a link in a second, on average. In a large cluster, each peer therefore publishes less often.
@@ -43,6 +45,7 @@ class Digest(NamedTuple):
     waits_seconds: float = 0.0
     rounds_alone: int = 0
     further: Mapping[str, float] = _NOTHING
+    script: ScriptStatus | None = None
 
     @property
     def is_alone(self) -> bool:
@@ -74,5 +77,6 @@ def invalid_field(digest: Digest, num_slots: int) -> str | None:
         "lengths": max(len(digest.waited_for), len(digest.closed_by), len(digest.waits_for)) <= MAX_SHARES
         and len(digest.further) <= MAX_FURTHER
         and all(len(name) <= MAX_FURTHER for name in digest.further),
+        "script": digest.script is None or digest.script.is_valid(num_slots),
     }
     return next((field for field, valid in checks.items() if not valid), None)

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from grapevine.members.records import Member, State
+from grapevine.members.script_status import ScriptStatus
 
 MAX_EVENTS = 200
 REPEAT_SECONDS = 120.0
@@ -39,7 +40,8 @@ class Event:
 
     id: unique for each event. number: larger than that of all earlier events. A repeated event gets a new number, so that the web page
     shows it first. at: when the event last happened, in seconds since 1970. kind: lost, back, left, refused, edge, alone, straggler,
-    keeps-up, still or goes-on. peer: the id of the peer that the event concerns. times: how often the event has happened."""
+    keeps-up, still, goes-on, joined, behind or differs. peer: the id of the peer that the event concerns. times: how often the event has
+    happened."""
 
     id: int
     number: int
@@ -90,6 +92,7 @@ class EventLog:
         self._changed: dict[int, int] = {}
         self._stragglers: set[int] = set()
         self._steps: dict[int, _NewestRound] = {}
+        self._script_states: dict[int, str] = {}
         self._lost = _Lasting()
         self._lost_since: dict[int, float] = {}
         self._alone = _Lasting()
@@ -114,7 +117,24 @@ class EventLog:
         make steps without this peer, because that is faster."""
         if not self._shares_batches:
             self._pace(member, at)
+        if (script := member.digest.script) is not None:
+            self._check_script(member.slot, script, at)
+            rests = script.state not in ("training", "fast_forwarding", "cut_off")  # only then it counts steps
         self._progress(member, at, rests=rests)
+
+    def _check_script(self, peer: int, script: ScriptStatus, at: float) -> None:
+        before, self._script_states[peer] = self._script_states.get(peer), script.state
+        name = f"peer {peer} on {script.host}"
+        if before is None:
+            self.add("joined", peer, f"{name} is in the cluster", at)
+        if script.state == before:
+            return
+        if script.problem:
+            self.add("differs", peer, f"{name} {script.problem}", at)
+        elif script.state == "fast_forwarding":
+            self.add("behind", peer, f"{name} fast-forwards", at)
+        elif before in ("fast_forwarding", "differs") and script.state in ("training", "resting"):
+            self.add("keeps-up", peer, f"{name} has caught up", at)
 
     def check_connections(
         self,
@@ -140,9 +160,12 @@ class EventLog:
                 self.add("back", peer, f"peer {peer} is back after {seconds:.0f} s", at)
         begun, ended = self._alone.update({*alone} - {*lost, *left})
         for peer in begun:
-            self.add("alone", peer, f"peer {peer} exchanges with no peer", at)
+            self.add(
+                "alone", peer, f"peer {peer} {'trains alone' if self._shares_batches else 'exchanges with no peer'}", at
+            )
         for peer in ended:
-            self.add("back", peer, f"peer {peer} exchanges with its neighbours again", at)
+            what = "trains with the others" if self._shares_batches else "exchanges with its neighbours"
+            self.add("back", peer, f"peer {peer} {what} again", at)
         begun, ended = self._broken.update([pair for pair in broken if not {*pair} & {*lost, *left}])
         for i, j in begun:
             self.add("lost", j, f"peers {i} and {j} have lost their connection", at)
@@ -212,13 +235,13 @@ class EventLog:
         if member.state is not State.TRAINING or rests or step is None or member.round < step.round:
             self._steps[peer] = _NewestRound(member.round, digest.seconds)
             return
-        lasts = digest.seconds - step.since
+        lasts, unit = digest.seconds - step.since, "step" if self._shares_batches else "round"
         if member.round > step.round:
             if step.is_stalled:
-                self.add("goes-on", peer, f"peer {peer} finishes rounds again", at)
+                self.add("goes-on", peer, f"peer {peer} finishes {unit}s again", at)
             self._steps[peer] = _NewestRound(member.round, digest.seconds, lasts / (member.round - step.round))
         elif (
             not step.is_stalled and not digest.waits_for and lasts >= max(STALLED_SECONDS, STALLED_FACTOR * step.before)
         ):
             step.is_stalled = True
-            self.add("still", peer, f"peer {peer} has finished no round for {lasts:.0f} s", at)
+            self.add("still", peer, f"peer {peer} has finished no {unit} for {lasts:.0f} s", at)

@@ -75,6 +75,7 @@ class Totals:
     timeline: list[tuple[float, float, float, float]] = field(default_factory=list)
     round_seconds: deque[float] = field(default_factory=lambda: deque(maxlen=32))
     _losses: deque[tuple[int, float, int]] = field(default_factory=lambda: deque(maxlen=LOSS_ROUNDS))
+    _rounds_cut_off: int = 0
     #: (number of rounds, the value of `typical_round_seconds` for them).
     _typical: tuple[int, float] = field(default=(0, 0.0), compare=False)
 
@@ -105,6 +106,10 @@ class Totals:
             self._losses.popleft()
         self._losses.append((report.round, report.loss_sum, report.num_samples))
         self._add_times(report)
+
+    def count_alone(self, is_alone: bool) -> None:
+        """Record whether a peer that shares its batches has made the last round alone, because it has lost all other machines."""
+        self.rounds_alone = self._rounds_cut_off = self._rounds_cut_off + 1 if is_alone else 0
 
     def _add_times(self, report: RoundReport) -> None:
         began, total, computing, accumulating, exchanging, mixing = report.timing

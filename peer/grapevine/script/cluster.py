@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 import torch
-from torch.optim import Optimizer
+from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
 from grapevine.calls.member import REST_AFTER
 from grapevine.calls.messages import Fact
@@ -23,6 +23,7 @@ from grapevine.script.constants import forget_constants, record_constants
 from grapevine.script.daemon_connection import DaemonConnection, connect
 from grapevine.script.folders import common_order
 from grapevine.script.optimizer_state import parameters_of
+from grapevine.script.progress import ProgressReporter
 from grapevine.script.seeds import seed_generators, seeded_numpy
 from grapevine.script.split import batches
 from grapevine.script.split.shared_loop import SplitLoop
@@ -91,6 +92,7 @@ class Cluster:
         has_seed = torch.initial_seed() < 2**32  # torch's own first seed has 64 random bits
         self._builds_same_models = has_seed or self._optimizers is None
         self._patches.callback(forget_constants)
+        self._patches.callback(register_optimizer_step_post_hook(ProgressReporter(self._daemon.send).after_step).remove)
         if not has_seed:
             seed_generators(seed)
         if request.seed is None:  # other machines can have other file systems

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 from grapevine.sharing.contribution import Contribution, Sum
-from grapevine.sharing.encoding import Encoding
+from grapevine.sharing.encoding import Amount, Encoding
 from grapevine.sharing.parts import Share
 
 if TYPE_CHECKING:
@@ -96,6 +96,14 @@ class Saved(NamedTuple):
     """The loop has written its state to a file, because another machine needs it."""
 
     path: str
+
+
+class Advanced(NamedTuple):
+    """Where the loop computes, and which fraction of its training is done. counter: what has counted this; empty: it is unknown."""
+
+    device: str = ""
+    counter: str = ""
+    fraction: Amount = 0.0
 
 
 class Finish(NamedTuple):
@@ -204,7 +212,7 @@ class Computed(NamedTuple):
     error: str = ""
 
 
-_FromLoop: TypeAlias = Enter | Ready | Memory | Step | Saved | Finish | Interrupt
+_FromLoop: TypeAlias = Enter | Ready | Memory | Step | Saved | Advanced | Finish | Interrupt
 _ToLoop: TypeAlias = Joined | Others | Start | Summed | Restore | Resting | Save | TrainingEnded | Left | DaemonFailed
 Message: TypeAlias = _FromLoop | _ToLoop | Compute | Computed
 _ENCODING: Final = Encoding[Message](Message)

@@ -162,25 +162,38 @@ class Pace:
 
     def reason(self) -> str:
         """Return why the machines are not much faster together than one of them. Empty if they are."""
+        return self.limit()[1]
+
+    def limit(self) -> tuple[str, str]:
+        """Return (the key in `script_status.LIMITS`, the sentence) for `reason`."""
         if self.num_machines == 1 or not self._steps or self.gain >= GOOD * self.num_machines:
-            return ""
+            return "", ""
         if any(self._share.link_seconds):
-            return too_slow(min(filter(None, self._share.link_seconds)))
+            return "gradients", too_slow(min(filter(None, self._share.link_seconds)))
         if self.num_gone:
-            return f"{self.num_gone} of them left"
+            return "late", f"{self.num_gone} of them left"
         possible = self.num_machines - self._share.lacking
         if self._share.lacking >= SLOWER and self.gain >= GOOD * possible:
-            return f"some machines are slower: all together have only {possible:.1f} times the speed of the fastest one"
+            return (
+                "slower",
+                f"some machines are slower: all together have only {possible:.1f} times the speed of the fastest one",
+            )
         computing, waiting = median([step[:2] for step in self._steps], axis=0)
         if waiting > WAITING * (computing + waiting) and self._num_bytes > LARGE_BYTES:
             size = f"{self._num_bytes / 1e6:.0f} MB"
-            return f"the exchange of {size} takes {waiting:.2f} s of each step; use a faster link, or larger batches"
+            return (
+                "gradients",
+                f"the exchange of {size} takes {waiting:.2f} s of each step; use a faster link, or larger batches",
+            )
         num_idle = self.num_machines - self.num_making_steps
         if num_idle and computing > SHORT_SECONDS:
-            return f"{num_idle} of them have not begun, or rest because a sum takes longer than it saves"
+            return "late", f"{num_idle} of them have not begun, or rest because a sum takes longer than it saves"
         if num_idle or waiting > WAITING * (computing + waiting):
-            return f"the steps are too short ({1000 * (computing + waiting):.0f} ms); use larger batches"
-        return "the batches are too small: a part of one takes almost as long as a whole one; use larger batches"
+            return "short", f"the steps are too short ({1000 * (computing + waiting):.0f} ms); use larger batches"
+        return (
+            "flat",
+            "the batches are too small: a part of one takes almost as long as a whole one; use larger batches",
+        )
 
 
 def too_slow(link_seconds: float) -> str:

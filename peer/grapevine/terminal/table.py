@@ -17,9 +17,10 @@ from rich.table import Table
 from rich.text import Text
 
 from grapevine.members.digest import ALONE_ROUNDS
+from grapevine.members.script_status import PROBLEMS, STATES, ScriptStatus, representative, rows_computed_again
 from grapevine.options.config import SCRIPT
 from grapevine.report.figures import CLOSE_REASONS
-from grapevine.transport.records import state_name
+from grapevine.transport.records import decode_script, state_name
 from grapevine.wire.gossip_pb2 import State, StatusReply
 
 SECONDS = 5.0
@@ -46,6 +47,8 @@ SHARES = (
     Activity("exchanging", "▒", "=", "cyan"),
     Activity("waiting", "░", ".", "yellow"),
 )
+#: A script only reports how long it computes.
+SCRIPT_SHARES = (SHARES[0], SHARES[2]._replace(name="waiting for others"))
 
 
 class Rates(NamedTuple):
@@ -108,6 +111,10 @@ class Row:
         return self.answers and self.status is not None and self.status.state == State.STATE_TRAINING
 
     @property
+    def script(self) -> ScriptStatus | None:
+        return None if self.status is None else decode_script(self.status)
+
+    @property
     def is_parameter_server(self) -> bool:
         status = self.status
         return status is not None and status.HasField("head") and status.head == self.peer
@@ -138,6 +145,18 @@ COLUMNS = {
     "sent": ("sent", WIDE),
     "neighbours": ("neighbours", MEDIUM),
 }
+#: The same for scripts.
+SCRIPT_COLUMNS = {
+    "peer": ("peer", 0),
+    "host": ("host", NARROW),
+    "device": ("device", MEDIUM),
+    "round": ("step", 0),
+    "part": ("part of\nbatch", NARROW),
+    "rate": ("samples\nper s", WIDE),
+    "again": ("computed\nagain", MEDIUM),
+    "time": ("time", 0),
+    "sent": ("sent", WIDE),
+}
 #: These columns mean nothing if the peers share each batch: each one finishes its part, and the loss of a part is no measure of the model.
 _NOT_SHARED = ("loss", "completed", "age")
 HEADER_LINES = 2
@@ -165,26 +184,31 @@ class Screen:
             if len(shown) > room:
                 shown = shown[: max(room - 1, 1)]
         yield self._header
-        yield _table(shown, options.max_width, plain=options.ascii_only)
+        scripts = [script for row in self._rows if (script := row.script) is not None]
+        yield _table(shown, options.max_width, scripts, plain=options.ascii_only)
         if len(shown) < len(self._rows):
             yield Text(f" and {len(self._rows) - len(shown)} more peers", style="dim", no_wrap=True)
-        yield _legend(self._span, plain=options.ascii_only)
+        yield _legend(SCRIPT_SHARES if scripts else SHARES, self._span, plain=options.ascii_only)
 
 
-def _table(rows: Sequence[Row], width: int, *, plain: bool) -> Table:
+def _table(rows: Sequence[Row], width: int, scripts: Sequence[ScriptStatus], *, plain: bool) -> Table:
+    """scripts: the statuses of all scripts of the run."""
+    columns, again = SCRIPT_COLUMNS if scripts else COLUMNS, rows_computed_again(scripts)
     mark = SERVER_MARK if width >= MIN_MARKED_WIDTH and any(row.is_parameter_server for row in rows) else ""
     width -= len(mark)
-    headers = {name: header for name, (header, min_width) in COLUMNS.items() if width >= min_width}
+    headers = {name: header for name, (header, min_width) in columns.items() if width >= min_width}
     if width >= NARROW:
         headers["time"] = "time, % computing"
     if any(row.status is not None and shares_batches(row.status) for row in rows):
         headers = {name: header for name, header in headers.items() if name not in _NOT_SHARED} | {"round": "step"}
     table = Table(box=None, padding=(0, 1), header_style="dim")
     for name, header in headers.items():
-        is_text = name in ("time", "neighbours")
+        is_text = name in ("time", "neighbours", "host", "device")
         table.add_column(header, justify="left" if is_text else "right", vertical="bottom", no_wrap=True)
     for row in rows:
         cells = _cells(row, mark, width, plain=plain)
+        if (script := row.script) is not None:
+            cells |= _script_cells(script if row.answers else script._replace(part=0.0), again[row.peer], width)
         table.add_row(*(cells.get(name, "-") for name in headers), style="" if row.answers else "dim")
     return table
 
@@ -207,16 +231,33 @@ def _cells(row: Row, mark: str, width: int, *, plain: bool) -> dict[str, str | T
     return cells
 
 
+def _script_cells(script: ScriptStatus, num_again: int, width: int) -> dict[str, str | Text]:
+    """Return the further values of a script. num_again: how many of its rows others had to compute."""
+    spare = width - (WIDE - 20 if width >= WIDE else MEDIUM - 4 if width >= MEDIUM else NARROW)
+    host, device = Text(printable(script.host)), Text(printable(script.device) or "-")
+    host.truncate(7 + spare // 2, overflow="ellipsis")
+    device.truncate(7 + spare // 2, overflow="ellipsis")
+    return {
+        "host": host,
+        "device": device,
+        "part": f"{script.part:.0%}" if script.part else "-",
+        "again": str(num_again),
+    }
+
+
 def _time(row: Row, width: int, *, plain: bool) -> Text:
     """Return the bar of a peer's activities. If the peer does not train, return its state or problem."""
     if not row.answers or row.status is None:
         return Text(row.problem, style="red not dim")
+    if (script := row.script) is not None and script.state != "training":
+        return Text(script_state(script), style="red" if script.state in PROBLEMS else "yellow")
     if not row.trains:
         return Text(state_name(row.status.state), style="dim")
     if row.computes_nothing:
         return Text(f"{_rate(row.rates.rounds)} steps/s" if width >= 12 else "steps", style="green")
-    bar = Text()
-    for share, cells in zip(SHARES, _parts(row.rates.shares, width), strict=True):
+    bar, shares = Text(), row.rates.shares
+    activities, shares = (SHARES, shares) if script is None else (SCRIPT_SHARES, (shares[0], sum(shares[1:])))
+    for share, cells in zip(activities, _parts(shares, width), strict=True):
         bar.append((share.plain if plain else share.glyph) * cells, style=share.style)
     bar.append(" " * (width - len(bar)) + f" {row.rates.shares[0]:4.0%}", style="dim")
     return bar
@@ -228,9 +269,9 @@ def _parts(shares: Sequence[float], width: int) -> list[int]:
     return [end - before for before, end in zip([0, *ends], ends, strict=False)]
 
 
-def _legend(span: str, *, plain: bool) -> Text:
+def _legend(activities: Sequence[Activity], span: str, *, plain: bool) -> Text:
     text = Text(" ", no_wrap=True, overflow="ellipsis")
-    for share in SHARES:
+    for share in activities:
         text.append(share.plain if plain else share.glyph, style=share.style)
         text.append(f" {share.name}   ", style="dim")
     text.append(span, style="dim")
@@ -255,6 +296,36 @@ def _neighbors(status: StatusReply, room: int) -> Text:
 def shares_batches(status: StatusReply) -> bool:
     """Return whether the peers share each batch. Then all have the same model, and make the same steps."""
     return status.algorithm == "shared-batch"
+
+
+def script_of_run(statuses: Iterable[StatusReply]) -> ScriptStatus | None:
+    """Return the status of the script whose gain and progress are those of the run. None: the peers run a task."""
+    return representative((each.seconds, script) for each in statuses if (script := decode_script(each)) is not None)
+
+
+def script_state(script: ScriptStatus) -> str:
+    return STATES.get(script.state) or printable(script.state)
+
+
+def format_progress(script: ScriptStatus) -> str:
+    """Return for instance "42% (Trainer), 3 min left". Empty if the progress is unknown."""
+    if not script.counter:
+        return ""
+    seconds = script.seconds_left
+    left = (
+        f"{seconds:.0f} s"
+        if seconds < 100
+        else f"{seconds / 60:.0f} min"
+        if seconds < 7200
+        else f"{seconds / 3600:.1f} h"
+    )
+    done = f"{100 * script.progress // 1:.0f}% ({printable(script.counter)})"
+    return done if math.isnan(seconds) else f"{done}, {left} left"
+
+
+def printable(text: str, limit: int = 64) -> str:
+    """Return text from a peer without control characters, at most so many characters."""
+    return "".join(c if c.isprintable() else "?" for c in text[:limit])
 
 
 def what_trains(status: StatusReply) -> str:

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 
 from grapevine.members.digest import NUMBERS, Digest
 from grapevine.members.records import MAX_IN_MESSAGE, Checkpoint, Member, Proposal, State, invalid_member_field
+from grapevine.members.script_status import ScriptStatus
 from grapevine.wire import gossip_pb2 as wire
 
 #: The fields that have the same name and type in `Member` and in its protobuf message.
@@ -48,6 +49,7 @@ def _encode_digest(digest: Digest) -> wire.Digest:
         closed_by=_shares(digest.closed_by),
         waits_for=digest.waits_for,
         further=digest.further,
+        script=encode_script(digest.script),
     )
 
 
@@ -71,7 +73,20 @@ def _decode_digest(digest: wire.Digest) -> Digest:
         closed_by={share.peer: share.share for share in digest.closed_by},
         waits_for=tuple(digest.waits_for),
         further=dict(digest.further),
+        script=decode_script(digest),
     )
+
+
+def encode_script(script: ScriptStatus | None) -> wire.ScriptStatus | None:
+    return None if script is None else wire.ScriptStatus(**script._asdict())
+
+
+def decode_script(message: wire.Digest | wire.StatusReply) -> ScriptStatus | None:
+    """Return the status of the script in a message, or None if its peer runs a task."""
+    if not message.HasField("script"):
+        return None
+    script = ScriptStatus(*(getattr(message.script, name) for name in ScriptStatus._fields))
+    return script._replace(recomputed=dict(script.recomputed))
 
 
 def _shares(shares: Mapping[int, float]) -> list[wire.Share]:

@@ -20,6 +20,7 @@ from grapevine.gossip.coordination import Coordination, Status
 from grapevine.gossip.round import RoundReport
 from grapevine.members.digest import NUMBERS, Digest, publish_every
 from grapevine.members.records import Held, NewRecord
+from grapevine.members.script_status import ScriptStatus, representative, rows_computed_again
 from grapevine.options.config import SCRIPT, Config
 from grapevine.report.event_log import Event, EventLog
 from grapevine.report.recent_rounds import LossCurve, RecentRounds, loss_point, mean_loss
@@ -141,6 +142,8 @@ class ClusterMonitor:
 
     def rests(self, peer: int) -> bool:
         """Return whether the others make their steps without this peer, because that is faster."""
+        if (held := self.held.get(peer)) is not None and (script := held.member.digest.script) is not None:
+            return script.state == "resting"
         parts = self.parts()
         return bool(parts) and peer not in parts
 
@@ -254,11 +257,28 @@ def _current(monitor: ClusterMonitor, events: Iterable[Event]) -> dict[str, Any]
         "evaluation": {name: _number(value) for name, value in monitor.evaluation().items()},
         "reasons": dict(reasons),
         "gain_reason": monitor.reason(),
+        **(_of_scripts(monitor, now) if monitor.about["task"] == SCRIPT else {}),
         "events": [
             {"id": e.id, "number": e.number, "at": round(e.at, 3), "kind": e.kind, "text": e.text, "times": e.times}
             for e in events
         ],
     }
+
+
+def _of_scripts(monitor: ClusterMonitor, now: float) -> dict[str, Any]:
+    """Return the status that stands for the whole run, and the rows of each peer that others had to compute."""
+    scripts = {j: script for j, held in monitor.held.items() if (script := held.member.digest.script) is not None}
+    chosen = representative(
+        (held.member.digest.seconds, scripts[j])
+        for j, held in monitor.held.items()
+        if j in scripts and (j == monitor.peer or now - held.published_at < FORGET_AFTER * monitor.every)
+    )
+    return {"script": chosen and _script(chosen), "computed_again": rows_computed_again(scripts.values())}
+
+
+def _script(script: ScriptStatus) -> dict[str, Any]:
+    numbers = {name: _number(value) for name, value in script._asdict().items() if isinstance(value, float)}
+    return {**script._asdict(), **numbers, "recomputed": dict(script.recomputed)}
 
 
 def _shown(monitor: ClusterMonitor, edges: Sequence[tuple[int, int]]) -> dict[int, None]:
@@ -300,6 +320,7 @@ def _row(monitor: ClusterMonitor, held: Held, now: float, part: float | None) ->
         "waited_for": _pairs(digest.waited_for),
         "closed_by": _pairs(digest.closed_by),
         "waits_for": list(digest.waits_for),
+        **({} if digest.script is None else {"script": _script(digest.script)}),
     }
 
 

@@ -3,7 +3,7 @@
    never as HTML, because other peers can send any text. */
 
 const MAX_POINTS = 600, MAX_EVENTS = 200, RECONNECT_MS = 5000, SILENT_MS = 5000;
-const { REASONS, MAX_WAITS, ALONE_ROUNDS, FURTHER } = /*constants*/null; /* page.py explains them */
+const { REASONS, MAX_WAITS, ALONE_ROUNDS, STATES, PROBLEMS, FURTHER } = /*constants*/null; /* page.py explains them */
 const CLOSING = { first: "non-blocking", none: "non-blocking", barrier: "blocking", quorum: "non-blocking (quorum)", deadline: "non-blocking (deadline)" };
 const EVENT_KINDS = { "keeps-up": "keeps up", still: "stalled", "goes-on": "continues", back: "returned", edge: "exchange" };
 const SVG = "http://www.w3.org/2000/svg";
@@ -49,6 +49,7 @@ function stateOf(row) {
   if (hasLeft(row)) return "left";
   if (row.membership === "absent") return "not joined yet";
   if (isLost(row)) return "lost";
+  if (row.script) return row.script.state === "training" ? "" : STATES[row.script.state] || row.script.state;
   if (rests(row)) return "rests";
   return row.state === "training" ? "" : row.state || "";
 }
@@ -58,7 +59,8 @@ function stateOf(row) {
 const sharesBatches = () => about.algorithm === "shared-batch";
 const hasCommonRounds = () => about.closing !== "none";
 const isScript = () => about.task === "script";
-const rests = (row) => row.part === null && row.state === "training" && current.peers.some((other) => other.part);
+const partOf = (row) => row.script ? !isLost(row) && !hasLeft(row) && row.script.part || null : row.part;
+const rests = (row) => row.script ? row.script.state === "resting" : row.part === null && row.state === "training" && current.peers.some((other) => other.part);
 const numPeers = () => isScript() ? current.peers.length : about.num_peers;
 
 /* Return the peers for which a peer waits in its current round, and for how long. Return null if it does not wait, or if its data are old. */
@@ -79,16 +81,20 @@ function drawHeader() {
   setText($("where"), `grapevine, run ${about.run}, page of peer ${about.peer}`);
   const how = !sharesBatches() ? `, ${about.algorithm}, topology ${about.topology}, ${CLOSING[about.closing] || about.closing}`
     : numPeers() > 1 ? " share each batch" : "";
-  setText($("title"), `${numPeers()} ${numPeers() === 1 ? "peer" : "peers"}${how}, ${isScript() ? "your script" : `task ${about.task}`}`);
+  const hosts = new Set(rows.filter((row) => row.script).map((row) => row.script.host)), script = current.script;
+  const peers = `${numPeers()} ${numPeers() === 1 ? "peer" : "peers"}`;
+  setText($("title"), !isScript() ? `${peers}${how}, task ${about.task}`
+    : `Your script: ${peers} on ${hosts.size > 3 ? `${hosts.size} hosts` : [...hosts].join(", ") || "this host"}`);
   document.title = `peer ${about.peer} – grapevine`;
   const rounds = (online.length ? online : rows).map((row) => row.round), low = Math.min(...rounds), high = Math.max(...rounds);
   const point = curve[curve.length - 1];
   const steps = sharesBatches() || low === high ? whole(high) : `${whole(low)} – ${whole(high)}`;
+  const gain = script ? script.gain : own?.gain, reason = script ? script.reason : current.gain_reason;
   const running = [
     [`state of peer ${about.peer}`, !own ? "starting" : isOld(own) ? "unknown" : stateOf(own) || own.state],
     ["peers online", `${online.length} of ${numPeers()}`],
     ["samples/s, all peers", whole(online.reduce((sum, row) => sum + row.samples_per_second, 0))],
-    ...(online.includes(own) && own.gain && numPeers() > 1 ? [["speed, fastest peer alone = 1", own.gain.toFixed(1)]] : []),
+    ...(online.includes(own) && gain && numPeers() > 1 ? [["speed, fastest peer alone = 1", gain.toFixed(1)]] : []),
   ];
   const facts = [
     ...(current.end ? [] : running),
@@ -102,8 +108,17 @@ function drawHeader() {
     list.replaceChildren(...facts.map(([name]) => element("div", {}, element("dt", {}, name), element("dd"))));
   }
   facts.forEach(([, value], i) => setText(list.children[i].lastChild, value));
-  $("reason").hidden = !current.gain_reason || Boolean(current.end);
-  setText($("reason"), `The speed is not higher because ${current.gain_reason}.`);
+  $("reason").hidden = !reason || Boolean(current.end);
+  setText($("reason"), `The speed is not higher because ${reason}.`);
+}
+
+function drawProgress() {
+  const script = current.script;
+  $("progress").hidden = !script?.counter || Boolean(current.end);
+  if ($("progress").hidden) return;
+  $("progress").querySelector("i").style.width = `${100 * script.progress}%`;
+  const left = script.seconds_left === null ? "" : `, ${duration(script.seconds_left)} left`;
+  setText($("done"), `${percent(Math.floor(100 * script.progress) / 100)} (${script.counter})${left}`);
 }
 
 /* the end of the training */
@@ -121,10 +136,16 @@ function drawEnd() {
 
 /* warnings */
 
-const isAlone = (row) => row.age !== null && !isOld(row) && !isLost(row) && row.state === "training" && row.rounds_alone >= ALONE_ROUNDS;
+const isAlone = (row) => row.age !== null && !isOld(row) && !isLost(row) && row.state === "training"
+  && (row.script ? PROBLEMS.includes(row.script.state) : row.rounds_alone >= ALONE_ROUNDS);
+function warningOf(row) {
+  const name = `Peer ${row.peer}${row.script ? ` on ${row.script.host}` : ""}`;
+  if (row.script?.problem) return `${name} ${row.script.problem}.`;
+  if (sharesBatches()) return `${name} trains alone: it has lost all other machines.`;
+  return `${name} trains alone: all its model exchanges in the last ${whole(row.rounds_alone)} rounds were lost. The log of peer ${row.peer} has the reasons.`;
+}
 function drawWarnings() {
-  const texts = current.peers.filter(isAlone).map((row) =>
-    `Peer ${row.peer} trains alone: all its model exchanges in the last ${whole(row.rounds_alone)} rounds were lost. The log of peer ${row.peer} has the reasons.`);
+  const texts = current.peers.filter(isAlone).map(warningOf);
   const box = $("warnings");
   box.hidden = !texts.length;
   if (box.children.length !== texts.length) box.replaceChildren(...texts.map(() => element("p")));
@@ -185,7 +206,7 @@ function drawPeer(row) {
     : `peer ${row.peer}: no data yet`);
 }
 /* The ring around a peer shows its part of each batch, or which part of its own batches it has completed. */
-const ringOf = (row) => sharesBatches() ? row.part || 0 : hasCommonRounds() ? row.finished_fraction : 1;
+const ringOf = (row) => sharesBatches() ? partOf(row) || 0 : hasCommonRounds() ? row.finished_fraction : 1;
 const MAX_LABELS = 12;
 function drawWaits(rows, at, size) {
   const arrows = [], many = rows.length > 40, now = rows.reduce((sum, row) => sum + (waitOf(row)?.peers.length || 0), 0);
@@ -245,7 +266,7 @@ function drawLoss() {
   const plot = { left: 52, right: width - 14, top: 10, bottom: height - 30 };
   set(svg, { viewBox: `0 0 ${width} ${height}` });
   if (points.length < 2) {
-    svg.replaceChildren(element("text", { class: "axis", x: width / 2, y: height / 2, "text-anchor": "middle" }, "The curve starts after the first rounds."));
+    svg.replaceChildren(element("text", { class: "axis", x: width / 2, y: height / 2, "text-anchor": "middle" }, `The curve starts after the first ${sharesBatches() ? "steps" : "rounds"}.`));
     return;
   }
   const values = points.flatMap((point) => point.slice(1)).filter((value) => value !== null);
@@ -281,10 +302,13 @@ const PARTS = ["computing", "waiting", "exchanging", "mixing"];
 /* Return the columns that mean something with the algorithm of this run: the name of each one, and a function for the text of a peer. */
 function columns() {
   return [
+    isScript() && ["host", (row) => row.script?.host || "–"],
+    isScript() && ["device", (row) => row.script?.device || "–"],
     [sharesBatches() ? "step" : "round", (row) => whole(row.round)],
     !sharesBatches() && ["loss", (row) => loss(row.train_loss)],
     ["samples/s", (row) => whole(row.samples_per_second)],
-    sharesBatches() && ["part of each batch", (row) => row.part === null ? "–" : percent(row.part)],
+    sharesBatches() && ["part of each batch", (row) => partOf(row) === null ? "–" : percent(partOf(row))],
+    isScript() && ["rows computed again by others", (row) => whole(current.computed_again[row.peer] || 0)],
     hasCommonRounds() && ["batch completed", (row) => percent(row.finished_fraction)],
     !sharesBatches() && ["gradient age (updates)", (row) => whole(row.max_staleness)],
     hasCommonRounds() && ["rounds closed by", closedBy],
@@ -307,6 +331,11 @@ function sharesOf(row, wait) {
   if (wait) shares[PARTS.indexOf("waiting")] += Math.max(0, 1 - shares.reduce((sum, share) => sum + share, 0));
   return shares;
 }
+function noteOf(row) {
+  const behind = Math.max(...rowsWithData().map((other) => other.round)) - row.round;
+  if (row.script?.state === "fast_forwarding") return `${whole(behind)} ${behind === 1 ? "step" : "steps"} behind`;
+  return rests(row) ? "the steps are faster without this peer" : "";
+}
 function drawPeers() {
   const body = $("peers"), rows = current.peers, shown = columns(), names = ["peer", "time", ...shown.map(([name]) => name)];
   if ([...$("columns").children].map((cell) => cell.textContent).join() !== names.join()) {
@@ -320,13 +349,13 @@ function drawPeers() {
     const line = body.children[i], cells = line.children, known = row.age !== null;
     set(line, { class: isOld(row) || isLost(row) || hasLeft(row) && !current.end ? "old" : null });
     const tag = cells[0].lastChild;
-    setText(tag, [stateOf(row), isAlone(row) && "trains alone", row.peer === about.peer && "serves this page"].filter(Boolean).join(", "));
+    setText(tag, [stateOf(row), isAlone(row) && !row.script && "trains alone", row.peer === about.peer && "serves this page"].filter(Boolean).join(", "));
     set(tag, { class: isAlone(row) || isLost(row) && !hasLeft(row) ? "bad" : null });
     const bar = cells[1].firstChild, wait = waitOf(row), shares = sharesOf(row, wait);
     PARTS.forEach((part, p) => { bar.children[p].style.width = `${100 * shares[p]}%`; });
     set(bar, { "aria-label": known ? PARTS.map((part, p) => `${part} ${percent(shares[p])}`).join(", ") : "unknown" });
     set(bar, { title: bar.getAttribute("aria-label") });
-    setText(cells[1].lastChild, wait ? waitText(wait) : known && rests(row) && !isLost(row) ? "the steps are faster without this peer" : "");
+    setText(cells[1].lastChild, wait ? waitText(wait) : known && !isLost(row) ? noteOf(row) : "");
     shown.forEach(([, text], t) => setText(cells[t + 2], known ? text(row) : "–"));
   });
   const hidden = numPeers() - rows.length;
@@ -337,7 +366,9 @@ function drawPeers() {
 /* Hide what means nothing with the algorithm of this run. */
 function choosePanels() {
   const shared = sharesBatches(), relay = about.algorithm === "relay";
-  const kind = { shared, relay, rounds: hasCommonRounds(), waits: !shared && !relay, script: isScript() && !curve.length };
+  const kind = { shared, relay, rounds: hasCommonRounds(), waits: !shared && !relay, script: isScript(), lossless: isScript() && !curve.length };
+  document.querySelector(".peers").classList.toggle("scripts", isScript());
+  if (isScript()) setText($("exchanging"), "waiting for results and gradients of others");
   for (const node of document.querySelectorAll("[data-only], [data-not]")) {
     node.hidden = Boolean(node.dataset.only && !kind[node.dataset.only] || node.dataset.not && kind[node.dataset.not]);
   }
@@ -407,7 +438,7 @@ function drawEvents() {
 
 function draw() {
   if (!current || !about) return;
-  drawHeader(); drawEnd(); drawWarnings(); drawTopology(); drawLoss(); drawPeers(); drawLinks(); drawReasons(); drawEvents(); choosePanels();
+  drawHeader(); drawProgress(); drawEnd(); drawWarnings(); drawTopology(); drawLoss(); drawPeers(); drawLinks(); drawReasons(); drawEvents(); choosePanels();
 }
 function receive(data) {
   if (data.about) { about = data.about; events = new Map(); curve = data.curve; }

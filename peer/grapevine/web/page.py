@@ -13,6 +13,7 @@ from importlib import resources
 from typing import NamedTuple
 
 from grapevine.members.digest import ALONE_ROUNDS, MAX_SHARES, Digest
+from grapevine.members.script_status import PROBLEMS, STATES
 from grapevine.report.figures import CLOSE_REASONS, PeerSummary
 
 
@@ -43,6 +44,8 @@ def _constants() -> dict[str, object]:
         "REASONS": CLOSE_REASONS,
         "MAX_WAITS": MAX_SHARES,
         "ALONE_ROUNDS": ALONE_ROUNDS,
+        "STATES": STATES,
+        "PROBLEMS": PROBLEMS,
         "FURTHER": [name for name in shown if name and name not in (*Digest._fields, "gain")],
     }
 

@@ -418,6 +418,94 @@ class Share(_message.Message):
 Global___Share: _TypeAlias = Share  # noqa: Y015
 
 @_typing.final
+class ScriptStatus(_message.Message):
+    """What a machine that runs a script publishes about it, for people."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class RecomputedEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    HOST_FIELD_NUMBER: _builtins.int
+    DEVICE_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    PART_FIELD_NUMBER: _builtins.int
+    GAIN_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    RECOMPUTED_FIELD_NUMBER: _builtins.int
+    COUNTER_FIELD_NUMBER: _builtins.int
+    PROGRESS_FIELD_NUMBER: _builtins.int
+    SECONDS_LEFT_FIELD_NUMBER: _builtins.int
+    host: _builtins.str
+    """The name of the computer."""
+    device: _builtins.str
+    """Where the trained parameters are, as in "cuda:2 NVIDIA A100". Empty before the first step."""
+    state: _builtins.str
+    """One of the states in peer/grapevine/members/script_status.py."""
+    problem: _builtins.str
+    """Why the script differs or is left out, as a sentence without its subject. Empty in other states."""
+    part: _builtins.float
+    """Which part of the largest call, or of each batch, this machine computes."""
+    gain: _builtins.float
+    """How many times as fast as the fastest machine alone the machines have made the recent steps."""
+    limit: _builtins.str
+    """The largest limit of the gain, as in peer/grapevine/members/script_status.py. Empty if the gain is good."""
+    reason: _builtins.str
+    """The same as a sentence, with its cure."""
+    counter: _builtins.str
+    """What counts the progress: Trainer, Lightning, Ignite or "tqdm bar". Empty if the progress is unknown."""
+    progress: _builtins.float
+    """Which part of the training is done, in [0, 1]."""
+    seconds_left: _builtins.float
+    """An estimate of the seconds until the end. NaN if there is none."""
+    @_builtins.property
+    def recomputed(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+        """For each other machine, how many of its rows this one had to compute."""
+
+    def __init__(
+        self,
+        *,
+        host: _builtins.str = ...,
+        device: _builtins.str = ...,
+        state: _builtins.str = ...,
+        problem: _builtins.str = ...,
+        part: _builtins.float = ...,
+        gain: _builtins.float = ...,
+        limit: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        recomputed: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+        counter: _builtins.str = ...,
+        progress: _builtins.float = ...,
+        seconds_left: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counter", b"counter", "device", b"device", "gain", b"gain", "host", b"host", "limit", b"limit", "part", b"part", "problem", b"problem", "progress", b"progress", "reason", b"reason", "recomputed", b"recomputed", "seconds_left", b"seconds_left", "state", b"state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ScriptStatus: _TypeAlias = ScriptStatus  # noqa: Y015
+
+@_typing.final
 class Digest(_message.Message):
     """Statistics that a member publishes about itself, for people. "Recent" means since its previous record, and at least one round."""
 
@@ -461,6 +549,7 @@ class Digest(_message.Message):
     WAITS_SECONDS_FIELD_NUMBER: _builtins.int
     ROUNDS_ALONE_FIELD_NUMBER: _builtins.int
     FURTHER_FIELD_NUMBER: _builtins.int
+    SCRIPT_FIELD_NUMBER: _builtins.int
     seconds: _builtins.float
     """Seconds of training."""
     samples: _builtins.int
@@ -507,6 +596,10 @@ class Digest(_message.Message):
     def further(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
         """Figures without a field of their own (peer/grapevine/report/figures.py). At most 32."""
 
+    @_builtins.property
+    def script(self) -> Global___ScriptStatus:
+        """Only if the member runs a script."""
+
     def __init__(
         self,
         *,
@@ -528,10 +621,11 @@ class Digest(_message.Message):
         waits_seconds: _builtins.float = ...,
         rounds_alone: _builtins.int = ...,
         further: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
+        script: Global___ScriptStatus | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["closed_rounds", b"closed_rounds"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["closed_rounds", b"closed_rounds", "script", b"script"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["closed_by", b"closed_by", "closed_rounds", b"closed_rounds", "computing", b"computing", "exchanging", b"exchanging", "finished_fraction", b"finished_fraction", "further", b"further", "max_staleness", b"max_staleness", "mixing", b"mixing", "neighbor_distance", b"neighbor_distance", "rounds_alone", b"rounds_alone", "samples", b"samples", "samples_per_second", b"samples_per_second", "seconds", b"seconds", "train_loss", b"train_loss", "waited_for", b"waited_for", "waiting", b"waiting", "waits_for", b"waits_for", "waits_seconds", b"waits_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["closed_by", b"closed_by", "closed_rounds", b"closed_rounds", "computing", b"computing", "exchanging", b"exchanging", "finished_fraction", b"finished_fraction", "further", b"further", "max_staleness", b"max_staleness", "mixing", b"mixing", "neighbor_distance", b"neighbor_distance", "rounds_alone", b"rounds_alone", "samples", b"samples", "samples_per_second", b"samples_per_second", "script", b"script", "seconds", b"seconds", "train_loss", b"train_loss", "waited_for", b"waited_for", "waiting", b"waiting", "waits_for", b"waits_for", "waits_seconds", b"waits_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1077,6 +1171,7 @@ class StatusReply(_message.Message):
     ROUNDS_ALONE_FIELD_NUMBER: _builtins.int
     FURTHER_FIELD_NUMBER: _builtins.int
     GAIN_REASON_FIELD_NUMBER: _builtins.int
+    SCRIPT_FIELD_NUMBER: _builtins.int
     peer: _builtins.int
     """Id of the peer that answers."""
     num_peers: _builtins.int
@@ -1159,6 +1254,10 @@ class StatusReply(_message.Message):
     def further(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
         """Figures without a field of their own (peer/grapevine/report/figures.py)."""
 
+    @_builtins.property
+    def script(self) -> Global___ScriptStatus:
+        """Only if the peer runs a script."""
+
     def __init__(
         self,
         *,
@@ -1200,10 +1299,11 @@ class StatusReply(_message.Message):
         rounds_alone: _builtins.int = ...,
         further: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
         gain_reason: _builtins.str = ...,
+        script: Global___ScriptStatus | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_head", b"_head", "head", b"head"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_head", b"_head", "head", b"head", "script", b"script"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_head", b"_head", "algorithm", b"algorithm", "bytes_received", b"bytes_received", "bytes_sent", b"bytes_sent", "chunks_finished", b"chunks_finished", "consensus_distance", b"consensus_distance", "fingerprint", b"fingerprint", "finished_fraction", b"finished_fraction", "further", b"further", "gain_reason", b"gain_reason", "head", b"head", "idle_fraction", b"idle_fraction", "max_staleness", b"max_staleness", "metrics_port", b"metrics_port", "neighbors", b"neighbors", "num_peers", b"num_peers", "peer", b"peer", "pid", b"pid", "process", b"process", "round", b"round", "rounds_alone", b"rounds_alone", "rounds_by_reason", b"rounds_by_reason", "run", b"run", "samples", b"samples", "samples_abandoned", b"samples_abandoned", "samples_clock", b"samples_clock", "samples_nonfinite", b"samples_nonfinite", "samples_redone", b"samples_redone", "samples_started", b"samples_started", "seconds", b"seconds", "seconds_computing", b"seconds_computing", "seconds_exchanging", b"seconds_exchanging", "seconds_mixing", b"seconds_mixing", "seconds_waiting", b"seconds_waiting", "state", b"state", "task", b"task", "topology", b"topology", "train_loss", b"train_loss", "trainer", b"trainer"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_head", b"_head", "algorithm", b"algorithm", "bytes_received", b"bytes_received", "bytes_sent", b"bytes_sent", "chunks_finished", b"chunks_finished", "consensus_distance", b"consensus_distance", "fingerprint", b"fingerprint", "finished_fraction", b"finished_fraction", "further", b"further", "gain_reason", b"gain_reason", "head", b"head", "idle_fraction", b"idle_fraction", "max_staleness", b"max_staleness", "metrics_port", b"metrics_port", "neighbors", b"neighbors", "num_peers", b"num_peers", "peer", b"peer", "pid", b"pid", "process", b"process", "round", b"round", "rounds_alone", b"rounds_alone", "rounds_by_reason", b"rounds_by_reason", "run", b"run", "samples", b"samples", "samples_abandoned", b"samples_abandoned", "samples_clock", b"samples_clock", "samples_nonfinite", b"samples_nonfinite", "samples_redone", b"samples_redone", "samples_started", b"samples_started", "script", b"script", "seconds", b"seconds", "seconds_computing", b"seconds_computing", "seconds_exchanging", b"seconds_exchanging", "seconds_mixing", b"seconds_mixing", "seconds_waiting", b"seconds_waiting", "state", b"state", "task", b"task", "topology", b"topology", "train_loss", b"train_loss", "trainer", b"trainer"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__head: _TypeAlias = _typing.Literal["head"]  # noqa: Y015
     _WhichOneofArgType__head: _TypeAlias = _typing.Literal["_head", b"_head"]  # noqa: Y015

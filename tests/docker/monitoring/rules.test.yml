@@ -158,8 +158,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, run: a, peer: "0"}
             exp_annotations:
-              summary: Peer 0 of run a finishes no rounds
-              description: Its state is training, but its last round ended 5m 55s ago.
+              summary: Peer 0 of run a makes no progress
+              description: Its state is training, but its last round or step ended 5m 55s ago.
               runbook: docs/guides/monitoring.md#grapevinenoprogress
 
   - name: a peer that never finishes its first round causes an alert after an hour
@@ -182,8 +182,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, run: a, peer: "0"}
             exp_annotations:
-              summary: Peer 0 of run a finishes no rounds
-              description: Its state is training, but its last round ended 1h 2m 0s ago.
+              summary: Peer 0 of run a makes no progress
+              description: Its state is training, but its last round or step ended 1h 2m 0s ago.
               runbook: docs/guides/monitoring.md#grapevinenoprogress
 
   - name: the peers of run a refuse peer 1 for ever, because it has another learning rate; in run b, a peer restarts once
@@ -250,7 +250,7 @@ tests:
           - exp_labels: {severity: critical, run: a, peer: "0"}
             exp_annotations:
               summary: Peer 0 of run a trains alone
-              description: All its model exchanges in the last 31 rounds were lost, so the other peers do not receive its work.
+              description: It has exchanged nothing in its last 31 rounds or steps, so the other peers do not receive its work.
               runbook: docs/guides/monitoring.md#grapevinepeeralone
 
   - name: the consensus distance of run a grows without end, that of run b only in its first minute, and that of run c is NaN
@@ -421,4 +421,70 @@ tests:
               runbook: docs/guides/monitoring.md#grapevinenonfinitechunks
       - eval_time: 8m
         alertname: GrapevineNonfiniteChunks
+        exp_alerts: []
+
+  - name: the network between peers 0 and 1 of run a is broken for four minutes; peer 1 of run b is dead, and then starts again
+    interval: 5s
+    input_series:
+      - series: grapevine_state{run="a",peer="0",state="training",instance="h:0"}
+        values: 1x120
+      - series: grapevine_state{run="a",peer="1",state="training",instance="h:1"}
+        values: 1x120
+      - series: grapevine_neighbor_state{run="a",peer="0",neighbor="1",state="suspect",instance="h:0"}
+        values: 1x48 0x72
+      - series: grapevine_neighbor_state{run="a",peer="1",neighbor="0",state="suspect",instance="h:1"}
+        values: 1x48 0x72
+      - series: grapevine_neighbor_state{run="b",peer="0",neighbor="1",state="suspect",instance="h:2"}
+        values: 1x120
+      - series: grapevine_state{run="b",peer="1",state="training",instance="h:3"}
+        values: _x5 0x115
+    alert_rule_test:
+      - eval_time: 100s
+        alertname: GrapevineRunSplit
+        exp_alerts: []
+      - eval_time: 3m
+        alertname: GrapevineRunSplit
+        exp_alerts:
+          - exp_labels: {severity: critical, run: a}
+            exp_annotations:
+              summary: Peers of run a can't reach each other
+              description: 'Peers that train, although a neighbour has lost them: 2.'
+              runbook: docs/guides/monitoring.md#grapevinerunsplit
+      - eval_time: 250s
+        alertname: GrapevineRunSplit
+        exp_alerts: []
+
+  - name: the script of peer 0 differs and reports no more steps, until it is restarted; that of peer 1 differs until it has copied the weights
+    interval: 5s
+    input_series:
+      - series: grapevine_script_state{run="a",peer="0",state="differs",instance="h:0"}
+        values: 1x60 0x60
+      - series: grapevine_script_info{run="a",peer="0",host="alice",device="cpu",instance="h:0"}
+        values: 1x120
+      - series: grapevine_state{run="a",peer="0",state="training",instance="h:0"}
+        values: 1x120
+      - series: grapevine_round_seconds_sum{run="a",peer="0",instance="h:0"}
+        values: 1x120
+      - series: grapevine_round_seconds_count{run="a",peer="0",instance="h:0"}
+        values: 1x120
+      - series: grapevine_round_age_seconds{run="a",peer="0",instance="h:0"}
+        values: 0+5x60 0x60
+      - series: grapevine_script_state{run="a",peer="1",state="differs",instance="h:1"}
+        values: 0x40 1x8 0x72
+      - series: grapevine_script_info{run="a",peer="1",host="bob",device="cpu",instance="h:1"}
+        values: 1x120
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: GrapevineScriptLeftOut
+        exp_alerts:
+          - exp_labels: {severity: warning, run: a, peer: "0", host: alice}
+            exp_annotations:
+              summary: Peer 0 of run a on alice contributes nothing
+              description: Its script differs from the others, or could not stay in the cluster. Its terminal and the page have the reason.
+              runbook: docs/guides/monitoring.md#grapevinescriptleftout
+      - eval_time: 4m
+        alertname: GrapevineNoProgress
+        exp_alerts: []
+      - eval_time: 310s
+        alertname: GrapevineScriptLeftOut
         exp_alerts: []

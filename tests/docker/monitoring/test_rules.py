@@ -80,6 +80,7 @@ def test_the_two_configurations_differ_only_in_how_they_find_peers() -> None:
     assert by_name.pop("authorization") == {"credentials_file": str(TOKEN_FILE)}, (
         "the peers in docker compose need the read token"
     )
+    assert by_address.pop("authorization") == {"credentials": "READ_TOKEN"}
     assert by_name == by_address == {"job_name": "grapevine"}
 
 

@@ -246,11 +246,12 @@ class Exchanges:
             if not own.shards:
                 return own
             total.fill(own.shards, vector)
+            filled.update(own.shards)
             check = float(vector.sum())
             is_finite = math.isfinite(check) if total.are_gradients else not math.isnan(check)
             return own._replace(is_finite=is_finite, data=vector.numpy().tobytes() if is_small else b"")
 
-        has_vector = False
+        has_vector, filled = False, set[int]()
         if self.is_open(position) or (entry is not None and self.is_exact and not is_small):
             shards = total.shards(position) if entry is None else total.shards(position)._replace(division={})
             entry = self._exchange(shards, contribute, "gradients" if total.are_gradients else "results")
@@ -261,6 +262,7 @@ class Exchanges:
             if len(entry.data) == 4 * total.size:
                 return torch.frombuffer(bytearray(entry.data), dtype=torch.float32)
         if self.is_exact:
+            self.gain.add_recomputed({owner: rows for owner, rows in total.rows.items() if owner not in filled})
             total.fill(tuple(total.rows), vector)
         return vector if self.is_exact else None
 
@@ -304,8 +306,10 @@ class Exchanges:
         request: Compute | None = Compute(
             shards.position, shards.division, (self.slot,) if self.slot in shards.division else ()
         )
-        seconds = shards.seconds
+        seconds, computed = shards.seconds, set[int]()
         while request is not None:
+            self.gain.add_recomputed({owner: request.division[owner] for owner in set(request.shards) - computed})
+            computed.update(request.shards)
             began = time.monotonic()
             own = contribute(shards._replace(division=request.division, shards=request.shards))
             asked = time.monotonic()
@@ -332,12 +336,13 @@ class Exchanges:
         self._strikes = [at for at in self._strikes if at + HEALED_CALLS > self.position[0]] + [self.position[0]]
         if heals and self.link.view.can_copy and len(self._strikes) <= MAX_STRIKES:
             if not is_first:
+                self.gain.set_problem(f"has {DIFFERENT[cause]}", differs=True)
                 self._complain(
                     f"has {DIFFERENT[cause]}. It contributes nothing until it has copied the state of the others"
                 )
             self.fall_behind()
             return entry.name == name
-        self.leave(f"has {DIFFERENT[cause]}", is_right=not has_copied)
+        self.leave(f"has {DIFFERENT[cause]}", is_right=not has_copied, differs=True)
         return False
 
     def fall_behind(self) -> None:
@@ -347,11 +352,13 @@ class Exchanges:
             self.gain.interrupt()
             self.on_behind()
 
-    def leave(self, why: str, *, is_right: bool = True) -> None:
+    def leave(self, why: str, *, is_right: bool = True, differs: bool = False) -> None:
         """Leave the cluster, and tell all machines why. Raises ClusterError unless the script can go on alone with a right result."""
         goes_on = is_right and self.is_exact
         sentence = f"machine {self.slot} {why}. It has left the cluster{' and trains alone' if goes_on else ''}"
-        self.link.ask(self.status._replace(position=self.position, is_exact=False), Notice(sentence))
+        self.gain.set_problem(f"{why}. It has left the cluster", differs=differs)
+        last = self.status._replace(position=self.position, is_exact=False, totals=self.gain.report()[1])
+        self.link.ask(last, Notice(sentence))
         self.link.close()
         self.gain.see(self.link.view)
         self.on_reply()

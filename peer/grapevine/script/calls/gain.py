@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 import time
-from collections import defaultdict
-from collections.abc import Iterator
+from collections import Counter, defaultdict, deque
+from collections.abc import Iterator, Mapping
 from typing import Final, Literal, TypeAlias
 
 from grapevine.calls.messages import Cost, Totals, View
@@ -14,11 +14,16 @@ from grapevine.system.own_process import print_notice
 
 #: What the process does besides the script's own code. "whole": a call that one machine would compute in the same way.
 Activity: TypeAlias = Literal["whole", "shards", "gradients", "trials", "requests"]
+#: The seconds of each activity, and numbers of rows, calls and steps.
+Sums: TypeAlias = defaultdict[str, float]
 
 #: The gain is poor below this fraction of the number of machines.
 GOOD: Final = 0.75
 #: A line about a poor gain appears after so many seconds with the same number of machines.
 NEWS_SECONDS: Final = 10.0
+#: The page and the metrics show the gain since the oldest of so many marks, with so many seconds between two of them.
+NUM_MARKS: Final = 4
+MARK_SECONDS: Final = 10.0
 #: The costs of so many kinds of calls are reported, after each pause.
 MAX_KINDS: Final = 64
 COSTS_SECONDS: Final = 0.2
@@ -63,9 +68,11 @@ class Gain:
         self.min_batch_norm = 1
         self._slot = slot
         self._view = View()
-        self._sums = defaultdict[str, float](float)  # seconds of each activity, and rows
+        self._sums = defaultdict[str, float](float)
         self._at_step = self._sums.copy()  # the same up to the last step
+        self._marks = deque([self._sums.copy()], NUM_MARKS)  # earlier results of `_measured`
         self._totals = Totals()
+        self._counted = 0.0  # the seconds since `begin` that the totals contain
         self._began_at: float | None = None
         self._logged_at = self._reported_at = time.monotonic()
         self._news_at = math.inf
@@ -79,6 +86,9 @@ class Gain:
         self._first_step = self.steps
         self._sums.clear()
         self._at_step.clear()
+        self._marks, self._counted = deque([self._sums.copy()], NUM_MARKS), 0.0
+        if self._totals.differs:  # it has copied the state of the others
+            self.set_problem("", differs=False)
         for kind in self.kinds:
             kind.whole_seconds = 0.0
 
@@ -96,6 +106,14 @@ class Gain:
         self.add("own rows", own)
         self.add("rows", total)
         self._totals = self._totals._replace(samples=self._totals.samples + own * is_training)
+
+    def add_recomputed(self, rows: Mapping[int, int]) -> None:
+        """Record that this machine computes so many rows of each machine. Its own ones do not count."""
+        if others := {owner: count for owner, count in rows.items() if owner != self._slot}:
+            self._totals = self._totals._replace(recomputed=Counter(self._totals.recomputed) + Counter(others))
+
+    def set_problem(self, problem: str, *, differs: bool) -> None:
+        self._totals = self._totals._replace(problem=problem, differs=differs)
 
     def add_shard(self, kind: Kind, fraction: float, seconds: float) -> None:
         """Record that this machine has computed a fraction of a call in this time."""
@@ -121,6 +139,7 @@ class Gain:
         if self._began_at is not None:
             seconds = time.monotonic() - self._began_at - self._sums["all"]
             self.add("all", seconds)
+            self.add("steps", 1)
             self.add("incomplete", seconds * (self._view.num_machines < self.num_machines))
             self._at_step = self._sums.copy()
 
@@ -152,10 +171,26 @@ class Gain:
             for kind in divisible[:MAX_KINDS]
         }
         computing = self._at_step["all"] - self._at_step["waiting for results"] - self._at_step["waiting for gradients"]
-        self._totals = Totals(
-            self.steps, self._totals.samples, max(computing, self._totals.seconds), self.loss, self.gain, self.reason()
+        seconds, self._counted = (
+            self._totals.seconds + max(computing - self._counted, 0.0),
+            max(computing, self._counted),
+        )
+        limit, reason = self._limit(recent := self._recent())
+        self._totals = self._totals._replace(
+            steps=self.steps, seconds=seconds, loss=self.loss, gain=_gain(recent), limit=limit, reason=reason
         )
         return costs, self._totals
+
+    def _measured(self) -> Sums:
+        """Return the sums up to the last step, with the seconds of the whole calls of each kind."""
+        return self._at_step | {f"whole {id(kind)}": kind.whole_seconds for kind in self.kinds}
+
+    def _recent(self) -> Sums:
+        """Return the increase of the sums in the last half minute, or in the last steps if these are long."""
+        now = self._measured()
+        if now["all"] >= self._marks[-1]["all"] + MARK_SECONDS:
+            self._marks.append(now)
+        return defaultdict(float, {name: value - self._marks[0][name] for name, value in now.items()})
 
     def report_at_once(self) -> None:
         self._reported_at = -math.inf
@@ -169,25 +204,23 @@ class Gain:
     @property
     def gain(self) -> float:
         """The time that the fastest machine would have needed alone from the first step to the last, divided by the time together."""
-        sums = self._at_step
-        alone = sums["all"] - sums["shards"] - sums["gradients"] - sums["trials"] - sums["requests"] + sums["alone"]
-        alone -= min(
-            sums["launching"], sums["alone"] / 2
-        )  # alone, the host launches a step while the device is still in the backward pass
-        return max(alone, 0.0) / sums["all"] if sums["all"] else 1.0
+        return _gain(self._at_step)
 
     def reason(self) -> str:
         """Return the largest cause of a poor gain, and its cure. Empty if the gain is good."""
-        sums = self._at_step
-        if self.num_machines == 1 or self.gain >= GOOD * self.num_machines or not sums["all"] or not self.kinds:
-            return ""
+        return self._limit(self._measured())[1]
+
+    def _limit(self, sums: Sums) -> tuple[str, str]:
+        """Return (the key in CURES, the sentence) for `reason`."""
+        if self.num_machines == 1 or _gain(sums) >= GOOD * self.num_machines or not sums["all"] or not self.kinds:
+            return "", ""
         if sums["incomplete"] > (1 - GOOD) * sums["all"]:
-            return CURES["late"]
-        causes = self._causes()
+            return "late", CURES["late"]
+        causes = self._causes(sums)
         name, kind = max(causes, key=causes.__getitem__)
         cost, recipe = kind.costs.report(1, self.steps - kind.first_step), kind.recipe
         waiting = sums["shards"] + sums["gradients"] - sums["computing"]
-        return CURES[name].format(
+        return name, CURES[name].format(
             part=f"{min(causes[name, kind] / sums['all'], 1):.0%}",
             label=kind.label,
             milliseconds=1000 * kind.costs.seconds,
@@ -200,11 +233,11 @@ class Gain:
             else recipe and recipe.obstacle,
         )
 
-    def _causes(self) -> dict[tuple[str, Kind], float]:
+    def _causes(self, sums: Sums) -> dict[tuple[str, Kind], float]:
         """Return how many seconds each key of CURES has cost, and with which kind of call."""
-        sums, causes = self._at_step, defaultdict[tuple[str, Kind], float](float)
+        causes = defaultdict[tuple[str, Kind], float](float)
         for kind in self.kinds:  # the backward pass of a whole call is not measured
-            causes[self._why_whole(kind), kind] += kind.whole_seconds * kind.costs.factor
+            causes[self._why_whole(kind), kind] += sums[f"whole {id(kind)}"] * kind.costs.factor
         outside = (
             sums["all"]
             - sum(sums[name] for name in ("shards", "gradients", "trials", "requests"))
@@ -224,7 +257,7 @@ class Gain:
             name = self._too_few(main) if is_limited else "late" if len(team) < self.num_machines - 1 else "slower"
             causes[name, main] += sums["computing"] * (1 - sum(team.values()) / max(team.values()) / self.num_machines)
         # Short steps would not gain without loading either.
-        is_short = delay == "short" and outside < SHORT_SECONDS / 4 * (self.steps - self._first_step)
+        is_short = delay == "short" and outside < SHORT_SECONDS / 4 * sums["steps"]
         causes["short" if is_short else "loading", main] += outside
         return causes
 
@@ -259,3 +292,10 @@ class Gain:
             yield self._sentence()
             if reason := self.reason():
                 yield f"it is not more because {reason}"
+
+
+def _gain(sums: Sums) -> float:
+    alone = sums["all"] - sums["shards"] - sums["gradients"] - sums["trials"] - sums["requests"] + sums["alone"]
+    # Alone, the host launches a step while the device is still in the backward pass.
+    alone -= min(sums["launching"], sums["alone"] / 2)
+    return max(alone, 0.0) / sums["all"] if sums["all"] else 1.0

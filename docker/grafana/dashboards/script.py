@@ -1,0 +1,234 @@
+"""Creates the dashboard "Script", which shows the machines of one `grapevine run`."""
+
+from __future__ import annotations
+
+from grafana_foundation_sdk.models.dashboard import Dashboard
+
+from dashboards.layout import Section, Variable, make_dashboard
+from dashboards.panels import (
+    BLUE,
+    GREEN,
+    RED,
+    THIRD,
+    YELLOW,
+    Query,
+    stat_panel,
+    state_timeline,
+    steps,
+    time_series,
+    value_table,
+)
+from dashboards.promql import applied_samples, copy_label, idle, rate
+from grapevine.members.script_status import LIMITS, PROBLEMS, STATES
+
+RUN = 'run="$run"'
+MACHINE = "{{host}} (peer {{peer}})"
+COLORS = {"training": GREEN, "fast_forwarding": YELLOW, **dict.fromkeys(PROBLEMS, RED)}
+ROWS = "grapevine_script_recomputed_rows_total"
+
+
+def script_overview() -> Dashboard:
+    return make_dashboard(
+        "grapevine-script",
+        "Grapevine / Script",
+        "The machines that run one script. When does it end? How much do they gain, and what limits them?",
+        [
+            Variable(
+                "run",
+                "A script with data in the selected time range",
+                "label_values(grapevine_script_info, run)",
+                False,
+            )
+        ],
+        [_now(), _machines(), _speed(), _training()],
+    )
+
+
+def _in_state(*states: str) -> str:
+    return f'grapevine_script_state{{{RUN},state=~"{"|".join(states)}"}} == 1'
+
+
+def _of_training(metric: str) -> str:
+    """Return the values of the peers that train with the others. Those of a fast-forward do not describe the run."""
+    return f"({metric}{{{RUN}}} and on (peer) {_in_state('training')})"
+
+
+def _named(expr: str, labels: str = "host") -> str:
+    """Add the host to the series of each peer. A peer that is gone keeps its name, because the others still compute its rows."""
+    info = f"grapevine_script_info{{{RUN}}}"
+    known = f"{info} or on (peer) last_over_time({info}[1h])"
+    return f"({expr}) * on (peer) group_left ({labels}) topk by (peer) (1, {known})"
+
+
+GAIN = f"quantile(0.5, {_of_training('grapevine_gain_ratio')})"
+LIMIT = f"sum by (limit) ({_of_training('grapevine_script_gain_limit')})"
+PROGRESS = f"max(grapevine_script_progress_ratio{{{RUN}}} and on (peer) {_in_state('training', 'ended')})"
+
+
+def _now() -> Section:
+    return Section(
+        "Now",
+        [
+            stat_panel(
+                "Progress",
+                "Which part of the training is done. It needs Trainer, Lightning, Ignite, or a tqdm bar around the steps.",
+                Query(PROGRESS),
+                unit="percentunit",
+                decimals=0,
+            ),
+            stat_panel(
+                "Time left",
+                "An estimate from the recent progress.",
+                Query(f"quantile(0.5, {_of_training('grapevine_script_remaining_seconds')})"),
+                unit="s",
+                decimals=0,
+            ),
+            stat_panel(
+                "Gain",
+                "How many times as fast as the fastest machine alone the machines have made the recent steps.",
+                Query(GAIN),
+                unit="suffix:x",
+                decimals=1,
+            ),
+            stat_panel(
+                "Largest limit",
+                "Why the gain is not larger. The page of a peer and `grapevine top` have the cure. none: the gain is good.",
+                Query(f'topk(1, {LIMIT} > 0) or on () label_replace(vector(0), "limit", "none", "", "")', "{{limit}}"),
+                unit="none",
+                trend=False,
+            ),
+            stat_panel(
+                "Training",
+                "Number of peers that train together.",
+                Query(f"count({_in_state('training')}) or vector(0)"),
+                unit="none",
+                decimals=0,
+            ),
+            stat_panel(
+                "Fast-forwarding",
+                "Number of peers that are behind, and read the results of the others until they have caught up.",
+                Query(f"count({_in_state('fast_forwarding')}) or vector(0)"),
+                unit="none",
+                thresholds=steps(GREEN, (1, YELLOW)),
+                decimals=0,
+            ),
+            stat_panel(
+                "Differing or alone",
+                "Number of peers that contribute nothing, because they differ, are cut off or are left out.",
+                Query(f"count({_in_state(*PROBLEMS)}) or vector(0)"),
+                unit="none",
+                thresholds=steps(GREEN, (1, RED)),
+                decimals=0,
+            ),
+            stat_panel(
+                "Alerts",
+                "Number of alerts that fire now for this run. docs/guides/monitoring.md explains what to do.",
+                Query(f'count(ALERTS{{alertstate="firing",{RUN}}}) or vector(0)'),
+                unit="none",
+                thresholds=steps(GREEN, (1, RED)),
+                decimals=0,
+            ),
+        ],
+    )
+
+
+def _machines() -> Section:
+    def column(expr: str, name: str, unit: str) -> Query:
+        return Query(_named(expr, "host, device"), name, unit=unit, decimals=0)
+
+    numbered = " or ".join(f"{number} * ({_in_state(state)})" for number, state in enumerate(STATES))
+    return Section(
+        "Machines",
+        [
+            value_table(
+                "Machines",
+                "Current values of each peer. Rows computed again: how many of its rows the others had to compute.",
+                ["peer", "host", "device"],
+                column(f"max by (peer) (grapevine_round{{{RUN}}})", "step", "none"),
+                column(f"max by (peer) (grapevine_script_part_ratio{{{RUN}}})", "part of each batch", "percentunit"),
+                column(applied_samples(RUN, "peer"), "samples per second", "short"),
+                column(idle(RUN, "peer"), "idle", "percentunit"),
+                column(_by_owner(f"sum by (owner) ({ROWS}{{{RUN}}})"), "rows computed again", "short"),
+            ),
+            state_timeline(
+                "States",
+                "The state of each script. docs/guides/monitoring.md explains the states. A gap: Prometheus has not reached the peer.",
+                Query(_named(f"max by (peer) ({numbered})"), MACHINE),
+                {str(number): (text, COLORS.get(state, BLUE)) for number, (state, text) in enumerate(STATES.items())},
+            ),
+            time_series(
+                "Rows computed again per second",
+                "Rows of each peer that another one had to compute, because their owner was late, lost or wrong.",
+                Query(_named(_by_owner(rate(ROWS, RUN, "owner"))), MACHINE),
+                unit="short",
+            ),
+        ],
+    )
+
+
+def _by_owner(expr: str) -> str:
+    return f"max by (peer) ({copy_label(expr, 'owner', 'peer')})"
+
+
+def _speed() -> Section:
+    return Section(
+        "Speed",
+        [
+            time_series(
+                "Gain",
+                "How many times as fast as the fastest machine alone the machines make the steps, and how many of them train.",
+                Query(GAIN, "gain"),
+                Query(f"count({_in_state('training')})", "peers"),
+                unit="none",
+                width=THIRD,
+            ),
+            time_series(
+                "Limits of the gain",
+                "Number of peers that measure this as the largest limit. Empty while the gain is good.",
+                Query(f"{LIMIT} > 0", "{{limit}}"),
+                unit="none",
+                width=THIRD,
+                stacked=True,
+                names=LIMITS,
+            ),
+            time_series(
+                "Part of each batch",
+                "Which part of the largest call of the model each peer computes. 100 % for all peers: they share nothing.",
+                Query(_named(f"max by (peer) (grapevine_script_part_ratio{{{RUN}}})"), MACHINE),
+                unit="percentunit",
+                width=THIRD,
+                most=1,
+            ),
+        ],
+    )
+
+
+def _training() -> Section:
+    step = f"max by (peer) (grapevine_round{{{RUN}}})"
+    return Section(
+        "Training",
+        [
+            time_series(
+                "Train loss",
+                "Loss of the recent steps, if the script passes a single number to `backward`.",
+                Query(f"avg({_of_training('grapevine_train_loss')} > -Inf)", "loss"),
+                unit="none",
+                width=THIRD,
+                logarithmic=True,
+            ),
+            time_series(
+                "Steps behind",
+                "Steps of the foremost peer minus those of each peer. The line of a peer that fast-forwards falls to 0.",
+                Query(_named(f"scalar(max({step})) - {step}"), MACHINE),
+                unit="none",
+                width=THIRD,
+            ),
+            time_series(
+                "Bytes sent",
+                "Results, gradients and states that each peer sends to the others.",
+                Query(_named(rate("grapevine_neighbor_sent_bytes_total", RUN, "peer")), MACHINE),
+                unit="Bps",
+                width=THIRD,
+            ),
+        ],
+    )

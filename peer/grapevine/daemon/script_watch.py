@@ -1,0 +1,109 @@
+"""Derives the status of a script (`ScriptStatus`) from its reports and from the protocol with which it shares its work."""
+
+from __future__ import annotations
+
+import math
+import socket
+import time
+from collections import deque
+from typing import Final
+
+from grapevine.calls.member import REST_AFTER
+from grapevine.calls.messages import START
+from grapevine.daemon.control_links import ControlLinks
+from grapevine.gossip.coordination import Status
+from grapevine.members.script_status import MAX_TEXT, ScriptStatus
+from grapevine.sharing.channel import Advanced
+
+#: The time left follows from so many last changes of the progress. A script reports at most one in a second.
+NUM_CHANGES: Final = 120
+
+
+class TimeLeft:
+    """Estimates the end of a training from its recent progress. All methods get the time as an argument."""
+
+    def __init__(self) -> None:
+        self._changes: deque[tuple[float, float]] = deque(maxlen=NUM_CHANGES)  # (time, fraction)
+
+    def add(self, fraction: float, now: float) -> None:
+        if self._changes and fraction < self._changes[-1][1]:  # the next training, or the bar of the next epoch
+            self.forget()
+        if not self._changes or fraction > self._changes[-1][1]:
+            self._changes.append((now, fraction))
+
+    def forget(self) -> None:
+        self._changes.clear()
+
+    def seconds(self, now: float) -> float:
+        """Return the seconds left, or NaN. If the training stands still, they stop falling after the time of a usual change."""
+        if len(self._changes) < 2:
+            return math.nan
+        (began, first), (changed, last) = self._changes[0], self._changes[-1]
+        since = min(now - changed, (changed - began) / (len(self._changes) - 1))
+        return max((1 - last) * (changed - began) / (last - first) - since, 0.0)
+
+
+def is_cut_off(control: ControlLinks) -> bool:
+    """Return whether this peer has lost other peers, and reaches none outside its own process."""
+    coordination = control.coordination
+    local = {control.peer} if control.calling is None else control.calling.member.peers.local
+    statuses = {coordination.status(slot) for slot in coordination.members.held.keys() - local}
+    return Status.SUSPECT in statuses and Status.ALIVE not in statuses
+
+
+class ScriptWatch:
+    """The status of the script of one peer. All methods run on the event loop."""
+
+    def __init__(self, control: ControlLinks) -> None:
+        self._control = control
+        self._host = socket.gethostname().partition(".")[0]
+        self._advanced = Advanced()
+        self._time_left = TimeLeft()
+
+    def advance(self, advanced: Advanced) -> None:
+        """Handle a report of the script. The speed of a fast-forward says nothing about the end."""
+        self._advanced = advanced
+        if not advanced.counter or self._state() == "fast_forwarding":
+            self._time_left.forget()
+        else:
+            self._time_left.add(advanced.fraction, time.monotonic())
+
+    def status(self) -> ScriptStatus:
+        control, advanced, state = self._control, self._advanced, self._state()
+        assert control.calling is not None
+        progress, totals = control.progress(), control.calling.totals
+        limit, reason = progress.limit()
+        is_complete = state == "ended" and bool(advanced.counter)
+        return ScriptStatus(
+            self._host,
+            advanced.device[:MAX_TEXT],
+            state,
+            totals.problem[:MAX_TEXT],
+            progress.parts.get(control.peer, 1.0) if state in ("training", "cut_off") else 0.0,
+            progress.gain,
+            limit,
+            reason[:MAX_TEXT],
+            totals.recomputed,
+            advanced.counter,
+            advanced.fraction,
+            0.0 if is_complete else self._time_left.seconds(time.monotonic()),
+        )
+
+    def _state(self) -> str:
+        control, calling = self._control, self._control.calling
+        assert calling is not None
+        member, progress = calling.member, control.progress()
+        status = member.status
+        if calling.totals.problem:
+            return "differs" if calling.totals.differs else "left_out"
+        if status.has_ended or control.coordination.members.own.has_left:
+            return "ended"
+        if status.position <= START and not progress.steps:
+            return "starting"
+        if is_cut_off(control):
+            return "cut_off"
+        if status.is_copy and not member.plan.is_worth and status.position > (REST_AFTER,):
+            return "resting"
+        if not (status.is_exact and status.is_near):
+            return "fast_forwarding"
+        return "resting" if progress.parts and control.peer not in progress.parts else "training"

@@ -1,0 +1,73 @@
+"""What a machine that runs a script publishes about it, for the web page, `grapevine top` and the metrics."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from types import MappingProxyType
+from typing import Final, NamedTuple
+
+#: The states of a script, each with its text for people.
+STATES: Final = {
+    "starting": "starting",
+    "training": "training",
+    "resting": "rests",
+    "fast_forwarding": "fast-forwards",
+    "cut_off": "cut off",
+    "differs": "differs",
+    "left_out": "left out",
+    "ended": "ended",
+}
+#: In these states, a script trains without the others, and somebody should look at it.
+PROBLEMS: Final = ("cut_off", "differs", "left_out")
+#: What can limit the gain, each with a short text. grapevine/script/calls/gain.py has the sentences with the cures.
+LIMITS: Final = {
+    "loading": "loading of data",
+    "short": "short calls",
+    "flat": "shards as slow as batches",
+    "results": "large results",
+    "gradients": "large gradients",
+    "rows": "small batches",
+    "norm": "BatchNorm",
+    "waiting": "waiting for others",
+    "trials": "first calls",
+    "slower": "slow machines",
+    "whole": "indivisible calls",
+    "late": "missing machines",
+}
+MAX_TEXT: Final = 400
+
+
+class ScriptStatus(NamedTuple):
+    """proto/grapevine/v1/gossip.proto explains all fields."""
+
+    host: str = ""
+    device: str = ""
+    state: str = "starting"
+    problem: str = ""
+    part: float = 0.0
+    gain: float = 1.0
+    limit: str = ""
+    reason: str = ""
+    recomputed: Mapping[int, int] = MappingProxyType({})
+    counter: str = ""
+    progress: float = 0.0
+    seconds_left: float = math.nan
+
+    def is_valid(self, num_slots: int) -> bool:
+        has_short_texts = all(len(each) <= MAX_TEXT for each in self if isinstance(each, str))
+        return has_short_texts and all(0 <= owner < num_slots for owner in self.recomputed)
+
+
+def representative(scripts: Iterable[tuple[float, ScriptStatus]]) -> ScriptStatus | None:
+    """Return the status whose gain and progress are those of the run: that of the script which has trained longest with the others.
+
+    scripts: each with the seconds of its training."""
+    best = max(scripts, key=lambda each: (each[1].state == "training", each[1].state == "ended", each[0]), default=None)
+    return None if best is None else best[1]
+
+
+def rows_computed_again(scripts: Iterable[ScriptStatus]) -> Counter[int]:
+    """Return for each machine how many of its rows the others had to compute."""
+    return sum((Counter(each.recomputed) for each in scripts), Counter[int]())

@@ -1,0 +1,125 @@
+"""Reports to the daemon on which device a script trains, and how far it is.
+
+Nothing is patched for this. After a step of an optimizer, at most once a second, the module reads the counters of the object that runs the
+training: a Trainer of Hugging Face or Lightning, an Engine of Ignite, or else the open bars of tqdm."""
+
+from __future__ import annotations
+
+import gc
+import math
+import os
+import sys
+import time
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import cache
+from typing import Any, Final
+
+import torch
+from torch.optim import Optimizer
+
+from grapevine.script.optimizer_state import parameters_of
+from grapevine.sharing.channel import Advanced
+from grapevine.training.devices import accelerators_of
+
+REPORT_SECONDS: Final = 1.0
+#: A search among all objects can be slow. The pause after it is so many times as long as the search.
+SEARCH_PAUSE: Final = 200.0
+#: The variables with which `--local` or the user selects GPUs.
+VISIBLE: Final = {"cuda": ("HIP_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES"), "xpu": ("ZE_AFFINITY_MASK",)}
+
+
+def _of_trainer(trainer: Any) -> float:
+    return float(trainer.state.global_step / trainer.state.max_steps) if trainer.is_in_train else math.nan
+
+
+def _of_lightning(trainer: Any) -> float:
+    """`global_step` counts the steps of all optimizers together, so it only fits `max_steps`."""
+    if not trainer.training:
+        return math.nan
+    batches = trainer.current_epoch + trainer.fit_loop.batch_idx / trainer.num_training_batches
+    limits = (batches, trainer.max_epochs), (trainer.global_step, trainer.max_steps)
+    return float(max((done / total for done, total in limits if total and total > 0), default=math.nan))
+
+
+def _of_ignite(engine: Any) -> float:
+    """An engine that has not begun, or an evaluator that has ended, does not run the training."""
+    done, total = engine.state.iteration, engine.state.max_epochs * engine.state.epoch_length
+    return float(done / total) if 0 < done < total else math.nan
+
+
+#: The module and the name of each class that runs a training, its name for people, and a function that returns which fraction is done.
+FRAMEWORKS: Final[tuple[tuple[str, str, str, Callable[[Any], float]], ...]] = (
+    ("transformers.trainer", "Trainer", "Trainer", _of_trainer),
+    ("lightning.pytorch", "Trainer", "Lightning", _of_lightning),
+    ("pytorch_lightning", "Trainer", "Lightning", _of_lightning),
+    ("ignite.engine", "Engine", "Ignite", _of_ignite),
+)
+
+
+class ProgressReporter:
+    """A hook that follows the steps of optimizers. send: gets each report."""
+
+    def __init__(self, send: Callable[[Advanced], object]) -> None:
+        self._send = send
+        self._pid = os.getpid()
+        self._report_at = self._search_at = -math.inf
+        self._runners: list[tuple[str, Callable[[Any], float], weakref.ref[Any]]] = []
+
+    def after_step(self, optimizer: Optimizer, *_: object) -> None:
+        if torch.compiler.is_compiling() or time.monotonic() < self._report_at or os.getpid() != self._pid:
+            return
+        self._report_at = time.monotonic() + REPORT_SECONDS
+        if (progress := self._of_framework()) is None and time.monotonic() >= self._search_at:
+            self._search()
+            progress = self._of_framework()
+        devices = ", ".join(map(device_name, accelerators_of(parameters_of(optimizer))))
+        self._send(Advanced(devices or "cpu", *(progress or _checked("tqdm bar", _of_bars) or ("", 0.0))))
+
+    def _of_framework(self) -> tuple[str, float] | None:
+        return next(filter(None, (_checked(name, read, runner()) for name, read, runner in self._runners)), None)
+
+    def _search(self) -> None:
+        """Find the objects of the frameworks that the script has imported."""
+        began, self._runners = time.monotonic(), []
+        for module, attribute, name, read in FRAMEWORKS:
+            if isinstance(base := getattr(sys.modules.get(module), attribute, None), type):
+                classes = set(_with_subclasses(base))
+                found = (each for each in gc.get_referrers(*classes) if type(each) in classes)
+                self._runners += [(name, read, weakref.ref(each)) for each in found]
+        self._search_at = began + SEARCH_PAUSE * (time.monotonic() - began)
+
+
+def _with_subclasses(base: type) -> Iterator[type]:
+    yield base
+    for each in type.__subclasses__(base):
+        yield from _with_subclasses(each)
+
+
+def _checked(name: str, read: Callable[..., float], *runner: object) -> tuple[str, float] | None:
+    """Return the name and the fraction, or None if that is unknown. Another version of a framework must not stop the training."""
+    with suppress(Exception):
+        if 0 <= (fraction := read(*runner)) <= 1:
+            return name, fraction
+    return None
+
+
+def _of_bars() -> float:
+    """The bars that are open during a step enclose the training. Each one divides an iteration of the one that was opened before it."""
+    bars = [bar for bar in list(sys.modules["tqdm"].tqdm._instances) if not bar.disable and bar.n < (bar.total or 0)]
+    fraction = 0.0 if bars else math.nan
+    for bar in sorted(bars, key=lambda bar: -bar.start_t):
+        fraction = (bar.n + fraction) / bar.total
+    return min(fraction, 1.0)
+
+
+@cache
+def device_name(device: torch.device) -> str:
+    """Return for instance "cuda:2 NVIDIA A100". The number is that on the host, also if the process sees only some of its GPUs."""
+    index = device.index or 0
+    visible = next((os.environ[name].split(",") for name in VISIBLE.get(device.type, ()) if name in os.environ), [])
+    number = visible[index].strip()[:12] if index < len(visible) else index  # it can be a long UUID
+    with suppress(Exception):  # not all backends have names
+        return f"{device.type}:{number} {torch.get_device_module(device.type).get_device_name(device)}"
+    return f"{device.type}:{number}"
