@@ -17,13 +17,14 @@ import torch
 from prometheus_client import generate_latest
 
 from grapevine.daemon.evaluation import Evaluation
-from grapevine.daemon.metrics import METRICS
+from grapevine.daemon.metrics import METRICS, SECTIONS
 from grapevine.daemon.peer import Peer
 from grapevine.daemon.prometheus_metrics import EVERY_SECONDS, LoopLag, PeerMetrics
 from grapevine.gossip.round import RoundReport
 from grapevine.training.evaluate import Cancelled, Evaluator
 from grapevine.training.task import Task, load_task
 from tests.daemon.rig import TASK, Rig, config
+from tests.transport.memory import MemoryNetwork
 from tests.virtual.trainer import in_virtual_time
 
 Samples = dict[str, dict[tuple[str, ...], float]]
@@ -57,6 +58,16 @@ def kept_reports(peer: Peer) -> list[RoundReport]:
     return reports
 
 
+async def test_a_counter_does_not_fall_with_its_source() -> None:
+    peer = Peer(config(), 0, MemoryNetwork().transport_of)
+    exported = []
+    for samples in (5, 3, 8):
+        peer.runner.totals.samples = samples
+        exported.append(scrape(peer.metrics)["grapevine_samples_total"]["applied",])
+    await peer.close()
+    assert exported == [5, 5, 8]
+
+
 async def test_every_declared_metric_is_exported() -> None:
     rig = Rig(
         config(
@@ -87,6 +98,7 @@ async def test_every_declared_metric_is_exported() -> None:
     suffixes = {"histogram": ("_bucket", "_sum", "_count"), "summary": ("_sum", "_count")}
     declared = {metric.name + suffix for metric in METRICS for suffix in suffixes.get(metric.kind, ("",))}
     declared.remove("grapevine_eval_metric")  # this task measures accuracy, and has no metric of its own
+    declared -= {metric.name for metric in SECTIONS["Scripts"]}  # tests/script/test_watching.py reads them
     assert {name for name in page if not name.startswith("process_")} == declared
     assert sys.platform != "linux" or page["process_cpu_seconds_total"][()] > 0
     assert sum(page["grapevine_neighbor_missed_payloads_total"].values()) >= 1

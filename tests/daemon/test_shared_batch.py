@@ -115,6 +115,25 @@ def test_a_peer_joins_late_and_continues_after_the_first_peer_has_left() -> None
     run_in_virtual_time(scene())
 
 
+def test_a_peer_that_has_lost_all_others_counts_its_steps_alone() -> None:
+    async def scene() -> None:
+        machines = Machines(algorithm="shared-batch", peers=2, topology="complete", closing="none")
+        first, second = machines.start(0), machines.start(1)
+        await machines.until_rounds()
+        assert first.status().rounds_alone == 0
+        machines.transports[1].kill()
+        second.request_stop("the test killed it")
+        await machines.running[1]
+        await machines.until_rounds(6)
+        assert first.status().rounds_alone >= 5
+        machines.start(1)
+        await machines.until_rounds()
+        assert first.status().rounds_alone == 0
+        await machines.stop()
+
+    run_in_virtual_time(scene())
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("before", ["relay", "shared-batch"])
 def test_a_run_continues_from_checkpoints(tmp_path: Path, before: str) -> None:

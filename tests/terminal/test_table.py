@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import io
 import math
+import re
 
 import pytest
 from rich.console import Console
 from rich.text import Text
 
+from grapevine.members.script_status import ScriptStatus
 from grapevine.terminal.table import (
     COLUMNS,
     HEADER_LINES,
@@ -22,6 +24,7 @@ from grapevine.terminal.table import (
     format_loss,
     update_rows,
 )
+from grapevine.transport.records import encode_script
 from grapevine.wire.gossip_pb2 import Neighbor, State, StatusReply
 
 
@@ -44,6 +47,27 @@ def lines_of(rows: dict[int, Row], width: int, height: int = 0, encoding: str = 
     console.print(Screen(Text("header"), rows.values(), spare=0 if height else None))
     file.seek(0)
     return file.read().splitlines()[1:]
+
+
+@pytest.mark.parametrize("width", [40, 52, 60, 80, 100, 110, 160])
+def test_the_table_of_scripts_shortens_only_names(width: int) -> None:
+    host, device = "a-host-with-a-long-name", "cuda:3 NVIDIA A100-SXM4-80GB"
+    scripts = [
+        ScriptStatus(host, device, "training", part=1.0, recomputed={1: 123_456}),
+        ScriptStatus("[b]\x1b", device, "fast_forwarding"),
+    ]
+    rows: dict[int, Row] = {}
+    for peer, script in enumerate(scripts):
+        reply = status(peer, round=999_999)
+        reply.MergeFrom(StatusReply(script=encode_script(script)))
+        update_rows(rows, {peer: reply})
+    *header, first, second, legend = lines_of(rows, width)
+    assert re.search(r"999999 .*█+▒+ +50%", first), first
+    assert "fast-forwards" in second
+    assert ("[b]?" in second, "100%" in first) == (width >= 52,) * 2
+    assert ("cuda:3" in first, "123456" in second) == (width >= 80,) * 2
+    assert (host in first and device in first) == (width == 160)
+    assert not re.search("round|neighbour|mixing|…", " ".join([*header, legend[:35]]))
 
 
 def test_shares_and_rates_are_those_of_the_last_seconds() -> None:

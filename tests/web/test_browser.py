@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
+from grapevine.members.script_status import ScriptStatus
 from grapevine.web.cluster_monitor import ClusterMonitor, PeerEnd
 from tests.launch.test_up import DONE_WITHIN, assert_no_orphans, start_command, wait_for
 from tests.web.rig import RunningServer, make_monitor, member, receive_records, running_server
@@ -35,12 +36,12 @@ def browser() -> Iterator[Browser]:
 
 
 @contextmanager
-def server_thread(monitor: ClusterMonitor) -> Iterator[RunningServer]:
+def server_thread(monitor: ClusterMonitor, tokens: tuple[str, ...] = ()) -> Iterator[RunningServer]:
     """Run the web server of a peer in its own thread. The browser tests use Playwright, which blocks the event loop of this thread."""
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever, daemon=True)
     thread.start()
-    serving = running_server(monitor)
+    serving = running_server(monitor, tokens=tokens)
     try:
         yield asyncio.run_coroutine_threadsafe(serving.__aenter__(), loop).result(10)
     finally:
@@ -186,6 +187,34 @@ def test_the_page_shows_only_what_means_something_if_the_peers_share_each_batch(
             "mean of all peers, and their range",
         ):
             expect(page.get_by_text(name)).to_be_hidden()
+        page.close()
+
+
+@pytest.mark.slow
+def test_the_page_of_a_script(browser: Browser) -> None:
+    monitor = make_monitor()
+    monitor.every = 100.0
+    monitor.about = {**monitor.about, "algorithm": "shared-batch", "closing": "none", "task": "script"}
+    training = ScriptStatus("alice", "cuda:1 NVIDIA A100", "training", "", 1.0, 1.4, "slower", "bob is slow", {2: 96})
+    receive_records(
+        monitor,
+        member(1, version=11, script=training._replace(counter="Trainer", progress=0.425, seconds_left=600.0)),
+        member(2, version=11, round=5, script=ScriptStatus("bob", "cpu", "fast_forwarding", gain=9.0)),
+        member(3, version=11, script=ScriptStatus("<b>carol", "cpu", "differs", "has other data")),
+    )
+    with server_thread(monitor) as server:
+        page = browser.new_page(viewport={"width": 390, "height": 844})
+        page.goto(f"http://127.0.0.1:{server.port}/")
+        expect(page.locator("#title")).to_have_text("Your script: 4 peers on alice, bob, <b>carol")
+        expect(page.locator("#facts")).to_contain_text("fastest peer alone = 11.4")
+        expect(page.locator("#reason")).to_have_text("The speed is not higher because bob is slow.")
+        expect(page.locator("#progress")).to_have_text("42\u00a0% (Trainer), 10 min left")
+        expect(page.locator("#peer-1")).to_contain_text("alicecuda:1 NVIDIA A100")
+        expect(page.locator("#peer-2")).to_contain_text("fast-forwards7 steps behind")
+        expect(page.locator("#peer-2 [data-label^='rows computed again']")).to_have_text("96")
+        expect(page.locator("#warnings")).to_have_text("Peer 3 on <b>carol has other data.")
+        assert not re.search(r"\bround(?!-trip)|mixing|exchanging", page.locator("body").inner_text())
+        assert page.evaluate("document.documentElement.scrollWidth") <= 390, "the page fits on a narrow screen"
         page.close()
 
 

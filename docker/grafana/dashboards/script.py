@@ -204,6 +204,8 @@ def _speed() -> Section:
 
 
 def _training() -> Section:
+    # Prometheus reads the peers at different times, so their steps always differ a little.
+    is_behind = f'max by (peer) (grapevine_script_state{{{RUN},state="fast_forwarding"}})'
     step = f"max by (peer) (grapevine_round{{{RUN}}})"
     return Section(
         "Training",
@@ -218,8 +220,8 @@ def _training() -> Section:
             ),
             time_series(
                 "Steps behind",
-                "Steps of the foremost peer minus those of each peer. The line of a peer that fast-forwards falls to 0.",
-                Query(_named(f"scalar(max({step})) - {step}"), MACHINE),
+                "How many steps a peer that fast-forwards is behind the foremost one. 0 for the other peers.",
+                Query(_named(f"(scalar(max({step})) - {step}) * {is_behind}"), MACHINE),
                 unit="none",
                 width=THIRD,
             ),

@@ -18,6 +18,7 @@ from grapevine.security.keyring import Keyring
 from grapevine.terminal.table import (
     by_reason,
     format_bytes,
+    format_gain,
     format_progress,
     printable,
     script_state,
@@ -90,15 +91,12 @@ def _facts(reply: StatusReply) -> Table:
 
 def _about_script(script: ScriptStatus) -> dict[str, str]:
     """Return the lines that only a script has, by their names."""
-    limit = script.reason and f"; it is not more because {script.reason}"
     lines = {
         "script": ", ".join(filter(None, (f"on {script.host}", script.device))),
         "warning": script.problem and f"this machine {script.problem}",
         "progress": format_progress(script),
         "part": f"{script.part:.0%} of each batch" if script.part else "",
-        "gain": f"{script.gain:.1f} times as fast as the fastest machine alone{limit}"
-        if script.state == "training"
-        else "",
+        "gain": format_gain(script) if script.state == "training" else "",
         "computed again": ", ".join(
             f"{rows:,} rows of peer {owner}" for owner, rows in sorted(script.recomputed.items())
         ),

@@ -6,7 +6,7 @@ import asyncio
 import math
 import signal
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 
 from rich.console import Console
@@ -21,6 +21,7 @@ from grapevine.terminal.crawl import Crawl
 from grapevine.terminal.table import (
     RECENT,
     Screen,
+    format_gain,
     format_loss,
     format_progress,
     on_topology,
@@ -61,7 +62,9 @@ async def show_top(
 async def _watch(crawl: Crawl, console: Console, every: float) -> None:
     """Show the table on the alternate screen of the terminal, and at the end on the normal one. A file or a pipe gets only the totals."""
     if not console.is_interactive:
-        await _repeat(crawl, every, lambda: console.print(_totals(crawl), soft_wrap=True))
+        await _repeat(
+            crawl, every, lambda: console.print(_totals(crawl), *_about_scripts(crawl), sep="; ", soft_wrap=True)
+        )
         return
     try:
         with Live(console=console, screen=True, refresh_per_second=4) as live:
@@ -88,7 +91,7 @@ def _print(crawl: Crawl, console: Console, span: str = RECENT) -> None:
 
 
 def _header(crawl: Crawl) -> Text:
-    """Return a line with the options of the run, a line with its totals, and lines with the problems of its scripts."""
+    """Return a line with the options of the run, a line with its totals, and those about its scripts."""
     first = crawl.first
     run, algorithm, topology, what = map(printable, (first.run, first.algorithm, first.topology, what_trains(first)))
     how = " share each batch" if shares_batches(first) else f", {algorithm} {on_topology(topology)}"
@@ -97,12 +100,22 @@ def _header(crawl: Crawl) -> Text:
         how = f" on {num_hosts} hosts" if num_hosts > 1 else " on one host"
     text = Text(f"run {run!r}: {_num_peers(crawl)} peers{how}, {what}\n", style="dim")
     text.append_text(_totals(crawl))
-    if (script := script_of_run(crawl.answering)) is not None and script.reason:
-        text.append(f"\nthe gain is not higher because {printable(script.reason, MAX_TEXT)}")
-    for peer, row in sorted(crawl.rows.items()):
-        if row.answers and (script := row.script) is not None and script.problem:
-            text.append(f"\npeer {peer} {printable(script.problem, MAX_TEXT)}", style="red not dim")
+    for line in _about_scripts(crawl):
+        text.append("\n").append_text(line)
     return text
+
+
+def _about_scripts(crawl: Crawl) -> Iterator[Text]:
+    """Yield lines with the progress, the gain and the problems of a script's run."""
+    if (script := script_of_run(crawl.answering)) is None:
+        return
+    if script.counter:
+        yield Text(f"progress {format_progress(script)}", style="bold not dim")
+    if len(crawl.rows) > 1:
+        yield Text(f"gain {format_gain(script)}", style="not dim")
+    for peer, row in sorted(crawl.rows.items()):
+        if row.answers and (own := row.script) is not None and own.problem:
+            yield Text(f"peer {peer} {printable(own.problem, MAX_TEXT)}", style="red not dim")
 
 
 def _totals(crawl: Crawl) -> Text:
@@ -117,7 +130,7 @@ def _totals(crawl: Crawl) -> Text:
             row.status.round for row in crawl.rows.values() if row.answers and row.is_parameter_server and row.status
         ]
         rounds = of_server or rounds  # only the rounds of the parameter server are steps of the model
-        if (script := script_of_run(answering)) is not None:  # the table shows who is behind
+        if crawl.first.task == SCRIPT:  # the table shows who is behind
             rounds = [max(rounds)]
         between = str(rounds[0]) if len(set(rounds)) == 1 else f"{min(rounds)} to {max(rounds)}"
         text.append(f"{max(status.seconds for status in answering):.1f} s  ", style="bold")
@@ -125,9 +138,6 @@ def _totals(crawl: Crawl) -> Text:
         if losses:
             text.append(f"batch loss {format_loss(sum(losses) / len(losses))}  ")
         text.append(f"{samples:.0f} samples/s  ")
-        if script is not None:
-            text.append(f"gain {script.gain:.1f}  " if len(crawl.rows) > 1 else "")
-            text.append(f"{format_progress(script)}  " if script.counter else "", style="bold")
     all_answer = len(answering) == _num_peers(crawl)
     return text.append(f"{len(answering)} of {_num_peers(crawl)} peers answer", style="" if all_answer else "red")
 

@@ -17,7 +17,14 @@ from rich.table import Table
 from rich.text import Text
 
 from grapevine.members.digest import ALONE_ROUNDS
-from grapevine.members.script_status import PROBLEMS, STATES, ScriptStatus, representative, rows_computed_again
+from grapevine.members.script_status import (
+    MAX_TEXT,
+    PROBLEMS,
+    STATES,
+    ScriptStatus,
+    representative,
+    rows_computed_again,
+)
 from grapevine.options.config import SCRIPT
 from grapevine.report.figures import CLOSE_REASONS
 from grapevine.transport.records import decode_script, state_name
@@ -233,7 +240,7 @@ def _cells(row: Row, mark: str, width: int, *, plain: bool) -> dict[str, str | T
 
 def _script_cells(script: ScriptStatus, num_again: int, width: int) -> dict[str, str | Text]:
     """Return the further values of a script. num_again: how many of its rows others had to compute."""
-    spare = width - (WIDE - 20 if width >= WIDE else MEDIUM - 4 if width >= MEDIUM else NARROW)
+    spare = width - (WIDE - 4 if width >= WIDE else MEDIUM - 4 if width >= MEDIUM else NARROW)
     host, device = Text(printable(script.host)), Text(printable(script.device) or "-")
     host.truncate(7 + spare // 2, overflow="ellipsis")
     device.truncate(7 + spare // 2, overflow="ellipsis")
@@ -305,6 +312,11 @@ def script_of_run(statuses: Iterable[StatusReply]) -> ScriptStatus | None:
 
 def script_state(script: ScriptStatus) -> str:
     return STATES.get(script.state) or printable(script.state)
+
+
+def format_gain(script: ScriptStatus) -> str:
+    limit = script.reason and f"; it is not more because {printable(script.reason, MAX_TEXT)}"
+    return f"{script.gain:.1f} times as fast as the fastest machine alone{limit}"
 
 
 def format_progress(script: ScriptStatus) -> str:

@@ -327,6 +327,7 @@ function closedBy(row) {
 /* Return which part of its time a peer spent with each of PARTS. It publishes these shares for its finished rounds. While it waits in its
    current round, they add up to less than 1, and the rest counts as waiting. */
 function sharesOf(row, wait) {
+  if (row.script) return partOf(row) === null ? [0, 0, 0, 0] : [row.computing, 0, row.exchanging + row.mixing, 0];
   const shares = PARTS.map((part) => row.age === null || rests(row) && !isLost(row) ? 0 : row[part]);
   if (wait) shares[PARTS.indexOf("waiting")] += Math.max(0, 1 - shares.reduce((sum, share) => sum + share, 0));
   return shares;
@@ -353,7 +354,7 @@ function drawPeers() {
     set(tag, { class: isAlone(row) || isLost(row) && !hasLeft(row) ? "bad" : null });
     const bar = cells[1].firstChild, wait = waitOf(row), shares = sharesOf(row, wait);
     PARTS.forEach((part, p) => { bar.children[p].style.width = `${100 * shares[p]}%`; });
-    set(bar, { "aria-label": known ? PARTS.map((part, p) => `${part} ${percent(shares[p])}`).join(", ") : "unknown" });
+    set(bar, { "aria-label": known ? PARTS.map((part, p) => `${part} ${percent(shares[p])}`).slice(0, row.script ? 1 : undefined).join(", ") : "unknown" });
     set(bar, { title: bar.getAttribute("aria-label") });
     setText(cells[1].lastChild, wait ? waitText(wait) : known && !isLost(row) ? noteOf(row) : "");
     shown.forEach(([, text], t) => setText(cells[t + 2], known ? text(row) : "–"));

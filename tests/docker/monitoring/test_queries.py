@@ -48,6 +48,9 @@ CHOSEN = {
     "peer.json": {"run": "gossip", "peer": str(STRAGGLER)},
     "laboratory.json": {"runs": ".*"},
 }
+#: The dashboards and the rules that have data for tasks. test_script.py tests the others.
+BOARDS = {name: board for name, board in boards().items() if name in CHOSEN}
+FOR_SCRIPTS = {"GrapevineScriptLeftOut"}
 #: The alerts that the killed peer, the straggler and the NaN losses cause.
 EXPECTED_ALERTS = {
     ("GrapevinePeerDown", str(VICTIM)),
@@ -116,6 +119,7 @@ OTHER_LABELS = {
     "GrapevineConsensusDistanceGrows": {"run"},
     "GrapevinePeerMissing": {"run"},
     "GrapevineRunLost": {"run"},
+    "GrapevineRunSplit": {"run"},
     "GrapevinePeerRefused": {"run", "field"},
 }
 #: Some panels have no data with some algorithms. These are the panels, by the name of the run. The dashboard of a single peer shows peer 0.
@@ -176,21 +180,21 @@ def _without_data(monitoring: Monitoring, run: str) -> set[str]:
     chosen = {"cluster.json": {"run": run}, "peer.json": {"run": run, "peer": "0"}, "laboratory.json": {"runs": run}}
     return {
         query.where
-        for name, board in boards().items()
+        for name, board in BOARDS.items()
         for query in queries(name, board)
-        if any(_query(monitoring, query, with_variables(query.expr, {**VALUES, **chosen[name]})))
+        if any(query_problems(monitoring, query, with_variables(query.expr, {**VALUES, **chosen[name]})))
     }
 
 
 def _panels(monitoring: Monitoring) -> Iterator[str]:
     """Yield a text for each problem with a query of a panel, for instance that it returns no data."""
-    for name, board in boards().items():
+    for name, board in BOARDS.items():
         values = {**VALUES, **CHOSEN[name]}
         for query in queries(name, board):
-            yield from _query(monitoring, query, with_variables(query.expr, values))
+            yield from query_problems(monitoring, query, with_variables(query.expr, values))
 
 
-def _query(monitoring: Monitoring, query: PanelQuery, expr: str) -> Iterator[str]:
+def query_problems(monitoring: Monitoring, query: PanelQuery, expr: str) -> Iterator[str]:
     """Yield a text for each problem with one query of a panel. expr: the query, in which the variables already have values."""
     try:
         found = (
@@ -217,7 +221,7 @@ def _query(monitoring: Monitoring, query: PanelQuery, expr: str) -> Iterator[str
 
 def _variables(monitoring: Monitoring) -> Iterator[str]:
     """In a dashboard, the user can choose a run and peers from lists (variables). Yield a text for each list with wrong entries."""
-    for name, board in boards().items():
+    for name, board in BOARDS.items():
         for variable in board["templating"]["list"]:
             if variable["type"] == "datasource":
                 continue
@@ -242,6 +246,8 @@ def _rules(monitoring: Monitoring) -> Iterator[str]:
         for rule in group["rules"]:
             if rule["health"] != "ok":
                 yield f"{rule['name']}: {rule.get('lastError')}"
+            if rule["name"] in FOR_SCRIPTS:
+                continue
             everything = re.sub(r" (==|!=|>=|<=|>|<) ", r" \1 bool ", rule["query"])
             everything = everything.removesuffix(" unless on (run) grapevine_state")  # the runs have not ended
             found = monitoring.prometheus.instant(everything)
@@ -267,7 +273,7 @@ def _numbers(monitoring: Monitoring) -> Iterator[str]:
         "peer.json: Slowness (A)": lambda value: value > 1.2,
     }
     shares = {"cluster.json: Share of wall time (A)", "peer.json: Share of wall time (A)", "peer.json: Trainer (A)"}
-    for name, board in boards().items():
+    for name, board in BOARDS.items():
         for query in queries(name, board):
             expr = with_variables(query.expr, {**VALUES, **CHOSEN[name]})
             is_valid = known.pop(query.where, None)
@@ -278,7 +284,7 @@ def _numbers(monitoring: Monitoring) -> Iterator[str]:
     yield from known
     nodes, edges = (
         monitoring.prometheus.instant(with_variables(query.expr, {**VALUES, **CHOSEN["cluster.json"]}))
-        for query in queries("cluster.json", boards()["cluster.json"])
+        for query in queries("cluster.json", BOARDS["cluster.json"])
         if query.where.startswith("cluster.json: Traffic between peers")
     )
     ids = {node["metric"]["id"] for node in nodes}
