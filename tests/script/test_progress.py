@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
-from tqdm import tqdm
+from tqdm import tqdm  # type: ignore[import-untyped]
 
 from grapevine.daemon.script_watch import TimeLeft
 from grapevine.script import progress

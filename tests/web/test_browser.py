@@ -36,12 +36,12 @@ def browser() -> Iterator[Browser]:
 
 
 @contextmanager
-def server_thread(monitor: ClusterMonitor, tokens: tuple[str, ...] = ()) -> Iterator[RunningServer]:
+def server_thread(monitor: ClusterMonitor) -> Iterator[RunningServer]:
     """Run the web server of a peer in its own thread. The browser tests use Playwright, which blocks the event loop of this thread."""
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever, daemon=True)
     thread.start()
-    serving = running_server(monitor, tokens=tokens)
+    serving = running_server(monitor)
     try:
         yield asyncio.run_coroutine_threadsafe(serving.__aenter__(), loop).result(10)
     finally:

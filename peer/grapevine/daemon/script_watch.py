@@ -73,7 +73,7 @@ class ScriptWatch:
         assert control.calling is not None
         progress, totals = control.progress(), control.calling.totals
         limit, reason = progress.limit()
-        is_complete = state == "ended" and bool(advanced.counter)
+        is_complete = control.calling.member.status.has_ended and bool(advanced.counter)
         return ScriptStatus(
             self._host,
             advanced.device[:MAX_TEXT],
@@ -85,7 +85,7 @@ class ScriptWatch:
             reason[:MAX_TEXT],
             totals.recomputed,
             advanced.counter,
-            advanced.fraction,
+            1.0 if is_complete else advanced.fraction,
             0.0 if is_complete else self._time_left.seconds(time.monotonic()),
         )
 

@@ -24,8 +24,6 @@ from grapevine.sharing.channel import Advanced
 from grapevine.training.devices import accelerators_of
 
 REPORT_SECONDS: Final = 1.0
-#: A search among all objects can be slow. The pause after it is so many times as long as the search.
-SEARCH_PAUSE: Final = 200.0
 #: The variables with which `--local` or the user selects GPUs.
 VISIBLE: Final = {"cuda": ("HIP_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES"), "xpu": ("ZE_AFFINITY_MASK",)}
 
@@ -38,14 +36,15 @@ def _of_lightning(trainer: Any) -> float:
     """`global_step` counts the steps of all optimizers together, so it only fits `max_steps`."""
     if not trainer.training:
         return math.nan
-    batches = trainer.current_epoch + trainer.fit_loop.batch_idx / trainer.num_training_batches
-    limits = (batches, trainer.max_epochs), (trainer.global_step, trainer.max_steps)
+    epochs = trainer.current_epoch + trainer.fit_loop.batch_idx / trainer.num_training_batches
+    limits = (epochs, trainer.max_epochs), (trainer.global_step, trainer.max_steps)
     return float(max((done / total for done, total in limits if total and total > 0), default=math.nan))
 
 
 def _of_ignite(engine: Any) -> float:
     """An engine that has not begun, or an evaluator that has ended, does not run the training."""
-    done, total = engine.state.iteration, engine.state.max_epochs * engine.state.epoch_length
+    state = engine.state
+    done, total = state.iteration, getattr(state, "max_iters", None) or state.max_epochs * state.epoch_length
     return float(done / total) if 0 < done < total else math.nan
 
 
@@ -64,14 +63,16 @@ class ProgressReporter:
     def __init__(self, send: Callable[[Advanced], object]) -> None:
         self._send = send
         self._pid = os.getpid()
-        self._report_at = self._search_at = -math.inf
+        self._report_at = -math.inf
+        self._num_misses = 0  # reports in a row without the progress of a framework
         self._runners: list[tuple[str, Callable[[Any], float], weakref.ref[Any]]] = []
 
     def after_step(self, optimizer: Optimizer, *_: object) -> None:
         if torch.compiler.is_compiling() or time.monotonic() < self._report_at or os.getpid() != self._pid:
             return
         self._report_at = time.monotonic() + REPORT_SECONDS
-        if (progress := self._of_framework()) is None and time.monotonic() >= self._search_at:
+        self._num_misses = 0 if (progress := self._of_framework()) else self._num_misses + 1
+        if self._num_misses.bit_count() == 1:  # a search among all objects can be slow, so the pauses double
             self._search()
             progress = self._of_framework()
         devices = ", ".join(map(device_name, accelerators_of(parameters_of(optimizer))))
@@ -82,13 +83,12 @@ class ProgressReporter:
 
     def _search(self) -> None:
         """Find the objects of the frameworks that the script has imported."""
-        began, self._runners = time.monotonic(), []
+        self._runners = []
         for module, attribute, name, read in FRAMEWORKS:
             if isinstance(base := getattr(sys.modules.get(module), attribute, None), type):
                 classes = set(_with_subclasses(base))
-                found = (each for each in gc.get_referrers(*classes) if type(each) in classes)
+                found: Iterator[Any] = (each for each in gc.get_referrers(*classes) if type(each) in classes)
                 self._runners += [(name, read, weakref.ref(each)) for each in found]
-        self._search_at = began + SEARCH_PAUSE * (time.monotonic() - began)
 
 
 def _with_subclasses(base: type) -> Iterator[type]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import shutil
 import signal
@@ -16,8 +17,7 @@ from tests.docker.monitoring.test_queries import VALUES, Monitoring, query_probl
 from tests.ports import free_address, free_block
 from tests.script.machines import machines
 from tests.script.test_watching import SCRIPT, Watched
-from tests.web.rig import make_monitor
-from tests.web.test_browser import server_thread
+from tests.web.rig import running_server
 
 pytestmark = [
     pytest.mark.scripts,
@@ -67,8 +67,10 @@ def test_every_panel_has_data_and_every_alert_ends_with_its_cause(tmp_path: Path
 
 
 @pytest.mark.parametrize(("token", "up"), [("the-token", "1"), ("READ_TOKEN", "0")])
-def test_the_static_configuration_has_a_place_for_the_token(token: str, up: str, tmp_path: Path) -> None:
-    with server_thread(make_monitor(), ("the-token",)) as server:
-        config = static([server.port]).replace("READ_TOKEN", token)
-        with running(tmp_path, free_block(1), config) as prometheus:
+async def test_the_static_configuration_has_a_place_for_the_token(token: str, up: str, tmp_path: Path) -> None:
+    def scrape(port: int) -> None:
+        with running(tmp_path, free_block(1), static([port]).replace("READ_TOKEN", token)) as prometheus:
             prometheus.wait_until("up", lambda found: [series["value"][1] for series in found] == [up])
+
+    async with running_server(tokens=("the-token",)) as server:
+        await asyncio.to_thread(scrape, server.port)

@@ -13,7 +13,8 @@ from grapevine.script.calls.gain import CURES, Gain
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
-    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    clock = SimpleNamespace(now=0.0)
+    clock.monotonic = lambda: clock.now
     monkeypatch.setattr("grapevine.script.calls.gain.time", clock)
     return clock
 
