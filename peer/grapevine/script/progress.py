@@ -87,8 +87,8 @@ class ProgressReporter:
         for module, attribute, name, read in FRAMEWORKS:
             if isinstance(base := getattr(sys.modules.get(module), attribute, None), type):
                 classes = set(_with_subclasses(base))
-                found: Iterator[Any] = (each for each in gc.get_referrers(*classes) if type(each) in classes)
-                self._runners += [(name, read, weakref.ref(each)) for each in found]
+                found: list[object] = gc.get_referrers(*classes)
+                self._runners += [(name, read, weakref.ref(each)) for each in found if type(each) in classes]
 
 
 def _with_subclasses(base: type) -> Iterator[type]:

@@ -456,7 +456,7 @@ class ScriptStatus(_message.Message):
     PROGRESS_FIELD_NUMBER: _builtins.int
     SECONDS_LEFT_FIELD_NUMBER: _builtins.int
     host: _builtins.str
-    """The name of the computer."""
+    """The name of the computer, without its domain."""
     device: _builtins.str
     """Where the trained parameters are, as in "cuda:2 NVIDIA A100". Empty before the first step."""
     state: _builtins.str
