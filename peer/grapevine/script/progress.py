@@ -93,7 +93,7 @@ class ProgressReporter:
 
 def _with_subclasses(base: type) -> Iterator[type]:
     yield base
-    for each in type.__subclasses__(base):
+    for each in base.__subclasses__():
         yield from _with_subclasses(each)
 
 
