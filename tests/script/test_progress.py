@@ -90,6 +90,17 @@ def test_the_time_left_falls_between_changes_but_not_while_the_training_stands_s
     assert math.isnan(left.seconds(600.0)), "another training has begun"
 
 
+@pytest.mark.scripts
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of the compiler itself
+def test_a_compiled_step_reports_too(reports: list[Advanced]) -> None:
+    parameter = torch.nn.Parameter(torch.zeros(1))
+    parameter.grad = torch.ones(1)
+    compiled = torch.compile(torch.optim.SGD([parameter], 0.1).step, backend="eager")
+    for _ in bar(4):
+        compiled()
+    assert [each.fraction for each in reports] == [0, 0.25, 0.5, 0.75]
+
+
 HOOK = """
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from grapevine.script import progress

@@ -68,7 +68,13 @@ class ProgressReporter:
         self._runners: list[tuple[str, Callable[[Any], float], weakref.ref[Any]]] = []
 
     def after_step(self, optimizer: Optimizer, *_: object) -> None:
-        if torch.compiler.is_compiling() or time.monotonic() < self._report_at or os.getpid() != self._pid:
+        report: Callable[[Optimizer], None] = self._report
+        if torch.compiler.is_compiling():  # the compiler must call it instead of tracing it
+            report = torch.compiler.disable(report)  # type: ignore[no-untyped-call]
+        report(optimizer)
+
+    def _report(self, optimizer: Optimizer) -> None:
+        if time.monotonic() < self._report_at or os.getpid() != self._pid:
             return
         self._report_at = time.monotonic() + REPORT_SECONDS
         self._num_misses = 0 if (progress := self._of_framework()) else self._num_misses + 1
@@ -93,7 +99,8 @@ class ProgressReporter:
 
 def _with_subclasses(base: type) -> Iterator[type]:
     yield base
-    for each in base.__subclasses__():
+    subclasses: list[type] = base.__subclasses__()
+    for each in subclasses:
         yield from _with_subclasses(each)
 
 
