@@ -6,18 +6,30 @@ import asyncio
 import math
 import signal
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 
 from rich.console import Console
 from rich.live import Live
 from rich.text import Text
 
+from grapevine.members.script_status import MAX_TEXT
 from grapevine.options.config import SCRIPT
 from grapevine.security.keyring import Keyring
 from grapevine.system.event_loop import Interrupted, add_signal_handler, unless_stopped
 from grapevine.terminal.crawl import Crawl
-from grapevine.terminal.table import RECENT, Screen, format_loss, on_topology, shares_batches, what_trains
+from grapevine.terminal.table import (
+    RECENT,
+    Screen,
+    format_gain,
+    format_loss,
+    format_progress,
+    on_topology,
+    printable,
+    script_of_run,
+    shares_batches,
+    what_trains,
+)
 
 #: The command ends when no peer has answered for so many seconds.
 SILENT_SECONDS = 10.0
@@ -50,7 +62,9 @@ async def show_top(
 async def _watch(crawl: Crawl, console: Console, every: float) -> None:
     """Show the table on the alternate screen of the terminal, and at the end on the normal one. A file or a pipe gets only the totals."""
     if not console.is_interactive:
-        await _repeat(crawl, every, lambda: console.print(_totals(crawl), soft_wrap=True))
+        await _repeat(
+            crawl, every, lambda: console.print(_totals(crawl), *_about_scripts(crawl), sep="; ", soft_wrap=True)
+        )
         return
     try:
         with Live(console=console, screen=True, refresh_per_second=4) as live:
@@ -77,12 +91,31 @@ def _print(crawl: Crawl, console: Console, span: str = RECENT) -> None:
 
 
 def _header(crawl: Crawl) -> Text:
-    """Return a line with the options of the run, and a line with its totals."""
+    """Return a line with the options of the run, a line with its totals, and those about its scripts."""
     first = crawl.first
     run, algorithm, topology, what = map(printable, (first.run, first.algorithm, first.topology, what_trains(first)))
     how = " share each batch" if shares_batches(first) else f", {algorithm} {on_topology(topology)}"
+    if first.task == SCRIPT:
+        num_hosts = len({script.host for row in crawl.rows.values() if (script := row.script) is not None})
+        how = f" on {num_hosts} hosts" if num_hosts > 1 else " on one host"
     text = Text(f"run {run!r}: {_num_peers(crawl)} peers{how}, {what}\n", style="dim")
-    return text.append_text(_totals(crawl))
+    text.append_text(_totals(crawl))
+    for line in _about_scripts(crawl):
+        text.append("\n").append_text(line)
+    return text
+
+
+def _about_scripts(crawl: Crawl) -> Iterator[Text]:
+    """Yield lines with the progress, the gain and the problems of a script's run."""
+    if (script := script_of_run(crawl.answering)) is None:
+        return
+    if script.counter:
+        yield Text(f"progress {format_progress(script)}", style="bold not dim")
+    if len(crawl.rows) > 1:
+        yield Text(f"gain {format_gain(script)}", style="not dim")
+    for peer, row in sorted(crawl.rows.items()):
+        if row.answers and (own := row.script) is not None and own.problem:
+            yield Text(f"peer {peer} {printable(own.problem, MAX_TEXT)}", style="red not dim")
 
 
 def _totals(crawl: Crawl) -> Text:
@@ -97,6 +130,8 @@ def _totals(crawl: Crawl) -> Text:
             row.status.round for row in crawl.rows.values() if row.answers and row.is_parameter_server and row.status
         ]
         rounds = of_server or rounds  # only the rounds of the parameter server are steps of the model
+        if crawl.first.task == SCRIPT:  # the table shows who is behind
+            rounds = [max(rounds)]
         between = str(rounds[0]) if len(set(rounds)) == 1 else f"{min(rounds)} to {max(rounds)}"
         text.append(f"{max(status.seconds for status in answering):.1f} s  ", style="bold")
         text.append(f"{'step' if shares_batches(crawl.first) else 'round'} {between}  ")
@@ -110,8 +145,3 @@ def _totals(crawl: Crawl) -> Text:
 def _num_peers(crawl: Crawl) -> int:
     """Return the planned number of peers. Any number of machines can join a run of scripts, so there it is the number of found ones."""
     return len(crawl.rows) if crawl.first.task == SCRIPT else crawl.first.num_peers
-
-
-def printable(text: str) -> str:
-    """Return text from a peer without control characters, at most 64 characters."""
-    return "".join(c if c.isprintable() else "?" for c in text[:64])

@@ -24,11 +24,10 @@ LOG_BYTES: Final = 1 << 31
 
 
 class CallCheckpoints:
-    """The checkpoints of one machine. seed: of the run. num_written, num_failed: how many so far."""
+    """The checkpoints of one machine. seed: of the run."""
 
     def __init__(self, request: ClusterRequest, seed: int) -> None:
         assert request.checkpoint is not None
-        self.num_written = self.num_failed = 0
         self._folder, self._words, self._seed = Path(request.checkpoint), [*request.words], seed
         self._older_words = self._words
         chosen = request.checkpoint_seconds
@@ -64,7 +63,6 @@ class CallCheckpoints:
         failure = "" if saved.offer.is_final else "the script can't save its state"
         if state is not None:
             failure = await asyncio.to_thread(self._write, saved, state)
-        self.num_failed += bool(failure)
         if failure and failure != self._failure:
             print_notice(f"warning: no checkpoint of step {steps}: {failure}. The training continues")
         elif self._failure and not failure and state is not None:
@@ -86,7 +84,6 @@ class CallCheckpoints:
                 header = files.Header(offer.position, saved.frontier, offer.steps, self._seed, self._words, {})
                 header = header._replace(sources=json.loads(offer.sources))
                 files.write(self._folder, header, saved.messages, state.numpy().data)
-                self.num_written += 1
         except OSError as error:
             return f"can't write into {self._folder}: {error.strerror}"
         except ConfigError as error:

@@ -32,6 +32,7 @@ from grapevine.daemon.calling import Calling
 from grapevine.daemon.loop_link import LoopLink
 from grapevine.daemon.peer import BoundPorts, Peer
 from grapevine.daemon.peer_parts import Parts, identity
+from grapevine.daemon.script_watch import ScriptWatch
 from grapevine.daemon.stepping import FINAL_SECONDS, Stepping
 from grapevine.gossip.algorithm import PeerState
 from grapevine.gossip.algorithms.shared_batch import ScriptSteps
@@ -165,6 +166,8 @@ class Session:
             host.on_start.append(joined)
             host.control.stepping = loop.stepping = self._make_stepping(number, host, loop)
             host.control.calling = calling = self._make_calling(number, host, loop)
+            watch = ScriptWatch(host.control)
+            host.script_status, loop.on_advanced = watch.status, watch.advance
             host.on_training_caller = called
             async with self._remembering(number, host):
                 await host.run(listening)

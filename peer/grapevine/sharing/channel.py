@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 from grapevine.sharing.contribution import Contribution, Sum
-from grapevine.sharing.encoding import Encoding
+from grapevine.sharing.encoding import Amount, Encoding
 from grapevine.sharing.parts import Share
 
 if TYPE_CHECKING:
@@ -128,6 +128,14 @@ class Exported(NamedTuple):
     """The reply to `Export`. path: the file with the weights; empty if the loop can't write it."""
 
     path: str
+
+
+class Advanced(NamedTuple):
+    """Where the loop computes, and which fraction of its training is done. counter: what has counted this; empty: it is unknown."""
+
+    device: str = ""
+    counter: str = ""
+    fraction: Amount = 0.0
 
 
 class Finish(NamedTuple):
@@ -240,7 +248,7 @@ class Computed(NamedTuple):
     error: str = ""
 
 
-_FromLoop: TypeAlias = Enter | Ready | Memory | Step | Saved | Exported | Finish | Interrupt
+_FromLoop: TypeAlias = Enter | Ready | Memory | Step | Saved | Exported | Advanced | Finish | Interrupt
 _ToLoop: TypeAlias = Joined | Others | Start | Summed | Restore | Resting | Save | TrainingEnded | Left | DaemonFailed
 Message: TypeAlias = _FromLoop | _ToLoop | Export | Compute | Computed
 _ENCODING: Final = Encoding[Message](Message)
