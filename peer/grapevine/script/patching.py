@@ -7,6 +7,7 @@ from contextlib import ExitStack, contextmanager
 from types import FunctionType
 from typing import Any, Final
 
+import torch
 from torch import Tensor, nn
 
 Method = Callable[..., Any]
@@ -83,3 +84,12 @@ def _with_list(args: tuple[Any, ...], options: dict[str, Any]) -> tuple[tuple[An
 def _as_list(tensors: Any) -> Any:
     # torch warns about an empty generator
     return [tensors] if isinstance(tensors, Tensor) else list(tensors) or tensors
+
+
+def outside_compiler(hook: Method) -> Method:
+    """Return a hook that `torch.compile` calls instead of tracing it. It does not import the compiler."""
+
+    def new(*args: Any) -> None:
+        (torch.compiler.disable(hook) if torch.compiler.is_compiling() else hook)(*args)  # type: ignore[no-untyped-call]
+
+    return new

@@ -38,7 +38,7 @@ from grapevine.script.calls.transfers import fetch
 from grapevine.script.calls.trees import Opaque, Tree, take_apart
 from grapevine.script.calls.unread import UnreadCalls
 from grapevine.script.calls.work import Work, carry_out
-from grapevine.script.patching import Method, patched, replaced_code
+from grapevine.script.patching import Method, outside_compiler, patched, replaced_code
 
 #: A module has at most so many kinds of calls. Others are computed as if there were no cluster.
 MAX_KINDS = 64
@@ -89,8 +89,8 @@ class Hooks:
                 patches.enter_context(replaced_code(norm, partial(self._logging, "norm")))
             patches.enter_context(patched(GradScaler, "_unscale_grads_", partial(self._logging, "overflow")))
             patches.enter_context(patched(DataLoader, "__init__", self._finding_trainer))
-            patches.callback(register_optimizer_step_pre_hook(_outside_compiler(self._before_step)).remove)
-            patches.callback(register_optimizer_step_post_hook(_outside_compiler(self._after_step)).remove)
+            patches.callback(register_optimizer_step_pre_hook(outside_compiler(self._before_step)).remove)
+            patches.callback(register_optimizer_step_post_hook(outside_compiler(self._after_step)).remove)
             patches.callback(self._stop)
             patches.callback(self._group.close)
             self.is_active = True
@@ -358,12 +358,3 @@ def _pattern(arguments: Tree) -> tuple[object, ...]:
         else:
             pattern.append(leaf if isinstance(leaf, bool | None) else type(leaf).__name__)
     return tuple(pattern)
-
-
-def _outside_compiler(hook: Method) -> Method:
-    """Return a hook that `torch.compile` calls instead of tracing it. It does not import the compiler."""
-
-    def new(*args: Any) -> None:
-        (torch.compiler.disable(hook) if torch.compiler.is_compiling() else hook)(*args)  # type: ignore[no-untyped-call]
-
-    return new

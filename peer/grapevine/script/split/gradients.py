@@ -26,7 +26,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 from torch.utils.hooks import RemovableHandle
 
-from grapevine.script.patching import Method, before_clipping, patched
+from grapevine.script.patching import Method, before_clipping, outside_compiler, patched
 from grapevine.script.split.agreement import Agreement
 from grapevine.script.split.gradient_vector import GradientVector, one_thread
 from grapevine.script.split.losses import Losses
@@ -170,8 +170,8 @@ class Gradients:
         """Add up the gradients of all optimizers that are created in this `with` block, or that were registered before."""
         with ExitStack() as hooks:
             hooks.callback(self._remove_hooks)
-            hooks.callback(register_optimizer_step_pre_hook(self._before_step).remove)
-            hooks.callback(register_optimizer_step_post_hook(self._after_step).remove)
+            hooks.callback(register_optimizer_step_pre_hook(outside_compiler(self._before_step)).remove)
+            hooks.callback(register_optimizer_step_post_hook(outside_compiler(self._after_step)).remove)
             hooks.enter_context(patched(Optimizer, "__init__", self._registering))
             hooks.enter_context(patched(GradScaler, "__init__", self._registering_scaler))
             hooks.enter_context(patched(GradScaler, "unscale_", self._summing_scaled))
