@@ -51,7 +51,7 @@ x-peer: &peer
   shm_size: 256m
   # Only on loopback. Each peer gets one port of the range, and another one after a restart.
   ports: ["127.0.0.1:${PEER_PORTS:-7000-7063}:7000"]
-  healthcheck:
+  healthcheck: &health
     test: [CMD, python, -I, -S, /opt/grapevine/docker/health.py, "127.0.0.1:9100"]
     interval: 10s
     timeout: 5s
@@ -60,6 +60,35 @@ x-peer: &peer
     start_interval: 2s
   # A peer restarts after a crash. It does not restart after it was stopped or has reached its limit.
   restart: on-failure
+  stop_grace_period: 30s
+
+x-script: &script
+  <<: *confined
+  entrypoint: [tini, --, python, -P, -m, grapevine_docker.script, script, "7000", "9100"]
+  command: []
+  # docker/script.py needs these rights only to become the owner of the folder, and tini needs KILL to send signals to this user.
+  user: "0:0"
+  cap_add: [SETUID, SETGID, KILL]
+  read_only: false # scripts download models and data to /tmp, which is their home
+  pull_policy: build # so that a change of PACKAGES takes effect
+  working_dir: /work
+  environment: &script-options
+    SCRIPT:
+    GRAPEVINE_PEERS: ${GRAPEVINE_PEERS:-4}
+    GRAPEVINE_SECRET:
+    GRAPEVINE_SECRET_FILE:
+    PEER_CPUS: ${PEER_CPUS:-1}
+    METRICS_PORTS: *pages
+  volumes:
+    - {type: bind, source: "${SCRIPT_FOLDER:-${PWD:-.}}", target: /work, bind: {create_host_path: false}}
+    - secret:/secret
+    - token:/token
+  shm_size: 4g
+  networks: {default: {aliases: [peer, script]}} # Prometheus looks for `peer`
+  healthcheck:
+    <<: *health
+    test: [CMD-SHELL, "python -I -S /opt/grapevine/docker/health.py $$HOSTNAME:9100"]
+  restart: "no" # docker/script.py restarts a script after a crash
   stop_grace_period: 30s
 
 services:
@@ -102,14 +131,51 @@ services:
         reservations:
           devices: [{driver: nvidia, count: all, capabilities: [gpu]}]
 
+  # With the variable SCRIPT, these containers train the user's script. They replace the service `peer`.
+  script:
+    <<: *script
+    profiles: [script-cpu]
+    image: ${PEER_IMAGE:-grapevine:cpu}-script
+    build:
+      <<: *build
+      args:
+        <<: *arguments
+        PACKAGES:
+    deploy:
+      replicas: ${GRAPEVINE_PEERS:-4}
+      resources:
+        limits: {cpus: "${PEER_CPUS:-1}", memory: "${PEER_MEMORY:-4g}", pids: 1024}
+
+  # One container with all GPUs. `--local` in SCRIPT starts a process for each of them.
+  script-gpu:
+    <<: *script
+    profiles: [script-gpu]
+    image: ${GPU_IMAGE:-grapevine:cuda}-script
+    build:
+      <<: *build
+      args:
+        <<: *arguments
+        TORCH_INDEX: ${GPU_TORCH_INDEX-}
+        PACKAGES:
+    environment:
+      <<: *script-options
+      GRAPEVINE_PEERS: "1"
+      PEER_CPUS: ${PEER_CPUS:-0}
+    deploy:
+      resources:
+        limits: {cpus: "${PEER_CPUS:-0}", memory: "${PEER_MEMORY:-64g}", pids: 8192}
+        reservations:
+          devices: [{driver: nvidia, count: all, capabilities: [gpu]}]
+
   # Gives the web page of each peer a fixed address: http://127.0.0.1:9100 is that of peer 0, the next port that of peer 1, and so on.
   pages:
     <<: *confined
-    profiles: [cpu, chaos, gpu]
+    profiles: [cpu, chaos, gpu, script-cpu, script-gpu]
     image: ${PYTHON_IMAGE:-python:3.11-slim}
     stop_signal: SIGINT # as process 1, Python would ignore SIGTERM
     user: "10001:10001"
-    command: [python, -I, -S, /pages.py, *pages, "${COMPOSE_PROJECT_NAME}-peer-", "${COMPOSE_PROJECT_NAME}-peer-gpu-"]
+    command: [python, -I, -S, /pages.py, *pages, "${COMPOSE_PROJECT_NAME}-peer-", "${COMPOSE_PROJECT_NAME}-peer-gpu-",
+              "${COMPOSE_PROJECT_NAME}-script-", "${COMPOSE_PROJECT_NAME}-script-gpu-"]
     volumes:
       - {type: bind, source: ./docker/pages.py, target: /pages.py, read_only: true}
     ports: ["127.0.0.1:${METRICS_PORTS:-9100-9163}:${METRICS_PORTS:-9100-9163}"]
@@ -140,7 +206,7 @@ services:
 
   prometheus:
     <<: *confined
-    profiles: [monitoring, chaos, gpu]
+    profiles: [monitoring, chaos, gpu, script-gpu]
     # The tests use this version, which is that of Debian 12.
     image: ${PROMETHEUS_IMAGE:-prom/prometheus:v2.42.0}
     command:
@@ -161,7 +227,7 @@ services:
   # Everyone who can reach the port can see the dashboards. There is no login and no administrator account, so there is no password.
   grafana:
     <<: *confined
-    profiles: [monitoring, chaos, gpu]
+    profiles: [monitoring, chaos, gpu, script-gpu]
     image: ${GRAFANA_IMAGE:-grafana/grafana:11.6.0}
     environment:
       GF_AUTH_ANONYMOUS_ENABLED: "true"

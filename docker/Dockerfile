@@ -28,7 +28,7 @@ RUN python3 docker/slim.py /opt/venv
 COPY LICENSE ./
 COPY peer peer
 COPY topology topology
-COPY docker/join.py docker/health.py docker/chaos.py docker/chaos.txt /opt/grapevine/docker/
+COPY docker/join.py docker/script.py docker/health.py docker/chaos.py docker/chaos.txt /opt/grapevine/docker/
 RUN /opt/venv/bin/pip install --no-compile --no-deps --target /opt/grapevine . \
     && /opt/venv/bin/pip uninstall -y pip
 # Containers have a read-only file system. So these commands compile all Python modules that a run imports.
@@ -46,8 +46,24 @@ COPY --from=build /usr/bin/tini-static /usr/bin/tini
 COPY --from=build /opt/venv /opt/venv
 COPY --from=build /opt/grapevine /opt/grapevine
 # A new volume gets the owner of the folder where it is mounted. The peers store the secret of their cluster in /secret.
-RUN install -d -o 10001 -g 10001 /models /checkpoints /secret /token
-ENV XDG_STATE_HOME=/secret
+# A package of the user could hide the name `docker`, so script.py runs under another one.
+RUN install -d -o 10001 -g 10001 /models /checkpoints /secret /token && ln -s docker /opt/grapevine/grapevine_docker
+# Compile what `grapevine run` and the optimizer of a script import.
+RUN python -c "import sys; sys.dont_write_bytecode = False; \
+import grapevine.launch.loop_daemon, grapevine.script.script_process, torch._dynamo"
+# Further packages for the user's script, separated by spaces. They must fit the installed PyTorch.
+ARG PACKAGES
+ARG TORCH_INDEX=https://download.pytorch.org/whl/cpu
+ARG PIP_INDEX_URL
+# hadolint ignore=DL3013,SC2086
+RUN --mount=type=bind,from=wheels,target=/wheels --mount=type=tmpfs,target=/pins \
+    set -f && if [ -n "$PACKAGES" ]; then \
+        python -c "from importlib.metadata import version; print('torch==' + version('torch'))" > /pins/torch.txt \
+        && "$(readlink -f /opt/venv/bin/python)" -m pip --python /opt/venv/bin/python install --no-cache-dir \
+            --constraint /pins/torch.txt --find-links /wheels ${TORCH_INDEX:+--extra-index-url "$TORCH_INDEX"} $PACKAGES; \
+    fi
+# A container may run as a user who is not in /etc/passwd. PyTorch then needs USER.
+ENV XDG_STATE_HOME=/secret USER=grapevine
 USER 10001:10001
 WORKDIR /tasks
 EXPOSE 7000 9100

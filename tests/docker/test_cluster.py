@@ -12,12 +12,9 @@ from pathlib import Path
 import pytest
 
 from tests.docker.engine import (
-    BUILD_SECONDS,
-    IMAGE,
     READY_SECONDS,
     Project,
     docker,
-    needs_engine,
     run_chaos,
     wait_until,
 )
@@ -26,17 +23,6 @@ pytestmark = [pytest.mark.docker, pytest.mark.timeout(1800)]
 
 #: The largest allowed size of the image without GPU support, in bytes. Its size was 1.07 GB.
 MAX_BYTES = 1.3e9
-
-
-@pytest.fixture(scope="module")
-def image() -> str:
-    """Build the Docker image from the current code, and return its name. The environment variables PYTHON_IMAGE, TORCH_INDEX, WHEELS and
-    PIP_INDEX_URL determine from where the build gets its base image and its packages."""
-    needs_engine()
-    docker(
-        "compose", "build", "peer", timeout=BUILD_SECONDS, environment={"PEER_IMAGE": IMAGE, "COMPOSE_PROFILES": "cpu"}
-    )
-    return IMAGE
 
 
 @pytest.fixture

@@ -25,6 +25,8 @@ DOCKERFILE = ROOT / "docker" / "Dockerfile"
 #: The services that have access to the socket of the Docker engine. A program with this socket has root rights on the machine. So these
 #: services start only if the user asks for them with their own profile.
 WITH_SOCKET = {"chaos"}
+#: The services that run the user's script. They become the owner of its folder, and write to it.
+WITH_SCRIPT = {"script", "script-gpu"}
 
 
 def services() -> dict[str, dict[str, Any]]:
@@ -83,15 +85,16 @@ def test_the_linter_finds_mistakes(tmp_path: Path) -> None:
 def test_every_service_has_few_privileges_and_limited_resources(name: str) -> None:
     service = SERVICES[name]
     assert service["cap_drop"] == ["ALL"]
-    assert service["read_only"] is True
+    assert service["read_only"] is (name not in WITH_SCRIPT)
+    assert service.get("cap_add") == (["SETUID", "SETGID", "KILL"] if name in WITH_SCRIPT else None)
     if "build" in service:
         assert service["entrypoint"][:2] == ["tini", "--"], "tini forwards SIGTERM and reaps zombie processes"
     assert "no-new-privileges:true" in service["security_opt"]
-    assert not {"privileged", "cap_add", "pid", "ipc", "devices"} & service.keys()
+    assert not {"privileged", "pid", "ipc", "devices"} & service.keys()
     limits = service["deploy"]["resources"]["limits"]
     assert {"cpus", "memory"} <= limits.keys()
     for mount in service["volumes"]:
-        if isinstance(mount, dict) and mount["target"] != "/var/run/docker.sock":
+        if isinstance(mount, dict) and mount["target"] not in ("/var/run/docker.sock", "/work"):
             assert mount["read_only"] is True, mount
     assert service["logging"]["options"]["max-size"]
 
@@ -117,7 +120,7 @@ def default_profiles() -> set[str]:
     """Return the profiles (groups of services) that `docker compose up` starts by default."""
     line = re.search(r"^COMPOSE_PROFILES=(.*)$", (ROOT / ".env").read_text(), re.MULTILINE)
     assert line
-    return set(line[1].split(","))
+    return set(line[1].replace("${SCRIPT:+script-}", "").split(","))
 
 
 def started(*profiles: str) -> set[str]:
@@ -130,6 +133,8 @@ def test_each_profile_starts_the_right_services() -> None:
     assert started("cpu") == {"peer", "pages"}
     assert started("monitoring") == {"prometheus", "grafana"}
     assert started("chaos") == {"peer", "pages", "prometheus", "grafana", "chaos"}
+    assert started("script-cpu") == {"script", "pages"}
+    assert started("script-gpu") == {"script-gpu", "pages", "prometheus", "grafana"}
     assert started("gpu") == {"peer-gpu", "pages", "prometheus", "grafana"}
 
 
@@ -141,6 +146,7 @@ def test_the_files_have_no_passwords() -> None:
     assert {name for name, service in SERVICES.items() if "secret:/secret" in service["volumes"]} == {
         "peer",
         "peer-gpu",
+        *WITH_SCRIPT,
     }
     environment = SERVICES["grafana"]["environment"]
     assert environment["GF_SECURITY_DISABLE_INITIAL_ADMIN_CREATION"] == "true"

@@ -1,0 +1,89 @@
+# Trains a script on three pods. It needs the Secret `grapevine` and the ConfigMap `grapevine-script`; docs/guides/start-a-cluster.md has
+# the commands that create them.
+apiVersion: v1
+kind: Service
+metadata:
+  name: grapevine
+spec:
+  clusterIP: None # the name `grapevine` leads to all pods, and `grapevine-0.grapevine` to the first
+  publishNotReadyAddresses: true # a pod needs these names to become ready
+  selector: {app.kubernetes.io/name: grapevine}
+  ports:
+    - {name: peers, port: 7000}
+    - {name: metrics, port: 9100}
+---
+# The current folder of the script. One pod writes the results, and another one takes over if it fails.
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: grapevine-results
+spec:
+  accessModes: [ReadWriteMany]
+  resources: {requests: {storage: 10Gi}}
+---
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: grapevine
+spec:
+  completionMode: Indexed # a pod that replaces another one gets its host name, and so its id in the run
+  completions: &pods 3
+  parallelism: *pods
+  backoffLimitPerIndex: 3
+  podFailurePolicy:
+    rules:
+      - {action: Ignore, onPodConditions: [{type: DisruptionTarget, status: "True"}]}
+      - {action: FailIndex, onExitCodes: {operator: In, values: [2]}} # invalid options
+  template:
+    metadata:
+      labels: {app.kubernetes.io/name: grapevine}
+      annotations: {prometheus.io/scrape: "true", prometheus.io/port: "9100"} # Prometheus also needs the read token
+    spec:
+      subdomain: grapevine
+      restartPolicy: Never
+      enableServiceLinks: false
+      automountServiceAccountToken: false
+      securityContext:
+        runAsNonRoot: true
+        fsGroup: 10001
+        seccompProfile: {type: RuntimeDefault}
+      containers:
+        - name: grapevine
+          image: grapevine:cpu
+          workingDir: /results
+          args:
+            - run
+            - --join=grapevine-0.grapevine:7000 # begins the run
+            - --join=grapevine:7000 # a new pod finds the run at any other pod
+            - --min-peers=3 # as `completions`
+            - --metrics-port=9100
+            - --checkpoint=checkpoint
+            - /script/train.py # its arguments follow
+          env:
+            - {name: GRAPEVINE_SECRET, valueFrom: {secretKeyRef: {name: grapevine, key: secret}}}
+            - {name: OMP_NUM_THREADS, valueFrom: {resourceFieldRef: {resource: limits.cpu}}}
+          ports:
+            - {name: peers, containerPort: 7000}
+            - {name: metrics, containerPort: 9100}
+          # The web server starts when the pod has found the run, for which it waits up to ten minutes.
+          startupProbe: {httpGet: &health {path: /healthz, port: metrics}, timeoutSeconds: 5, periodSeconds: 5, failureThreshold: 180}
+          readinessProbe: {httpGet: *health, timeoutSeconds: 5}
+          livenessProbe: {httpGet: *health, timeoutSeconds: 5, periodSeconds: 30, failureThreshold: 10}
+          resources:
+            limits: {cpu: 2, memory: 4Gi} # with a GPU, add `nvidia.com/gpu: 1`
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: script, mountPath: /script, readOnly: true}
+            - {name: results, mountPath: /results}
+            - {name: temporary, mountPath: /tmp}
+            - {name: state, mountPath: /secret} # XDG_STATE_HOME of the image
+            - {name: memory, mountPath: /dev/shm}
+      volumes:
+        - {name: script, configMap: {name: grapevine-script}}
+        - {name: results, persistentVolumeClaim: {claimName: grapevine-results}}
+        - {name: temporary, emptyDir: {}}
+        - {name: state, emptyDir: {}}
+        - {name: memory, emptyDir: {medium: Memory}}

@@ -1,0 +1,139 @@
+"""The entry point of a container that trains the user's script: it runs `grapevine run` with the words in the variable SCRIPT.
+
+    python -P -m grapevine_docker.script SERVICE PORT METRICS_PORT
+
+The container starts as root, and at once becomes the owner of its current folder. So the results belong to the user. The first replica of
+the service begins the run. While it is down, the others find each other through the name of the service.
+
+Docker would restart a failed script again and again, and a restart after the end of the others would repeat the training. So this program
+restarts only a script that has crashed while other containers still train.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import shlex
+import signal
+import socket
+import subprocess
+import sys
+import time
+from contextlib import suppress
+from pathlib import Path
+
+from grapevine.security.secret import VARIABLE, private_file, read_token, split_secrets
+from grapevine.system.text_file import read_text
+
+from . import health, join
+
+IMAGE_USER = 10001  # owns the volumes with the secret and the token
+MAX_RESTARTS = 3
+#: A container that has not joined ends if for so many seconds no other one trains, and the first one does not run.
+DESERTED_SECONDS = 20.0
+POLL_SECONDS = 1.0
+#: The kernel sends SIGKILL if memory runs out.
+CRASHES = (signal.SIGKILL, signal.SIGSEGV, signal.SIGBUS, signal.SIGABRT)
+
+
+def take_secret() -> str:
+    """Return the secret of the cluster, and write its token for Prometheus. Call this as root. Raises CannotJoin."""
+    os.seteuid(IMAGE_USER)
+    join.secret_options(os.environ)
+    file = os.environ.pop("GRAPEVINE_SECRET_FILE", "")
+    secret = read_text(Path(file)) if file else os.environ.get(VARIABLE) or private_file().read_text()
+    os.seteuid(0)
+    return secret
+
+
+def become_owner() -> None:
+    folder = Path.cwd().stat()
+    os.setgroups([])
+    os.setgid(folder.st_gid)
+    os.setuid(folder.st_uid)
+
+
+def script_words(text: str) -> list[str]:
+    """Return the words of the variable SCRIPT. Raises CannotJoin."""
+    try:
+        words = shlex.split(text)
+    except ValueError as error:
+        raise join.CannotJoin(join.CONFIG, f"SCRIPT: {str(error).lower()} in {text!r}") from None
+    if not words:
+        raise join.CannotJoin(join.CONFIG, "SCRIPT is not set; write SCRIPT=train.py docker compose up")
+    if words[0].endswith(".py") and not Path(words[0]).exists():
+        cure = "the containers see only the current folder, or SCRIPT_FOLDER; write the path from there"
+        raise join.CannotJoin(join.CONFIG, f"SCRIPT: there is no script {words[0]}; {cure}")
+    return words
+
+
+class Container:
+    """Runs the script in one replica. names: those of all replicas, in order."""
+
+    def __init__(self, service: str, names: list[str], metrics_port: int) -> None:
+        self._service, self._names, self._metrics_port = service, names, metrics_port
+        self._process: subprocess.Popen[bytes] | None = None
+        self._is_stopped = False
+
+    def run(self, command: list[str]) -> int:
+        """Run a command, after a crash again. Return its exit code. Raises CannotJoin."""
+        for number in (signal.SIGTERM, signal.SIGINT):
+            signal.signal(number, self._stop)
+        code = self._run_once(command)
+        for _ in range(MAX_RESTARTS):
+            if code - 128 not in CRASHES or self._is_stopped or not any(map(self._trains, self._names)):
+                break
+            print(f"grapevine: the script got {signal.Signals(code - 128).name}; starting it again", file=sys.stderr)
+            code = self._run_once(command)
+        return code
+
+    def _run_once(self, command: list[str]) -> int:
+        process = self._process = subprocess.Popen(command, start_new_session=True)
+        deserted_at = time.monotonic() + DESERTED_SECONDS
+        while process.poll() is None and not self._trains(socket.gethostname()):
+            running = join.find_replicas(self._service)
+            if self._names[0] in running or any(map(self._trains, running)):
+                deserted_at = time.monotonic() + DESERTED_SECONDS
+            if time.monotonic() > deserted_at:
+                process.terminate()
+                process.wait()
+                raise join.CannotJoin(join.ABSENT, f"{self._names[0]} has ended before this container could join it")
+            time.sleep(POLL_SECONDS)
+        code = process.wait()
+        with suppress(ProcessLookupError):  # a killed command leaves its script behind
+            os.killpg(process.pid, signal.SIGKILL)
+        return code if code >= 0 else 128 - code
+
+    def _trains(self, host: str) -> bool:
+        return not health.check(host, self._metrics_port)
+
+    def _stop(self, number: int, _: object) -> None:
+        self._is_stopped = True
+        if self._process is not None:
+            self._process.send_signal(number)
+
+
+def main(service: str, port: str, metrics_port: str) -> int:
+    secret = take_secret()
+    become_owner()
+    words = script_words(os.environ.get("SCRIPT", ""))
+    number, names = join.find_peers(service, join.given_peers(os.environ))
+    os.environ |= {VARIABLE: secret, "XDG_STATE_HOME": "/tmp/state"}
+    if cores := math.ceil(
+        float(os.environ.get("PEER_CPUS", 0))
+    ):  # torch would start a thread for each core of the host
+        os.environ.setdefault("OMP_NUM_THREADS", str(cores))
+    for page in join.page_options(number, os.environ)[1:]:
+        for token in map(read_token, split_secrets(secret)[:1]):
+            print(f"grapevine: page of this container, from the host: {page}?token={token}", file=sys.stderr)
+    cluster = ["--join", f"{names[0]}:{port}", "--join", f"{service}:{port}", "--min-peers", str(len(names))]
+    command = [sys.executable, "-P", "-m", "grapevine", "run", *cluster, "--metrics-port", metrics_port, *words]
+    return Container(service, names, int(metrics_port)).run(command)
+
+
+if __name__ == "__main__":
+    try:
+        sys.exit(main(*sys.argv[1:]))
+    except join.CannotJoin as error:
+        print(f"grapevine: {error}", file=sys.stderr)
+        sys.exit(error.code)

@@ -1,0 +1,28 @@
+"""Fixtures for the tests with a Docker engine."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.docker.engine import BUILD_SECONDS, IMAGE, docker, needs_engine
+
+
+@pytest.fixture(scope="session")
+def image() -> str:
+    """Build the Docker image from the current code, and return its name. The environment variables PYTHON_IMAGE, TORCH_INDEX, WHEELS and
+    PIP_INDEX_URL determine from where the build gets its base image and its packages."""
+    needs_engine()
+    docker(
+        "compose", "build", "peer", timeout=BUILD_SECONDS, environment={"PEER_IMAGE": IMAGE, "COMPOSE_PROFILES": "cpu"}
+    )
+    return IMAGE
+
+
+@pytest.fixture
+def hold(tmp_path: Path) -> Path:
+    """Return a file. While its folder is mounted at /hold and it exists, the script of scripts.py waits in the middle of its training."""
+    (tmp_path / "hold").mkdir()
+    (tmp_path / "hold" / "on").touch()
+    return tmp_path / "hold" / "on"

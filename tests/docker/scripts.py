@@ -1,0 +1,67 @@
+"""What the tests of scripts in Compose and Kubernetes share: the script, and the commands of the guide."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import torch
+
+from tests.docker.engine import ROOT, docker, wait_until
+
+#: It waits in the middle of its training until the test lets it go on (the fixture `hold`).
+SCRIPT = """
+import os, sys, time
+import torch
+
+print("arguments", sys.argv[1:])
+torch.manual_seed(0)
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.001)
+for step in range(400):
+    x = torch.randn(16, 4)
+    optimizer.zero_grad()
+    (model(x) - x[:, :1]).square().mean().backward()
+    optimizer.step()
+    print("step", step)
+    while step == 200 and os.path.exists("/hold/on"):
+        time.sleep(0.1)
+torch.save(model.state_dict(), "model.pt")
+"""
+
+
+def commands(containing: str) -> str:
+    """Return the block of shell commands in the guide that contains a text."""
+    pages = "".join(page.read_text() for page in (ROOT / "docs" / "guides").glob("start-a-cluster*.md"))
+    blocks: list[str] = re.findall(r"```sh\n(.+?)```", pages, re.DOTALL)
+    (found,) = [each for each in blocks if containing in each]
+    return found
+
+
+def output(container: str) -> str:
+    words = ["docker", "logs", container]
+    return subprocess.run(words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False).stdout
+
+
+def wait_for(container: str, pattern: str, count: int = 1) -> None:
+    """Wait until the output of a container has so many matches of a pattern."""
+
+    def has_matched() -> bool:
+        text = output(container)
+        assert len(re.findall(pattern, text)) >= count, text[-2000:]
+        return True
+
+    wait_until(has_matched, 400, f"{container} prints {pattern!r}")
+
+
+def exit_code(container: str) -> int:
+    return int(docker("wait", container, timeout=400))
+
+
+def assert_as_alone(model: Path, folder: Path) -> None:
+    """Compare a model with that of `python`. folder: an empty one for this run."""
+    folder.mkdir()
+    subprocess.run([sys.executable, "-c", SCRIPT], cwd=folder, check=True, stdout=subprocess.DEVNULL)
+    torch.testing.assert_close(torch.load(model), torch.load(folder / "model.pt"))
