@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 
 from tests.docker.engine import BUILD_SECONDS, IMAGE, docker, needs_engine
@@ -18,11 +16,3 @@ def image() -> str:
         "compose", "build", "peer", timeout=BUILD_SECONDS, environment={"PEER_IMAGE": IMAGE, "COMPOSE_PROFILES": "cpu"}
     )
     return IMAGE
-
-
-@pytest.fixture
-def hold(tmp_path: Path) -> Path:
-    """Return a file. While its folder is mounted at /hold and it exists, the script of scripts.py waits in the middle of its training."""
-    (tmp_path / "hold").mkdir()
-    (tmp_path / "hold" / "on").touch()
-    return tmp_path / "hold" / "on"

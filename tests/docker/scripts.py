@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 import sys
@@ -10,24 +11,29 @@ from pathlib import Path
 import torch
 
 from tests.docker.engine import ROOT, docker, wait_until
+from tests.script.scripts import open_end
 
-#: It waits in the middle of its training until the test lets it go on (the fixture `hold`).
-SCRIPT = """
-import os, sys, time
+#: The folder of the fixture `open_end` must be mounted at /open-end. The script is a single file, so it contains that module.
+SCRIPT = f"""{Path(open_end.__file__).read_text()}
+import sys, time
 import torch
 
+class Slow(torch.nn.Linear):
+    def forward(self, x):
+        time.sleep(0 if "ALONE" in os.environ else 0.03 * len(x))
+        return super().forward(x)
+
+os.environ.setdefault("OPEN_END", "/open-end")
 print("arguments", sys.argv[1:])
 torch.manual_seed(0)
-model = torch.nn.Linear(4, 1)
+model = Slow(4, 1)
 optimizer = torch.optim.SGD(model.parameters(), 0.001)
-for step in range(400):
+for step in steps():
     x = torch.randn(16, 4)
     optimizer.zero_grad()
     (model(x) - x[:, :1]).square().mean().backward()
     optimizer.step()
     print("step", step)
-    while step == 200 and os.path.exists("/hold/on"):
-        time.sleep(0.1)
 torch.save(model.state_dict(), "model.pt")
 """
 
@@ -63,5 +69,11 @@ def exit_code(container: str) -> int:
 def assert_as_alone(model: Path, folder: Path) -> None:
     """Compare a model with that of `python`. folder: an empty one for this run."""
     folder.mkdir()
-    subprocess.run([sys.executable, "-c", SCRIPT], cwd=folder, check=True, stdout=subprocess.DEVNULL)
+    subprocess.run(
+        [sys.executable, "-c", SCRIPT],
+        cwd=folder,
+        env={**os.environ, "ALONE": "1"},
+        check=True,
+        stdout=subprocess.DEVNULL,
+    )
     torch.testing.assert_close(torch.load(model), torch.load(folder / "model.pt"))

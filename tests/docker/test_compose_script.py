@@ -13,12 +13,13 @@ import pytest
 from tests.docker.engine import BUILD_SECONDS, Project, docker, needs_engine, wait_until
 from tests.docker.scripts import SCRIPT, assert_as_alone, commands, exit_code, output, wait_for
 from tests.docker.test_cluster import needs_image
+from tests.script.scripts.open_end import OpenEnd
 
 pytestmark = [pytest.mark.docker, pytest.mark.timeout(1800)]
 
 
 @pytest.fixture
-def project(tmp_path: Path, hold: Path) -> Iterator[Project]:
+def project(tmp_path: Path, open_end: OpenEnd) -> Iterator[Project]:
     """Return a project with the variables of the guide's command, and three containers."""
     needs_engine()
     words = shlex.split(commands("docker compose up"))
@@ -26,11 +27,12 @@ def project(tmp_path: Path, hold: Path) -> Iterator[Project]:
     variables = dict(word.split("=", 1) for word in words[:-3])
     folder = tmp_path / "project"
     folder.mkdir()
-    (folder / "train.py").write_text("import tqdm\n" + SCRIPT)
+    (folder / "train.py").write_text(SCRIPT + "import tqdm")
     if not os.getuid():
         os.chown(folder, 4321, 4322)
+    open_end.folder.chmod(0o777)
     override = tmp_path / "override.yml"
-    override.write_text(json.dumps({"services": {"script": {"volumes": [f"{hold.parent}:/hold"]}}}))
+    override.write_text(json.dumps({"services": {"script": {"volumes": [f"{open_end.folder}:/open-end"]}}}))
     variables |= {"SCRIPT_FOLDER": str(folder), "GRAPEVINE_PEERS": "3"}
     made = Project(f"gv-{os.getpid()}-script", variables, [override])
     try:
@@ -40,13 +42,13 @@ def project(tmp_path: Path, hold: Path) -> Iterator[Project]:
         made.remove()
 
 
-def test_containers_train_a_script_and_end_with_it(project: Project, hold: Path, tmp_path: Path) -> None:
+def test_containers_train_a_script_and_end_with_it(project: Project, open_end: OpenEnd, tmp_path: Path) -> None:
     needs_image(os.environ.get("PROMETHEUS_IMAGE", "prom/prometheus:v2.42.0"))
     assert set(project.compose("config", "--services").split()) == {"script", "pages", "prometheus", "grafana"}
     project.compose("up", "--detach", "script", "pages", "prometheus", timeout=BUILD_SECONDS)
     containers = first, second, third = [f"{project.name}-script-{number}" for number in (1, 2, 3)]
     for each in containers:
-        wait_for(each, "step 200")
+        wait_for(each, "step 5")
     assert "arguments ['--epochs', '3']" in output(first)
 
     docker("restart", "--time", "0", first)
@@ -65,7 +67,7 @@ def test_containers_train_a_script_and_end_with_it(project: Project, hold: Path,
 
     wait_until(lambda: counts() == {"alive": "9"}, 120, "Prometheus has three peers that see three peers")
     fetch("http://pages:9101/healthz")
-    hold.unlink()
+    open_end.end()
     assert [*map(exit_code, containers)] == [0, 0, 0]
     folder = Path(project.environment["SCRIPT_FOLDER"])
     assert_as_alone(folder / "model.pt", tmp_path / "alone")

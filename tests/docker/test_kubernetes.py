@@ -23,6 +23,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from tests.docker.engine import ROOT, docker, output_of, wait_until
 from tests.docker.scripts import SCRIPT, assert_as_alone, commands, exit_code, output, wait_for
 from tests.ports import free_ports
+from tests.script.scripts.open_end import OpenEnd
 
 PROGRAMS = ("etcd", "kube-apiserver", "kube-controller-manager", "kubectl")
 pytestmark = [
@@ -99,8 +100,8 @@ def control_plane(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[N
 class Node:
     """Runs pods as a kubelet would. Containers that share its network find each other as with the DNS of Kubernetes."""
 
-    def __init__(self, image: str, folder: Path, hold: Path, running: ExitStack) -> None:
-        self._image, self._folder, self._hold, self._running = image, folder, hold, running
+    def __init__(self, image: str, folder: Path, decisions: Path, running: ExitStack) -> None:
+        self._image, self._folder, self._decisions, self._running = image, folder, decisions, running
         self._network = f"gv-{os.getpid()}-pods"
         docker("network", "create", "--internal", self._network)
         running.callback(docker, "network", "rm", self._network)
@@ -119,7 +120,7 @@ class Node:
             "--network",
             self._network,
             "--volume",
-            f"{self._hold.parent}:/hold",
+            f"{self._decisions}:/open-end",
         ]
         words += ["--network-alias", spec["subdomain"], "--network-alias", f"{spec['hostname']}.{spec['subdomain']}"]
         volumes = {each["name"]: each for each in spec["volumes"]}
@@ -176,16 +177,19 @@ def request(pod: Any, path: str, port: int, token: str = "") -> str:
 
 
 @pytest.mark.usefixtures("control_plane")
-def test_the_job_of_the_guide_trains_although_its_first_pod_is_replaced(image: str, hold: Path, tmp_path: Path) -> None:
+def test_the_job_of_the_guide_trains_although_its_first_pod_is_replaced(
+    image: str, open_end: OpenEnd, tmp_path: Path
+) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)
+    open_end.folder.chmod(0o777)
     (tmp_path / "docker").symlink_to(ROOT / "docker")
     shell(commands("kubectl apply"), tmp_path)
     with ExitStack() as running:
-        node, pods = Node(image, tmp_path, hold, running), pending_pods(3)
+        node, pods = Node(image, tmp_path, open_end.folder, running), pending_pods(3)
         names = [*map(node.run, reversed(pods))][::-1]
         for name in names:
             report(name, "Running")
-            wait_for(name, "step 200")
+            wait_for(name, "step 5")
         docker("kill", names[0])
         report(names[0], "Failed")
         (pods[0],) = pending_pods(1)
@@ -201,7 +205,7 @@ def test_the_job_of_the_guide_trains_although_its_first_pod_is_replaced(image: s
             pods[0], "/metrics", pods[0]["metadata"]["annotations"]["prometheus.io/port"], token
         )
 
-        hold.unlink()
+        open_end.end()
         for name in names:
             assert exit_code(name) == 0, output(name)
             report(name, "Succeeded")

@@ -7,12 +7,15 @@ import json
 import socket
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
 from grapevine.launch import known_peers, start
 from grapevine.launch.former_slots import former_slots
 from grapevine.launch.known_peers import KnownPeers, recall, remember
+from grapevine.launch.loop_daemon import Session
 from grapevine.launch.start import InvitationAnswer
 from grapevine.options.config import SCRIPT
 from grapevine.options.request import ClusterRequest
@@ -37,7 +40,7 @@ def network(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Network:
         answer = waiting.pop(0) if waiting[1:] else waiting[0]
         if isinstance(answer, InvitationAnswer):
             return answer
-        await asyncio.sleep(0 if answer else start.CONNECT_SECONDS)
+        await asyncio.sleep(0 if answer else 0.005)
         raise answer or PeerUnreachable("no peer answers")
 
     monkeypatch.setattr(start, "request_invitation", request_invitation)
@@ -105,8 +108,8 @@ async def test_what_is_known_of_a_dead_run_leads_into_no_other_run(network: Netw
     remember(first, KnownPeers("script-1", tuple(others)))
     leaving = answer(first, others[3])
     leaving.status.state = STATE_DRAINING
-    answers = [answer(others[0], run="script-2"), NotAdmitted("it has another secret"), None, leaving]
-    network |= {address: [each] for address, each in zip(others, answers, strict=False)}
+    network[others[0]], network[others[1]] = [answer(others[0], run="script-2")], [NotAdmitted("another secret")]
+    network[others[2]], network[others[3]] = [None], [leaving]
     assert (await find(ClusterRequest([first]))).begins
 
 
@@ -116,6 +119,20 @@ async def test_no_second_run_begins_while_a_peer_is_paused_or_joins(network: Net
     network[joining] = [answer(first, listening, joining, is_joining=True), PeerUnreachable("it has given up")]
     network[listening] = [None, None, answer(first, listening)]
     assert not (await find(ClusterRequest([first]))).begins
+
+
+async def test_a_caller_stops_a_new_run_once_and_is_then_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first machine may be unable to reach the caller, which can be behind a router."""
+    events: list[str] = []
+    monkeypatch.setattr("grapevine.launch.loop_daemon.print_notice", events.append)
+    request = ClusterRequest([free_address()])
+    session, slot = Session(request), await find(request)
+    for state in ("starting", "starting", "training", "training"):
+        host: Any = SimpleNamespace(state=state, request_stop=events.append)
+        session._on_caller(slot, host, "far:7000", "script-1")
+    stop, notice = events
+    assert stop == "an earlier run still trains"
+    assert notice.startswith("the machine at far:7000 still trains an earlier run")
 
 
 def test_a_machine_recognises_the_slots_of_its_ended_processes(listening: str) -> None:

@@ -96,7 +96,7 @@ class StubService:
     def introduce(self, member: Record) -> Sequence[Record]:
         return [member]
 
-    def on_caller(self, member: Record) -> None:
+    def on_caller(self, member: Record, run: str) -> None:
         pass
 
     def invitation(self) -> wire.Invitation:

@@ -92,8 +92,8 @@ class Peer:
     make_transport: may use `peer` and `parts` of its argument.
     begins: whether this peer may start a new run together with others. Otherwise it waits for peers that already train.
     stop_reason: why the training ended; "" before its end. has_reached_limit: whether a limit for rounds, samples or seconds has ended it.
-    on_start: functions to call when the training starts. on_training_caller: gets the address of a peer of any run that trains, and
-    introduces itself.
+    on_start: functions to call when the training starts. on_training_caller: gets the address and the run of each training peer
+    that introduces itself.
     newer_peer: after the training, the peer with the newest model if this one has missed steps, for instance because it rested."""
 
     def __init__(
@@ -111,7 +111,7 @@ class Peer:
         self.stop_reason = ""
         self.has_reached_limit = False
         self.on_start: list[Callable[[], object]] = []
-        self.on_training_caller: Callable[[str], object] = lambda address: None
+        self.on_training_caller: Callable[[str, str], object] = lambda address, run: None
         self.newer_peer: int | None = None
         self._loop = asyncio.get_running_loop()
         self._offered: dict[int, float] = {}  # slots that a machine is about to take, and until when
@@ -476,9 +476,9 @@ class Peer:
         members = self.control.coordination.members
         return [members.own, *(held.member for slot, held in members.held.items() if slot != self.peer)]
 
-    def on_caller(self, member: Member) -> None:
+    def on_caller(self, member: Member, run: str) -> None:
         if member.state is State.TRAINING:
-            self.on_training_caller(member.address)
+            self.on_training_caller(member.address, run)
 
     def invitation(self) -> Invitation:
         """A machine takes the first empty slot. Scripts often start at the same time, so each of them gets another one first."""

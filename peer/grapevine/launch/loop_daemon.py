@@ -71,6 +71,7 @@ class Session:
         self._number = secrets.randbits(52)  # of this host
         self._first_listens = asyncio.Event()
         self._is_complete = False
+        self._other_runs: set[str] = set()
         self._arrived = [asyncio.Event() for _ in range(request.num_loops)]  # a loop has joined, or never will
 
     @cached_property
@@ -151,20 +152,26 @@ class Session:
             calling.serve(calls)
             _report_others(host, loop, num_others)
 
-        def called(address: str) -> None:
-            if slot.begins and host.state == "starting" and self.search.add_hint(address):
-                host.request_stop("an earlier run still trains")
-
         calls = await door.loop(number + FOR_CALLS)
         async with open_peer(slot, partial(make_parts, loop)) as host:
             host.on_start.append(joined)
             host.control.stepping = loop.stepping = self._make_stepping(number, host, loop)
             host.control.calling = calling = self._make_calling(number, host, loop)
-            host.on_training_caller = called
+            host.on_training_caller = partial(self._on_caller, slot, host)
             async with self._remembering(number, host):
                 await host.run(listening)
         if number not in self.joined:
             raise Fatal(ExitCode.ABSENT, f"peer {slot.number} has stopped: {host.stop_reason}")
+
+    def _on_caller(self, slot: Slot, host: Peer, address: str, run: str) -> None:
+        """Handle the call of a peer that trains. If the first machine is about to begin a run, it joins that of the caller instead."""
+        if slot.begins and host.state == "starting" and self.search.add_hint(address):
+            host.request_stop("an earlier run still trains")
+        elif host.state == "training" and run != slot.config.run and run not in self._other_runs:
+            self._other_runs.add(run)
+            print_notice(
+                f"the machine at {address} still trains an earlier run, which this one could not reach; stop one of the two runs"
+            )
 
     @asynccontextmanager
     async def _remembering(self, number: int, host: Peer) -> AsyncIterator[None]:

@@ -156,7 +156,7 @@ class SlotSearch:
         self._hints = dict.fromkeys(known.addresses, known.run) | self._hints
         began, has_advised = time.monotonic(), False
         while True:
-            here = self.listen or await asyncio.to_thread(address_to_listen_at, first)
+            here = await asyncio.to_thread(lambda: self.listen or address_to_listen_at(first))
             # If a router passes connections on to this machine, the machine itself may not be able to use the address of the router.
             near = [address_here(here, here.rpartition(":")[2])] if self.listen else []
             is_own = await self._is_free(here)

@@ -81,7 +81,7 @@ class PeerService(Protocol):
     def introduce(self, member: Member) -> Sequence[Member]:
         """Store the record of another peer, to which there may be no link yet. Return all records, that of this peer first."""
 
-    def on_caller(self, member: Member) -> None:
+    def on_caller(self, member: Member, run: str) -> None:
         """Handle each peer that introduces itself, before `introduce`. It may belong to another run."""
 
     def invitation(self) -> wire.Invitation: ...
@@ -267,7 +267,7 @@ class GrpcTransport(Transport):
     async def _introduce(self, request: wire.IntroduceRequest, context: Context) -> wire.IntroduceReply:
         members = valid_members([request.member], self.identity.num_peers)
         if members:
-            self._service.on_caller(members[0])
+            self._service.on_caller(members[0], request.run)
         if request.run != self.identity.run or not members:
             await end(context, grpc.StatusCode.FAILED_PRECONDITION, f"this peer belongs to run {self.identity.run!r}")
         if peer_name(members[0].slot) not in _certificate_names(context):
