@@ -89,16 +89,20 @@ class Container:
 
     def _run_once(self, command: list[str]) -> int:
         process = self._process = subprocess.Popen(command, start_new_session=True)
-        deserted_at = time.monotonic() + DESERTED_SECONDS
-        while process.poll() is None and not self._trains(socket.gethostname()):
+        hopeful_at = outside_at = time.monotonic()
+        while process.poll() is None and time.monotonic() < outside_at + DESERTED_SECONDS:
+            time.sleep(POLL_SECONDS)
             running = join.find_replicas(self._service)
+            if not self._trains(
+                socket.gethostname()
+            ):  # its peer also answers for a moment during a failed attempt to join
+                outside_at = time.monotonic()
             if self._names[0] in running or any(map(self._trains, running)):
-                deserted_at = time.monotonic() + DESERTED_SECONDS
-            if time.monotonic() > deserted_at:
+                hopeful_at = time.monotonic()
+            elif time.monotonic() > hopeful_at + DESERTED_SECONDS and process.poll() is None:
                 process.terminate()
                 process.wait()
                 raise join.CannotJoin(join.ABSENT, f"{self._names[0]} has ended before this container could join it")
-            time.sleep(POLL_SECONDS)
         code = process.wait()
         with suppress(ProcessLookupError):  # a killed command leaves its script behind
             os.killpg(process.pid, signal.SIGKILL)
