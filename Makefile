@@ -6,7 +6,7 @@ PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 
-.PHONY: run test test-fast lint types contracts unit unit-fast test-docker test-scripts test-clusters test-trackers explore soak proto docs options dashboards race agreement study laboratory bench-scripts bench-exchange bench-relay clean
+.PHONY: run test test-fast lint types contracts unit unit-fast test-docker test-scripts test-clusters test-trackers explore soak soak-script proto docs options dashboards race agreement study laboratory bench-scripts bench-exchange bench-relay clean
 
 run: $(VENV)/run-ready
 	$(BIN)/grapevine up --peers 8 --straggler 0=4x --batch-size 64 --lr 0.3 --chunk-seconds 0.1 --target-loss 0.1 --alone
@@ -62,6 +62,11 @@ explore: $(VENV)/test-ready
 # real processes that are killed, restarted, paused and cut off for ten minutes, one every 15 s
 soak: $(VENV)/run-ready
 	$(BIN)/python bench/soak.py --faults kill restart pause cut
+
+# a script on four machines with such faults, and twice all of them are killed; then the same without faults. It needs root, and the Debian
+# packages iproute2 and prometheus
+soak-script: $(VENV)/run-ready
+	$(BIN)/python bench/soak_script.py
 
 # the generated wire code in peer/grapevine/wire, after a change of the schema in proto/
 proto: $(VENV)/test-ready

@@ -296,3 +296,16 @@ def test_the_files_of_a_late_machine_are_right_or_absent(machine: Start, open_en
     assert 0 < len(files) < len([*(tmp_path / "first").iterdir()])
     for file in files:
         torch.testing.assert_close(torch.load(file), torch.load(tmp_path / "first" / file.name))
+
+
+@pytest.mark.scripts
+def test_a_compiled_step_works_with_a_split_loader(machine: Start, tmp_path: Path) -> None:
+    (tmp_path / "compiled.py").write_text(
+        "import torch\ntorch.manual_seed(0)\nmodel = torch.nn.Linear(4, 1)\n"
+        "optimizer = torch.optim.SGD(model.parameters(), 0.1)\nstep = torch.compile(optimizer.step, backend='eager')\n"
+        "for x in torch.utils.data.DataLoader(torch.randn(64, 4), 8):\n"
+        "    optimizer.zero_grad(); model(x).square().mean().backward(); step()\n"
+        "print('result', model.weight.round(decimals=4).tolist())\n"
+    )
+    expected = machine("compiled.py").wait_for("^result .*")
+    assert expected in machine("run", "--split", "loader", "--metrics-port", "-1", "compiled.py").finish()

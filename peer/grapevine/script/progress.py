@@ -68,12 +68,6 @@ class ProgressReporter:
         self._runners: list[tuple[str, Callable[[Any], float], weakref.ref[Any]]] = []
 
     def after_step(self, optimizer: Optimizer, *_: object) -> None:
-        report: Callable[[Optimizer], None] = self._report
-        if torch.compiler.is_compiling():  # the compiler must call it instead of tracing it
-            report = torch.compiler.disable(report)  # type: ignore[no-untyped-call]
-        report(optimizer)
-
-    def _report(self, optimizer: Optimizer) -> None:
         if time.monotonic() < self._report_at or os.getpid() != self._pid:
             return
         self._report_at = time.monotonic() + REPORT_SECONDS
