@@ -21,7 +21,7 @@ from grapevine.launch.workplaces import Workplaces
 from grapevine.options.request import ClusterRequest
 from grapevine.script.files import own_files
 from grapevine.script.folders import original_order
-from grapevine.sharing.channel import Reached
+from grapevine.sharing.channel import CLUSTER, Reached
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.mirror import OUTSIDE, PREFIX
 
@@ -139,9 +139,9 @@ def test_a_published_copy_changes_only_what_its_process_has_changed(
 class Machine(Workplaces):
     """A machine in the current folder."""
 
-    def __init__(self, *words: str) -> None:
+    def __init__(self, *words: str, address: str = "10.0.0.1:7000") -> None:
         self.folder = Path(tempfile.mkdtemp(prefix=PREFIX, dir=Path.cwd().parent))
-        super().__init__(ClusterRequest(["10.0.0.1:7000"]), ["train.py", *words], self.folder, lambda: False)
+        super().__init__(ClusterRequest([address]), ["train.py", *words], self.folder, lambda: False)
         self.prepare()
 
     @property
@@ -168,8 +168,8 @@ Start = Callable[..., Machine]
 def start() -> Iterator[Start]:
     with ExitStack() as running:
 
-        def make(*words: str) -> Machine:
-            running.callback((machine := Machine(*words)).close)
+        def make(*words: str, **options: str) -> Machine:
+            running.callback((machine := Machine(*words, **options)).close)
             return machine
 
         yield make
@@ -196,6 +196,13 @@ def test_other_commands_and_later_runs_write_their_own_results(start: Start, hom
     assert start("--seed", "2").cwd == home
     first.end()
     assert start().cwd == home
+
+
+def test_the_machines_of_a_launcher_share_a_queue_with_any_address(
+    start: Start, home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(CLUSTER, "alice:7000")
+    assert [start(address=address).cwd == home for address in ("alice:7000", "10.0.0.2:7000")] == [True, False]
 
 
 @pytest.mark.parametrize("fault", ["fails", "ends early", "fast-forwards"])

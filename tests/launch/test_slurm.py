@@ -10,7 +10,9 @@ import pytest
 
 from grapevine.launch import slurm
 from grapevine.launch.gpus import Gpus
+from grapevine.sharing.channel import CLUSTER
 from grapevine.system.exit_codes import ConfigError
+from tests.conftest import Grapevine
 
 VARIABLES = {
     "SLURM_JOB_ID": "41",
@@ -74,3 +76,16 @@ async def test_only_a_task_that_has_not_joined_ends_with_the_first_one(
     monkeypatch.setattr(slurm, "WATCH_SECONDS", 0)
     (log := tmp_path / "peer-0.log").write_text(line)
     assert await slurm._stop_if_too_late(step(SLURM_JOB_ID="7"), log) == bool(signals) == is_stopped
+
+
+def test_the_first_node_has_the_name_of_the_cluster_although_it_joins_at_its_ip_address(
+    grapevine: Grapevine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def launch_task(*_: object, **__: object) -> int:
+        return 0
+
+    monkeypatch.setattr(os, "environ", {**os.environ, **VARIABLES})
+    monkeypatch.setattr(slurm.Step, "addresses", lambda _, port: [f"127.0.0.1:{port}"])
+    monkeypatch.setattr(slurm, "launch_task", launch_task)
+    assert grapevine("run", "--port", "7001", __file__).code == 0
+    assert os.environ[CLUSTER] == "gpu09:7001"

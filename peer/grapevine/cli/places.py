@@ -19,6 +19,7 @@ from grapevine.launch.ssh.job import PORT, Job
 from grapevine.launch.ssh.launcher import launch_on_hosts
 from grapevine.options.request import ClusterRequest
 from grapevine.security.keyring import find_keyring, new_keyring
+from grapevine.sharing.channel import CLUSTER
 from grapevine.system.event_loop import run_loop
 from grapevine.system.exit_codes import ConfigError
 
@@ -165,8 +166,10 @@ def run_task(context: typer.Context, request: ClusterRequest, words: list[str], 
         *(given[name] and Path(given[name]) for name in ("certificates", "secret_file")), os.environ
     )
     secret_file = slurm.create_step_secret(step)  # its end also shows the other tasks that the first one has ended
+    port = given["port"] or step.port
+    os.environ[CLUSTER] = f"{step.nodes[0]}:{port}"
     request = request._replace(
-        addresses=step.addresses(given["port"] or step.port),
+        addresses=step.addresses(port),
         # Other nodes may have fewer GPUs. Only a script that splits its loader needs all processes from its first step on.
         min_peers=given["min_peers"] or (total if request.splits_loader else step.num_tasks),
         secret_file=request.secret_file if has_keys else str(secret_file),

@@ -24,7 +24,7 @@ from grapevine.launch.gpus import find_gpus
 from grapevine.launch.terminals import hidden_terminal
 from grapevine.launch.workplaces import Workplaces, temporary_folder
 from grapevine.options.request import ClusterRequest
-from grapevine.sharing.channel import CORES, FILES, PRIVATE, STARTED, VARIABLE, WARNINGS
+from grapevine.sharing.channel import CLUSTER, CORES, FILES, PRIVATE, STARTED, VARIABLE, WARNINGS
 from grapevine.system.event_loop import Signals
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.own_process import command, print_notice
@@ -225,7 +225,7 @@ class ScriptCopy:
         self._log = log
         self._last = b""
         self._was_stopped = False
-        env = {**{name: value for name, value in os.environ.items() if name not in RANKS}, **variables}
+        env = {**{name: value for name, value in os.environ.items() if name not in (*RANKS, CLUSTER)}, **variables}
         env |= {"PWD": str(folder)} if folder else {}
         with nullcontext() if is_shown else hidden_terminal() as terminal:
             self._terminal, inner = (terminal[0] if terminal else None), (terminal[1] if terminal else None)

@@ -16,7 +16,7 @@ from zlib import crc32
 from grapevine.launch.private_copy import PrivateCopy, save_start
 from grapevine.launch.shared_folder import SharedFolder
 from grapevine.options.request import ClusterRequest
-from grapevine.sharing.channel import Reached
+from grapevine.sharing.channel import CLUSTER, Reached
 from grapevine.system.mirror import PREFIX
 from grapevine.system.own_process import print_notice
 
@@ -52,9 +52,8 @@ class Workplaces:
         """Make the private copies. Call this before any script starts."""
         if self._request.seed is None:  # other machines may take part
             with suppress(OSError):  # then no machine can write results to this folder
-                self._shared = SharedFolder(
-                    self._request.addresses[0], self._words, partial(Reached.load, self._folder)
-                )
+                address = os.environ.get(CLUSTER, self._request.addresses[0])
+                self._shared = SharedFolder(address, self._words, partial(Reached.load, self._folder))
         if (shared := self._shared) is not None:
             shared.begin(self._is_stopped)
         numbers = range(1 if shared is None or shared.is_first else 0, len(self.copies))

@@ -40,6 +40,8 @@ FILES: Final = "GRAPEVINE_FILES"
 WARNINGS: Final = "GRAPEVINE_WARNINGS"
 #: The environment variable with the folder of a script that must not write results (launch/private_copy.py).
 PRIVATE: Final = "GRAPEVINE_PRIVATE"
+#: The environment variable with which ssh and Slurm name the cluster, as HOST:PORT. Their machines can have different `--join` addresses.
+CLUSTER: Final = "GRAPEVINE_CLUSTER"
 #: The environment variable with the file that a child of a script creates if it has not used the cluster (script/children.py).
 UNUSED: Final = "GRAPEVINE_UNUSED"
 #: A script enters with its number plus this one for a connection without messages, which shows that the daemon still runs.

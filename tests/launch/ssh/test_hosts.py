@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 import subprocess
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
 
 import pytest
 
 from grapevine.launch.ssh.connection import search_script
 from grapevine.launch.ssh.hosts import Host, parse_hosts, read_hostfile
 from grapevine.launch.ssh.job import Job
+from grapevine.launch.ssh.messages import Ready, Start
+from grapevine.launch.ssh.supervisor import Supervisor
+from grapevine.sharing.channel import CLUSTER
 from tests.conftest import Grapevine
 
 
@@ -76,3 +82,17 @@ def test_a_python_that_only_a_login_shell_has_is_found(tmp_path: Path, monkeypat
     monkeypatch.setattr("sys.executable", "/absent/python")
     variables = {"PATH": f"{tmp_path}:/usr/bin:/bin", "SHELL": str(tmp_path / "shell")}
     assert "ssh.agent" in subprocess.check_output(["sh"], input=search_script([]), env=variables, text=True)
+
+
+async def test_a_host_that_starts_again_keeps_the_name_of_its_cluster() -> None:
+    """It joins at another host. In a shared folder, it must still not write the results at the same time as that one."""
+    hosts, starts = [Host("a"), Host("b")], list[Start]()
+    job: Any = SimpleNamespace(hosts=hosts, waits=False, words=[], variables={}, secret="")
+    supervisor = Supervisor(job, cast(Any, SimpleNamespace(follow=id)))
+    connection: Any = SimpleNamespace(closed=asyncio.Future(), post=starts.append)
+    for number, host in enumerate([*hosts, hosts[0]]):
+        if number == 2:
+            del supervisor.attempts[0]
+        supervisor._start(host, connection, Ready("", True, True, 0, [f"{host.name}:1"], ""), is_late=number == 2)
+    assert [each.words[0] for each in starts] == ["--join=a:1", "--join=a:1", "--join=b:1"]
+    assert {each.variables[CLUSTER] for each in starts} == {"a:1"}

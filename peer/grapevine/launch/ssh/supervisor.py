@@ -17,6 +17,7 @@ from grapevine.launch.ssh.hosts import Host
 from grapevine.launch.ssh.job import Job
 from grapevine.launch.ssh.messages import Ended, Message, Output, Probe, Ready, Start
 from grapevine.launch.ssh.terminal import Terminal
+from grapevine.sharing.channel import CLUSTER
 from grapevine.system.exit_codes import ConfigError, ExitCode
 
 #: The pause between two connections grows from the first number of seconds to the second.
@@ -44,6 +45,7 @@ class Supervisor:
         self._sizes: dict[Host, int] = {}
         self._errors: dict[str, list[str]] = {host.name: [] for host in job.hosts}  # the last line of each
         self._states = dict.fromkeys(job.hosts, "starting")  # or "lost", or "done"
+        self._cluster = ""  # the address of the host that has started first
         self._ran_at: float | None = None
         self._first_has_begun = asyncio.Event()  # or has failed
 
@@ -228,7 +230,9 @@ class Supervisor:
         words += [f"--local={size}"] * (size > 1)
         words += [f"--min-peers={sum(self._sizes.values())}"] * (self._job.waits and not is_late)
         connection.on_event = partial(self._see, attempt)
-        connection.post(Start([*words, *self._job.words], dict(self._job.variables), self._job.secret))
+        self._cluster = self._cluster or self._addresses[host]
+        variables = {**self._job.variables, CLUSTER: self._cluster}
+        connection.post(Start([*words, *self._job.words], variables, self._job.secret))
         self.attempts.append(attempt)
         self._follow()
         return attempt
