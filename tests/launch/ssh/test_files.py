@@ -8,6 +8,7 @@ import socket
 import subprocess
 import threading
 from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -15,9 +16,13 @@ from typing import Any, cast
 import pytest
 
 from grapevine.launch.ssh.agent import PREFIX, Agent, Workplace
+from grapevine.launch.ssh.attempt import Attempt
 from grapevine.launch.ssh.connection import Connection
 from grapevine.launch.ssh.folder import Copy
+from grapevine.launch.ssh.launcher import Launcher
+from grapevine.launch.ssh.messages import Part, Ready
 from grapevine.launch.ssh.results import Results, Seen
+from grapevine.launch.ssh.transfer import Receiver
 from grapevine.system.exit_codes import ConfigError
 
 
@@ -35,6 +40,7 @@ def copied(folder: Path, *named: str) -> set[str]:
 @pytest.mark.parametrize("is_repository", [True, False])
 def test_the_copy_leaves_out_what_git_ignores(tmp_path: Path, is_repository: bool) -> None:
     write(tmp_path, "train.py", "a.log", "data/x", "env/pyvenv.cfg", "lib/b.py", "lib/__pycache__/b.pyc", "logs/b.log")
+    write(tmp_path, ".ssh/id_ed25519")  # the script may be in the home folder
     write(tmp_path, ".gitignore", text="*.log\ndata/\n")
     (tmp_path / "lib/loop").symlink_to(tmp_path)
     if is_repository:
@@ -65,38 +71,50 @@ def test_an_agent_deletes_only_the_folders_of_dead_ones(tmp_path: Path, monkeypa
 
 
 class Rig:
-    """here, there: the user's folder and its copy."""
+    """here, there: the user's folder, which is also that of `--checkpoint`, and its copy."""
 
     def __init__(self, folder: Path, connection: Connection) -> None:
         self.here = folder / "project"
         self.there = folder / "host" / self.here.relative_to("/")
         self.notices: list[str] = []
-        self.results, self._seen, self._connection = Results([self.here], None, self.notices.append), Seen(), connection
+        self.results, self._seen, self._connection = (
+            Results([self.here], self.here, self.notices.append),
+            Seen(),
+            connection,
+        )
         write(self.here, "train.py")
 
     async def bring(self, **options: Any) -> None:
         await self.results.bring(self._connection, self._seen, **{"is_final": True, **options})
 
 
-@pytest.fixture
-async def rig(tmp_path: Path) -> AsyncIterator[Rig]:
+@asynccontextmanager
+async def connected(root: Path) -> AsyncIterator[tuple[Agent, Connection]]:
     near, far = socket.socketpair()
     reader, writer = await asyncio.open_connection(sock=near)
     with far, far.makefile("rb") as source, far.makefile("wb") as output:
-        agent = Agent(cast(Workplace, SimpleNamespace(root=tmp_path / "host")), output)
+        agent = Agent(cast(Workplace, SimpleNamespace(root=root)), output)
         serving = threading.Thread(target=agent.serve, args=(source,))
         serving.start()
         process = SimpleNamespace(stdin=writer, stdout=reader, stderr=asyncio.StreamReader())
         connection = Connection(cast(Any, process))
         reading = asyncio.create_task(connection._read())
+        try:
+            yield agent, connection
+        finally:
+            for task in (reading, *connection._tasks):
+                task.cancel()
+            writer.close()
+            await asyncio.to_thread(serving.join)
+
+
+@pytest.fixture
+async def rig(tmp_path: Path) -> AsyncIterator[Rig]:
+    async with connected(tmp_path / "host") as (agent, connection):
         made = Rig(tmp_path, connection)
-        made.there.mkdir(parents=True)
+        write(made.there, "config.yaml")
         agent._copied = agent._scan()
         yield made
-        for task in (reading, *connection._tasks):
-            task.cancel()
-        writer.close()
-        await asyncio.to_thread(serving.join)
 
 
 async def test_results_follow_the_script_but_destroy_no_other_file(rig: Rig) -> None:
@@ -140,3 +158,47 @@ async def test_a_file_that_cannot_be_written_is_reported_and_the_others_arrive(r
     with pytest.raises(OSError, match="project/out"):
         await rig.bring()
     assert (rig.here / "z.txt").exists()
+
+
+async def test_the_queue_of_a_host_is_no_result(rig: Rig) -> None:
+    write(rig.there, ".grapevine-0123456789ab/0.tar")
+    await rig.bring()
+    assert os.listdir(rig.here) == ["train.py"]
+
+
+async def test_a_file_that_the_script_puts_back_stays(rig: Rig) -> None:
+    (rig.there / "config.yaml").rename(rig.there / "aside")
+    write(rig.there, "config.yaml", text="for a moment")
+    await rig.bring()
+    (rig.there / "aside").replace(rig.there / "config.yaml")
+    await rig.bring()
+    assert (rig.here / "config.yaml").read_text() == "old"
+
+
+async def test_no_file_is_written_through_a_link_from_a_host(rig: Rig, tmp_path: Path) -> None:
+    write(tmp_path, "elsewhere/model.pt")
+    (rig.there / "last").symlink_to(tmp_path / "elsewhere")
+    await rig.bring()
+    (rig.there / "last").unlink()
+    write(rig.there, "last/model.pt", text="new")
+    await rig.bring()
+    assert [(path.name, path.read_text()) for path in (tmp_path / "elsewhere").iterdir()] == [("model.pt", "old")]
+    assert (rig.here / "last/model.pt").read_text() == "new"
+
+
+def test_others_cannot_read_a_file_before_it_has_its_mode(tmp_path: Path) -> None:
+    Receiver().add(Part("secret", 0o100600, 0, is_last=False), b"begin", tmp_path / "secret")
+    assert [path.stat().st_mode & 0o077 for path in tmp_path.iterdir()] == [0]
+
+
+async def test_an_interrupted_command_keeps_the_newest_checkpoint_of_all_hosts(tmp_path: Path) -> None:
+    job = SimpleNamespace(hosts=[], folders=[tmp_path / "project"], named=[], checkpoints=tmp_path / "saved")
+    launcher = Launcher(cast(Any, job), cast(Any, SimpleNamespace(notify=print)))
+    async with connected(tmp_path / "a") as first, connected(tmp_path / "b") as second:
+        for number, (agent, connection) in enumerate((first, second)):
+            agent._checkpoints, agent._owns_checkpoints = tmp_path / f"cache-{number}", True
+            write(agent._checkpoints, f"script-{number:012}.ckpt")
+            ready = Ready("python", False, False, 0, [], "")
+            launcher.hosts.attempts.append(Attempt(str(number), connection, ready, begins=not number, is_late=False))
+        await launcher._bring_checkpoints()
+    assert os.listdir(job.checkpoints) == [f"script-{1:012}.ckpt"]

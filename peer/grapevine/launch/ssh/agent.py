@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import IO, Final
 
 from grapevine.launch.gpus import find_gpus
+from grapevine.launch.shared_folder import QUEUE
 from grapevine.launch.ssh import messages
 from grapevine.launch.ssh.messages import (
     DropCheckpoints,
@@ -173,6 +174,8 @@ class Agent:
                 self._process.send_signal(number)
             case Listing():
                 changed = {name: now for name, now in self._scan().items() if now != self._copied.get(name)}
+                for name in changed:  # else a file that the script puts back would look deleted
+                    self._copied.pop(name, None)
                 saved = self._checkpoints.glob(CHECKPOINTS) if self._checkpoints and self._owns_checkpoints else ()
                 self._send(Listing(changed | {path.name: now for path in saved if (now := stamp(path))}))
             case Fetch(names):
@@ -218,7 +221,7 @@ class Agent:
     def _scan(self) -> dict[str, list[int]]:
         found, root = {}, self._place.root
         for folder, folders, files in os.walk(root):
-            folders[:] = [name for name in folders if name != "__pycache__"]
+            folders[:] = [name for name in folders if not name.startswith(("__pycache__", QUEUE))]
             for path in (Path(folder, name) for name in (*folders, *files)):
                 with suppress(OSError):
                     mode, name = path.lstat().st_mode, f"/{path.relative_to(root)}"
@@ -241,9 +244,8 @@ class Agent:
         for listener in self._listeners:
             listener.close()
         if start.secret:
-            (secret := self._place.temporary / ".secret").write_text(
-                start.secret
-            )  # only this user can enter the folder
+            secret = self._place.temporary / ".secret"  # only this user can enter the folder
+            secret.write_text(start.secret)
             options += ["--secret-file", str(secret)]
         if self._checkpoints is not None:
             options += ["--checkpoint", str(self._checkpoints)]

@@ -19,7 +19,7 @@ from grapevine.system.exit_codes import ConfigError
 #: The limit for the files that the user has not named with `--copy`.
 MAX_MEGABYTES: Final = 200
 #: Besides virtual environments, these are never copied. The last kind are the backups of results.py.
-NEVER: Final = re.compile(r"\.git|__pycache__|\.grapevine-\w+|.*\.~\d+~")
+NEVER: Final = re.compile(r"\.git|\.ssh|__pycache__|\.grapevine-\w+|.*\.~\d+~")
 
 
 class Copy:

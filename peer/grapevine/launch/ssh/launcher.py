@@ -138,6 +138,9 @@ class Launcher:
         if self._job.checkpoints is None:
             return
         attempts = [each for each in self.hosts.ranked if not each.differs]
+        if not any(each.has_succeeded for each in attempts):  # the first host may have been absent for long
+            newest = {each: await self._results.newest_checkpoint(each.connection) for each in attempts}
+            attempts.sort(key=lambda each: (each.ready.shares_checkpoints, newest[each]), reverse=True)
         for attempt in attempts:
             try:
                 if attempt.ready.shares_checkpoints or await self._results.bring_checkpoints(attempt.connection):

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import filecmp
 import os
+import stat
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
 from typing import Final
 
-from grapevine.launch.ssh.connection import Connection
+from grapevine.launch.ssh.connection import Connection, Lost, Unusable
 from grapevine.launch.ssh.messages import Fetch, Listing, Part
 from grapevine.launch.ssh.transfer import CHECKPOINTS, SMALL_BYTES, Receiver, stamp
+from grapevine.state.script_checkpoints import FINAL
 
 #: Results outside the copied folders, such as ../model.pt, arrive in this folder. There they replace nothing.
 OUTSIDE: Final = "grapevine-outside"
@@ -34,6 +36,7 @@ class Results:
         self.known: dict[Path, list[int]] = {}
         self._folders, self._checkpoints, self._notify = folders, checkpoints, notify
         self._brought: set[str] = set()
+        self._links: set[Path] = set()  # those from hosts
         self._has_outside = False
 
     async def bring(self, connection: Connection, seen: Seen, *, is_final: bool, lacking: str | None = None) -> None:
@@ -59,6 +62,13 @@ class Results:
                 elif stamp(path := self._path(name)) == self.known.get(path):
                     path.unlink()
 
+    async def newest_checkpoint(self, connection: Connection) -> str:
+        """Return the name of the newest checkpoint of a host; a later one has a larger name. Empty: it has none, or is lost."""
+        with suppress(Lost, Unusable):
+            listed = (await connection.ask(Listing({}), Listing)).stamps
+            return max((name for name in listed if not name.startswith("/") and name != FINAL), default="")
+        return ""
+
     async def bring_checkpoints(self, connection: Connection) -> bool:
         """Replace the local checkpoints by those of a host. Return False if it has none. Raise OSError, Lost or Unusable."""
         assert self._checkpoints is not None
@@ -78,7 +88,10 @@ class Results:
 
         def add(part: Part, data: bytes) -> None:
             try:
-                receiver.add(part, data, path := self._path(part.name))
+                self._remove_links(path := self._path(part.name), is_folder=stat.S_ISDIR(part.mode))
+                receiver.add(part, data, path)
+                if stat.S_ISLNK(part.mode):
+                    self._links.add(path)
             except OSError as error:
                 errors.append(OSError(error.errno, error.strerror, part.name))
                 receiver.discard()
@@ -98,6 +111,12 @@ class Results:
             raise errors[0]
         return arrived
 
+    def _remove_links(self, path: Path, *, is_folder: bool) -> None:
+        """Delete a link from a host where a folder belongs now. A write through it could leave the user's folder."""
+        for folder in (*reversed(path.parents), *[path] * is_folder):
+            if folder in self._links and folder.is_symlink():
+                folder.unlink()
+
     def _relative(self, path: str | Path) -> str:
         return os.path.relpath(path, self._folders[0])
 
@@ -116,7 +135,8 @@ class Results:
 
     def _back_up(self, new: Path, target: Path) -> None:
         """Keep a file that the script has not seen. With `python`, it might have appended to it, or chosen another name."""
-        if target.parent == self._checkpoints or target.is_symlink() or not target.is_file():
+        is_checkpoint = target.parent == self._checkpoints and target.match(CHECKPOINTS)
+        if is_checkpoint or target.is_symlink() or not target.is_file():
             return
         if stamp(target) == self.known.get(target) or (new.is_file() and filecmp.cmp(new, target, shallow=False)):
             return

@@ -62,7 +62,7 @@ class Receiver:
         if stat.S_ISLNK(part.mode):
             temporary.symlink_to(os.fsdecode(data))
         else:
-            with temporary.open("ab") as file:
+            with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600), "ab") as file:
                 file.write(data)
             if not part.is_last:
                 return
