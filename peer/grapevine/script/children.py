@@ -23,6 +23,7 @@ import torch
 
 from grapevine.script.calls.exchanges import Needless
 from grapevine.script.cluster import Cluster
+from grapevine.script.files import is_path
 from grapevine.script.patching import Method, patched
 from grapevine.sharing.channel import UNUSED, VARIABLE
 from grapevine.system.own_process import command, print_notice
@@ -64,7 +65,8 @@ class Children:
     def _start(self, old: Method) -> Method:
         @wraps(old)
         def new(process: Any, args: Any, *rest: Any, **options: Any) -> None:
-            is_list = isinstance(args, list | tuple)
+            is_list = not is_path(args)
+            args = [*args] if is_list and not isinstance(args, list | tuple) else args
             words = [os.fsdecode(word) for word in (args if is_list else [args])]
             if not rest and is_list and (child := self._command(words, options)):
                 variable, descriptors = self._cluster.lend()
