@@ -5,14 +5,20 @@ from __future__ import annotations
 import errno
 import os
 import random
+import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
+from rich.console import Console
 
 from grapevine.calls.log import ENTRY_BYTES, Log
 from grapevine.calls.messages import Entry, Fact
+from grapevine.cli.export_script import checkpoints_in, newest_state
+from grapevine.script.calls.sources import Sources
 from grapevine.state import script_checkpoints as files
 from grapevine.system.exit_codes import ConfigError
+from grapevine.terminal.console import Reporter
 
 MESSAGES: list[Entry | Fact] = [Fact(7, True, b"order"), Entry((1, 0), "call", data=b"result")]
 
@@ -89,3 +95,25 @@ def test_a_log_for_checkpoints_keeps_its_beginning() -> None:
         for number in range(1, 50):
             log.add(Entry((number, 0), "call"))
     assert [bool(log.forgotten) for log in logs] == [True, False]
+
+
+@pytest.mark.parametrize(("digest", "exported"), [("same", b"final"), ("edited", b"newer")])
+def test_export_skips_the_final_weights_of_an_earlier_script(tmp_path: Path, digest: str, exported: bytes) -> None:
+    header = files.Header((9, 2), (9, 1), 9, 5, ["train.py"], {"train.py": "same"})
+    os.utime(files.write(tmp_path, header, None, memoryview(b"final")), (0, 0))
+    files.write(tmp_path, header._replace(position=(3, 2), sources={"train.py": digest}), [], memoryview(b"newer"))
+    assert newest_state(checkpoints_in([tmp_path]), Reporter(Console())) == exported
+
+
+def test_the_modules_in_a_config_map_have_the_same_path_in_each_pod(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (real := tmp_path / "..2026_01_02").mkdir()
+    for module, name in (("__main__", "train.py"), ("helper", "helper.py")):
+        (real / name).touch()
+        (tmp_path / name).symlink_to(real / name)
+        path = (tmp_path if module == "__main__" else real) / name  # Python imports from the real folder of the script
+        monkeypatch.setitem(sys.modules, module, SimpleNamespace(__file__=str(path)))
+    monkeypatch.chdir(tmp_path)
+    (sources := Sources(["train.py"])).update()
+    assert {*sources.digests} == {"train.py", "helper.py"}

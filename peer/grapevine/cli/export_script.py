@@ -16,7 +16,8 @@ from grapevine.terminal.console import Reporter
 
 
 def checkpoints_in(folders: Sequence[Path]) -> list[Path]:
-    return [each for folder in folders for each in (*folder.glob(files.FINAL), *files.files_in(folder))]
+    found = [each for folder in folders for each in (*folder.glob(files.FINAL), *files.files_in(folder))]
+    return [each for each in found if not files.is_outdated(each)]
 
 
 def newest_state(paths: Sequence[Path], reporter: Reporter) -> bytes:

@@ -30,7 +30,7 @@ FORMAT: Final = 1
 MAGIC: Final = b"Grapevine script"
 #: The file with the weights at the end of a script. It has no log, because only `grapevine export` reads it.
 FINAL: Final = "script-final.ckpt"
-#: So many checkpoints stay, so that a damaged file does not lose the training.
+#: The folder keeps this number of checkpoints, so that a damaged file does not lose the training.
 KEPT: Final = 2
 #: An incomplete file of another process is deleted if it has not changed for so many seconds.
 ABANDONED_SECONDS: Final = 600.0
@@ -136,6 +136,17 @@ def changes(header: Header, words: Sequence[str]) -> str:
         return f"it belongs to `{' '.join(header.words)}`"
     changed = [name for name, digest in header.sources.items() if digest_of(Path(name)) != digest]
     return f"{', '.join(changed)} {'has' if len(changed) == 1 else 'have'} changed since then" if changed else ""
+
+
+def is_outdated(path: Path) -> bool:
+    """Return whether a file has the final weights of one script, and another script has saved a checkpoint beside it since."""
+    if path.name != FINAL or (newest := newest_header(path.parent)) is None:
+        return False
+    with suppress(OSError, BadCheckpoint), path.open("rb") as file:
+        final, (later, age) = _read_header(path, file), newest
+        is_same = final.words == later.words and (final.sources | later.sources) == (later.sources | final.sources)
+        return not is_same and time.time() - os.fstat(file.fileno()).st_mtime > age
+    return False
 
 
 def seed_for(folder: Path) -> int:

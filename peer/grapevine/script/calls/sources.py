@@ -6,6 +6,7 @@ import os
 import sys
 import sysconfig
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -29,13 +30,22 @@ class Sources:
         """Add the modules that the script has imported from its own folder or from the current one."""
         names = {each for module in [*sys.modules.values()] if isinstance(each := _file_of(module), str)}
         names |= {word.rpartition("=")[2] for word in self._arguments if word.endswith(CONFIGURATIONS)}
-        own = self._start, (self._start / (_file_of(sys.modules["__main__"]) or "__main__")).parent
+        script = self._start / (_file_of(sys.modules["__main__"]) or "__main__")
+        own = self._start, script.parent
         installed = [Path(grapevine.__file__).parent, *map(Path, map(sysconfig.get_path, ("stdlib", "purelib")))]
-        for path in (self._start / name for name in names - self._seen):
+        for path in (_beside(script, self._start / name) for name in names - self._seen):
             is_own = any(map(path.is_relative_to, own)) and not any(map(path.is_relative_to, installed))
             if is_own and "site-packages" not in path.parts and (digest := digest_of(path)):
                 self.digests.setdefault(os.path.relpath(path, self._start), digest)
         self._seen |= names
+
+
+def _beside(script: Path, path: Path) -> Path:
+    """Return the path of a module beside a script that is a link. In a ConfigMap, each pod has another real folder."""
+    with suppress(ValueError, OSError):
+        if script.is_symlink() and (near := script.parent / path.relative_to(script.resolve().parent)).samefile(path):
+            return near
+    return path
 
 
 def _file_of(module: object) -> str | None:
