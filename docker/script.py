@@ -93,9 +93,8 @@ class Container:
         while process.poll() is None and time.monotonic() < outside_at + DESERTED_SECONDS:
             time.sleep(POLL_SECONDS)
             running = join.find_replicas(self._service)
-            if not self._trains(
-                socket.gethostname()
-            ):  # its peer also answers for a moment during a failed attempt to join
+            # Its peer also answers for a moment during a failed attempt to join.
+            if not self._trains(socket.gethostname()):
                 outside_at = time.monotonic()
             if self._names[0] in running or any(map(self._trains, running)):
                 hopeful_at = time.monotonic()
@@ -123,9 +122,8 @@ def main(service: str, port: str, metrics_port: str) -> int:
     words = script_words(os.environ.get("SCRIPT", ""))
     number, names = join.find_peers(service, join.given_peers(os.environ))
     os.environ |= {VARIABLE: secret, "XDG_STATE_HOME": "/tmp/state"}
-    if cores := math.ceil(
-        float(os.environ.get("PEER_CPUS", 0))
-    ):  # torch would start a thread for each core of the host
+    # torch would start a thread for each core of the host
+    if cores := math.ceil(float(os.environ.get("PEER_CPUS", 0))):
         os.environ.setdefault("OMP_NUM_THREADS", str(cores))
     for page in join.page_options(number, os.environ)[1:]:
         for token in map(read_token, split_secrets(secret)[:1]):

@@ -56,9 +56,8 @@ class SharedFolder:
         self._folder = Path.cwd() / f"{QUEUE}{key}"
         self._words, self._reached = words, reached
         self._ticket, self._is_publishing, self._has_failed = Ticket(), False, False
-        self._changes: dict[
-            int, tuple[int, float, bool]
-        ] = {}  # a file's time, when it was first read, if it has changed
+        # For each machine: the time of its file, when this process first read that time, and whether it has seen a change.
+        self._changes: dict[int, tuple[int, float, bool]] = {}
         self._tickets: dict[int, Ticket] = {}
         self._left, self._system = threading.Event(), _system()
         for self._number in count():

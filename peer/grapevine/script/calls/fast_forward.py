@@ -188,9 +188,8 @@ class FastForward:
         except (StateError, BadSnapshot, OSError) as error:
             print_notice(f"can't save the state of the training: {getattr(error, 'strerror', error)}")
             return Offer(position, 0, is_final, steps=steps), ""
-        return Offer(position, packed.numel(), is_final, time.monotonic() - began, steps, json.dumps(sources)), str(
-            path
-        )
+        offer = Offer(position, packed.numel(), is_final, time.monotonic() - began, steps, json.dumps(sources))
+        return offer, str(path)
 
     def _load_if_due(self, position: Position) -> None:
         exchanges, state = self._exchanges, self._state
