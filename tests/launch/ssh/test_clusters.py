@@ -162,28 +162,29 @@ def test_nothing_stays_on_the_hosts(lab: Lab, end: str) -> None:
 
 
 def test_checkpoints_survive_on_the_hosts_and_end_in_the_folder_of_the_user(lab: Lab) -> None:
-    """The script writes files with the names of checkpoints, so that the test sees where each one travels."""
+    """The script writes empty checkpoints itself, so that the test sees where each one travels."""
     lab.start_sshd()
     (lab.project / "train.py").write_text(
         "import json, pathlib, sys, time\n"
+        "from grapevine.state.script_checkpoints import Header, write\n"
         "request = next(word for word in pathlib.Path('/proc/self/cmdline').read_text().split('\\0') if word[:1] == '{')\n"
         "folder = pathlib.Path(json.loads(request)['checkpoint'])\n"
         "folder.mkdir(parents=True, exist_ok=True)\n"
         "found = sorted(folder.glob('script-*.ckpt'))\n"
         "[path.unlink() for path in found]\n"
-        "(folder / f'script-{sys.argv[1]}.ckpt').write_text('a')\n"
+        "write(folder, Header((int(sys.argv[1]),), (), 0, 0, [], {}), [], memoryview(b''))\n"
         "print('found', *[path.name for path in found], '.')\n"
         "time.sleep(float(sys.argv[2]))\n"
     )
-    command = "exec grapevine run --hosts alice --checkpoint saved train.py"
+    command = "exec grapevine run --hosts alice --checkpoint saved --resume-changed train.py"
     killed = lab.start(f"{command} 1 1000")
     killed.wait_for(r"found \.")
     killed.kill()
     wait_until(lambda: not lab.processes("alice", "grapevine"))
-    assert "found script-1.ckpt ." in lab.start(f"{command} 2 0").finish().out
+    assert f"found script-{1:012}.ckpt ." in lab.start(f"{command} 2 0").finish().out
     assert not lab.leftovers()
-    assert "found script-2.ckpt ." in lab.start(f"{command} 3 0".replace("alice", "bob")).finish().out
-    assert [path.name for path in (lab.project / "saved").glob("*.ckpt")] == ["script-3.ckpt"]
+    assert f"found script-{2:012}.ckpt ." in lab.start(f"{command} 3 0".replace("alice", "bob")).finish().out
+    assert [path.name for path in (lab.project / "saved").glob("*.ckpt")] == [f"script-{3:012}.ckpt"]
 
 
 @needs_slurm
