@@ -175,3 +175,24 @@ def test_a_folder_is_renamed_and_deleted_with_its_withheld_files(
     script.close()
     assert sorted(map(str, Path().rglob("*"))) == ["2", os.path.join("2", "config")]
     assert f"absent: config, {os.path.join('2', 'model.pt')};" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("state", ["kept", "older", "deleted"])
+def test_after_a_checkpoint_only_the_files_of_the_interrupted_run_count_as_right(
+    state: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    with (interrupted := WithheldFiles(lambda: False, lambda: None)).active():
+        torch.save("right", "best.pt")
+    described = interrupted.describe() | {"began at": 0.0}
+    if state == "older":
+        os.utime("best.pt", (100, 100))
+    elif state == "deleted":
+        os.unlink("best.pt")
+    reads: list[str] = []
+    with (resumed := WithheldFiles(lambda: True, lambda: reads.append("wrong"))).active():
+        resumed.begin()
+        torch.save("wrong", "best.pt")
+        resumed.resume(described)
+        loaded = torch.load("best.pt")
+    assert (loaded, reads) == (("right", []) if state == "kept" else ("wrong", ["wrong"]))

@@ -162,9 +162,8 @@ def run_task(context: typer.Context, request: ClusterRequest, words: list[str], 
     given, total = context.params, step.num_tasks * request.num_loops
     if total > SLOTS:
         raise ConfigError(f"a cluster has at most {SLOTS} processes, not {total}; start fewer tasks")
-    has_keys = find_keyring(
-        *(given[name] and Path(given[name]) for name in ("certificates", "secret_file")), os.environ
-    )
+    certificates, own_secret = (given[name] and Path(given[name]) for name in ("certificates", "secret_file"))
+    has_keys = find_keyring(certificates, own_secret, os.environ)
     secret_file = slurm.create_step_secret(step)  # its end also shows the other tasks that the first one has ended
     port = given["port"] or step.port
     os.environ[CLUSTER] = f"{step.nodes[0]}:{port}"

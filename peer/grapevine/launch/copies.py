@@ -95,13 +95,8 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
         # The copies get the default handlers of these signals, also if a shell has started this process with SIGINT ignored.
         stack.enter_context(Signals(interrupt, interrupt))
         warnings = Warnings(Path(files, "warnings"))
-        if os.environ.get("WORLD_SIZE", "1") != "1":
-            print_notice(
-                "the script does not get the variables RANK and WORLD_SIZE, because it must run as a single process"
-            )
         gpus = find_gpus()
-        if sentence := gpus.notice(request.num_loops):
-            print_notice(sentence)
+        _print_notices(gpus.notice(request.num_loops))
         places, started_at = Workplaces(request, words, Path(files), stopped.is_set), time.time()
         stack.callback(places.close)
         await asyncio.to_thread(places.prepare)
@@ -148,6 +143,15 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
         if not await asyncio.to_thread(places.finish, has_succeeded=not code):
             code = code or 1
     return code if code >= 0 else 128 - code
+
+
+def _print_notices(of_gpus: str | None) -> None:
+    if os.environ.get("WORLD_SIZE", "1") != "1":
+        print_notice(
+            "the script does not get the variables RANK and WORLD_SIZE, because it must run as a single process"
+        )
+    if of_gpus:
+        print_notice(of_gpus)
 
 
 def _open_logs(folder: Path | None, number: int) -> Sequence[IO[bytes] | None]:

@@ -17,6 +17,7 @@ import shutil
 import sys
 import tempfile
 import weakref
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache, wraps
@@ -39,6 +40,8 @@ _delete, _move, _open = os.unlink, os.replace, open
 SAVING: Final = ("obj", "tensors", "f", "filename")
 #: A file that gets a name with one of these ends is a checkpoint. Lightning first writes a temporary file.
 CHECKPOINTS: Final = (".ckpt", ".pt", ".pth", ".safetensors")
+#: A script that misses a file so often waits for it, as for a file with which the user stops it. So many missing files are counted.
+POLLS, MAX_MISSED = 3, 10_000
 
 
 class OwnFiles:
@@ -52,6 +55,7 @@ class OwnFiles:
         self._caches = [absolute_path(path) for name, path in os.environ.items() if CACHES.fullmatch(name) and path]
         self._written: dict[Path, Path] = {}
         self._early: list[tuple[weakref.ref[IO[Any]], Path]] = []  # those that were created before the first step
+        self._misses = Counter[Path]()  # how often the script has not found a file of its private copy
         self._exclusive: set[Path] = set()  # locks and temporary files, which no other process uses
 
     def begin(self) -> None:
@@ -84,9 +88,29 @@ class OwnFiles:
 
         @wraps(load)
         def new(source: Any, *args: Any, **options: Any) -> Any:
-            return load(self._find(source) or source, *args, **options)
+            try:
+                return load(self._find(source) or source, *args, **options)
+            except FileNotFoundError:
+                if load.__name__ in ("chmod", "utime") or "dir_fd" in options or not (found := self._polled(source)):
+                    raise
+            return load(found, *args, **options)
 
         return by_position(new, "f", "filename", "path")
+
+    def _polled(self, path: Any) -> Path | None:
+        """Return where a missing file of the private copy is, if the script waits for it and the user's folder has it now."""
+        if not self._is_in_copy(path):
+            return None
+        if len(self._misses) > MAX_MISSED:
+            self._misses.clear()
+        self._misses[place := place_of(path)] += 1
+        if self._misses[place] < POLLS or not os.path.lexists(found := original(place)):
+            return None
+        if not os.path.isdir(found):
+            return found
+        with suppress(OSError):  # the script may write into it next
+            os.mkdir(place)
+        return place
 
     def load(self, load: Method) -> Method:
         """Like `read`, for a function that reads weights."""
@@ -104,7 +128,12 @@ class OwnFiles:
             writes_result = writes_result and (self._has_begun() or absolute_path(file) not in self._exclusive)
             if writes_result and (self._has_begun() or "a" in mode or os.path.isfile(file)):
                 own = self._copy(file, file) if {*mode} & {*"ar"} and os.path.exists(file) else self._own(file)
-            opened = old(own or file, mode, *args, **options)
+            try:
+                opened = old(own or file, mode, *args, **options)
+            except FileNotFoundError:
+                if {*mode} & {*"wax+"} or not (found := self._polled(file)):
+                    raise
+                return old(found, mode, *args, **options)
             if writes_result and own is None:
                 self._early.append((weakref.ref(opened), absolute_path(file)))
             return opened
@@ -157,6 +186,13 @@ class OwnFiles:
                 with suppress(OSError):
                     while (file := file.parent) != self._folder:
                         file.rmdir()
+            if (
+                is_deleting
+                and is_path(source)
+                and self._misses[place_of(source)] >= POLLS
+                and not os.path.lexists(source)
+            ):
+                return  # the process that writes the results deletes it
             if own or ("dir_fd" not in options and self._is_result(source) and not self._release(source, is_deleting)):
                 return
             if target and self._has_begun() and self._is_result(target[0]) and os.path.isfile(source):

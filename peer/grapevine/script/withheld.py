@@ -40,6 +40,7 @@ class WithheldFiles(OwnFiles):
         self._on_read = on_read
         self._patches: ExitStack | None = None
         self._began_at = time.time()  # of the training, also across checkpoints
+        self._saved_at: dict[str, float] = {}  # when each file has last got right weights, as far as that is known
         self._home = _home()
         self._buffers: set[tuple[int, int]] = set()  # the size and the checksum of wrong weights in memory
         self._suspects: set[Path] = set()  # the files into which the script may have copied such a buffer
@@ -73,17 +74,18 @@ class WithheldFiles(OwnFiles):
 
     def describe(self) -> dict[str, Any]:
         """Return what `resume` needs, for a checkpoint."""
-        return {"began at": self._began_at, "home": self._home, "withheld": [*map(os.path.relpath, self._written)]}
+        withheld = [*map(os.path.relpath, self._written)]
+        return {"began at": self._began_at, "saved at": self._saved_at, "home": self._home, "withheld": withheld}
 
     def resume(self, described: Mapping[str, Any]) -> None:
         """Handle the end of a fast-forward to a checkpoint. The files that the interrupted run has written here have the right weights."""
-        self._began_at = described["began at"]
+        self._began_at, self._saved_at = described["began at"], described["saved at"]
         if not {*self._home} & {*described["home"]}:
             return
         for path in [*self._written]:
             with suppress(OSError):
-                is_right = os.lstat(path).st_mtime > self._began_at - CLOCK_SECONDS
-                if is_right and os.path.relpath(path) not in described["withheld"]:
+                since = self._saved_at.get(name := os.path.relpath(path), self._began_at)
+                if os.lstat(path).st_mtime > since - CLOCK_SECONDS and name not in described["withheld"]:
                     self._forget(path)
 
     def originals(self) -> list[str]:
@@ -119,6 +121,8 @@ class WithheldFiles(OwnFiles):
         if self._withholds():
             return path if absolute_path(path).is_relative_to(self._folder) else self._own(path)
         self._forget(path)
+        with suppress(ValueError, OSError):  # it is on another drive, or the current folder is gone
+            self._saved_at[os.path.relpath(absolute_path(path))] = time.time()
         return path
 
     def _forget(self, path: Any) -> None:

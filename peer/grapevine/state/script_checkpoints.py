@@ -4,7 +4,7 @@ A file consists of MAGIC, the length of the header in four bytes, the header as 
 CRC-32 of all these bytes. All formats must keep this frame. A file gets its name when it is complete on the disk, so several
 machines can use one folder.
 
-This module must not import torch, because `grapevine run` checks the folder before it starts the scripts."""
+Importing this module must not load torch, as `calls` does, because `grapevine run` checks the folder before the scripts start."""
 
 from __future__ import annotations
 
@@ -19,11 +19,13 @@ import zlib
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import IO, Final, NamedTuple
+from typing import IO, TYPE_CHECKING, Final, NamedTuple
 
-from grapevine.calls.messages import Entry, Fact, Position, decode, encode, join, split
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.output import write_whole
+
+if TYPE_CHECKING:
+    from grapevine.calls.messages import Entry, Fact, Position
 
 #: Increase it with any change of the header, of `Entry` or `Fact`, of the names and data of entries, or of the state.
 FORMAT: Final = 1
@@ -61,6 +63,8 @@ class Checkpoint(NamedTuple):
     state: memoryview
 
     def messages(self) -> list[Entry | Fact]:
+        from grapevine.calls.messages import Entry, Fact, decode, split
+
         return [each for each in map(decode, split(bytes(self.log))) if isinstance(each, Entry | Fact)]
 
 
@@ -182,6 +186,8 @@ def newest_header(folder: Path) -> tuple[Header, float] | None:
 
 def write(folder: Path, header: Header, messages: Iterable[Entry | Fact] | None, state: memoryview) -> Path:
     """Write a checkpoint, and delete old ones. messages: None for the final weights. Raises OSError; the older files stay then."""
+    from grapevine.calls.messages import encode, join
+
     log = join(map(encode, messages or ()))
     text = json.dumps({"format": FORMAT, **header._replace(log_bytes=len(log))._asdict()}).encode()
     start = b"".join((MAGIC, len(text).to_bytes(4, "little"), text))

@@ -133,7 +133,7 @@ for i, batch in enumerate(loader):
         optimizer.step()
         optimizer.zero_grad()
     if i == 3:
-        os.makedirs(f"ready-{sys.argv[1]}")
+        os.makedirs(f"{os.environ['COMMON']}/ready-{sys.argv[1]}")
     while i == 16 and not os.path.exists("ready-1"):
         os.makedirs("far", exist_ok=True)
         time.sleep(0.05)
@@ -150,7 +150,7 @@ def test_a_script_that_counts_too_few_batches_does_not_end_the_training_too_earl
 ) -> None:
     (tmp_path / "train.py").write_text(ACCUMULATING)
     words = ["--local", "2", "--min-peers", "1", "--whole-batches", "train.py", "{peer}"]
-    assert "has made the last step: True" in machine(*QUIET, *words).finish()
+    assert "has made the last step: True" in machine(*QUIET, *words, COMMON=str(tmp_path)).finish()
 
 
 #: Two optimizers with one clipping, and a layer that is frozen at first. Process 1 begins late. Process 0 trains until it has got

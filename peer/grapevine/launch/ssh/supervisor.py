@@ -31,6 +31,7 @@ STABLE_SECONDS: Final = 60.0
 #: How long the launcher tries to connect if all hosts are lost.
 LOST_SECONDS: Final = 600.0
 MISSING: Final = re.compile(r"(?:ModuleNotFound|Import)Error: No module named '?([\w.]+)")
+OTHER_TRAINING: Final = re.compile("--checkpoint: can't continue from|the checkpoint belongs to another training")
 
 
 class Supervisor:
@@ -266,6 +267,10 @@ class Supervisor:
             raise Unusable(
                 f"it lacks the module {missing[1]}; install its package there with `{attempt.ready.python} -m pip install`"
             )
+        if any(map(OTHER_TRAINING.search, lines)):  # a host without checkpoints would begin again, and replace them
+            self.is_ending, self.code = True, code
+            self._terminal.notify("\n".join([f"{attempt.name} can't continue the training:", *lines]))
+            return False
         await asyncio.sleep(SAME_ERROR_SECONDS)
         if self.is_ending:
             return False

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import sys
-import sysconfig
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -32,10 +31,10 @@ class Sources:
         names |= {word.rpartition("=")[2] for word in self._arguments if word.endswith(CONFIGURATIONS)}
         script = self._start / (_file_of(sys.modules["__main__"]) or "__main__")
         own = self._start, script.parent
-        installed = [Path(grapevine.__file__).parent, *map(Path, map(sysconfig.get_path, ("stdlib", "purelib")))]
+        installed = [Path(grapevine.__file__).parent, Path(os.__file__).parent]
         for path in (_beside(script, self._start / name) for name in names - self._seen):
             is_own = any(map(path.is_relative_to, own)) and not any(map(path.is_relative_to, installed))
-            if is_own and "site-packages" not in path.parts and (digest := digest_of(path)):
+            if is_own and not {"site-packages", "dist-packages"} & {*path.parts} and (digest := digest_of(path)):
                 self.digests.setdefault(os.path.relpath(path, self._start), digest)
         self._seen |= names
 

@@ -300,9 +300,6 @@ class Gradients:
             if not getattr(optimizer, "found_inf", False):
                 self.on_step(optimizer)
 
-    # These functions run during a step, which the script may compile.
-    _before_step._torchdynamo_disable = _after_step._torchdynamo_disable = True  # type: ignore[attr-defined]
-
     # sums
 
     def _find(self, optimizer: Optimizer) -> _Trained:
