@@ -29,16 +29,16 @@ class Script(ExitStack):
 
     def __init__(self) -> None:
         super().__init__()
-        self.is_wrong, self.num_reads = False, 0
-        self._files = WithheldFiles(lambda: self.is_wrong, self._count)
-        self.enter_context(self._files.active())
+        self.is_wrong, self.num_reads, self.calls = False, 0, 0
+        self.files = WithheldFiles(lambda: self.is_wrong, self._count, lambda: self.calls)
+        self.enter_context(self.files.active())
 
     def _count(self) -> None:
         self.num_reads += 1
 
     def fall_behind(self) -> None:
         self.is_wrong = True
-        self._files.begin()
+        self.files.begin()
 
 
 @pytest.fixture
@@ -175,3 +175,48 @@ def test_a_folder_is_renamed_and_deleted_with_its_withheld_files(
     script.close()
     assert sorted(map(str, Path().rglob("*"))) == ["2", os.path.join("2", "config")]
     assert f"absent: config, {os.path.join('2', 'model.pt')};" in capsys.readouterr().err
+
+
+def train(script: Script, run: str, steps: range, keep: Callable[[str, int], str], weights: Weights) -> str:
+    """Save after each step, and return the path of the best weights, which are those of step 2."""
+    paths = {}
+    for script.calls in steps:
+        paths[script.calls] = keep(run, script.calls)
+        for save in ("path", "temporary folder"):
+            WAYS[save][0](weights if script.calls == 2 else NEWER, f"{paths[script.calls]}/{save}.pt")
+    return paths[2]
+
+
+def folder_for_each_run(run: str, step: int) -> str:
+    os.makedirs(folder := f"{run}/{step}")
+    return folder
+
+
+def only_the_newest_and_the_best(run: str, step: int) -> str:
+    for name in os.listdir():
+        if name != "2" or step <= 2:
+            shutil.rmtree(name)
+    os.mkdir(str(step))
+    return str(step)
+
+
+@pytest.mark.parametrize("keep", [folder_for_each_run, only_the_newest_and_the_best])
+def test_a_resumed_script_gets_the_best_weights_of_the_interrupted_run(
+    keep: Callable[[str, int], str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    with Script() as script:
+        script.files.watch()
+        train(script, "version_0", range(5), keep, OLDER)
+        described = script.files.describe()
+    for run in ("version_1", "version_2"):
+        with Script() as script:
+            script.fall_behind()
+            script.files.expect(described)
+            best = train(script, run, range(5), keep, WRONG)
+            script.is_wrong = False
+            script.files.resume(described)
+            described = script.files.describe()
+            torch.testing.assert_close([load(f"{best}/{name}") for name in os.listdir(best)], [OLDER, OLDER])
+            assert not script.num_reads
+    assert capsys.readouterr().err == ""

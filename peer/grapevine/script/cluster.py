@@ -82,7 +82,9 @@ class Cluster:
         self._hooks = Hooks(self._connect, Group(folder, number, request.num_loops))
         self._exchanges: Exchanges | None = None
         self._split: SplitLoop | None = None
-        self._files = WithheldFiles(self._is_wrong, lambda: self._connect().fall_behind())
+        self._files = WithheldFiles(
+            self._is_wrong, lambda: self._connect().fall_behind(), lambda: self._connect().position[0]
+        )
         self._sources = Sources(request.words) if request.checkpoint is not None and not number else None
         self._patches, self._sharing = ExitStack(), ExitStack()
         self._builds_same_models = False  # on all machines, so that frozen weights need no copy
@@ -169,7 +171,8 @@ class Cluster:
             self._sources.update()
             forward = self._hooks.parts[2]
             forward.describe, forward.accepts_changes = self._describe, self._request.resumes_changed
-            forward.on_resume = self._files.resume
+            forward.on_checkpoint, forward.on_resume = self._files.expect, self._files.resume
+            self._files.watch()
         self._daemon.see_news()
         if self.num_others + 1 < self._request.min_peers and self._request.seed is None:
             print_notice(f"waiting until {self._request.min_peers} machines are connected, at most two minutes")

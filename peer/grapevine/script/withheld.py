@@ -18,6 +18,7 @@ from tempfile import mkdtemp
 from typing import Any, Final
 from zlib import crc32
 
+from grapevine.script.earlier_files import EarlierFiles
 from grapevine.script.files import SAVING, OwnFiles, absolute_path, by_position, is_path, place_of, redirected, saving
 from grapevine.script.patching import Method, patched
 from grapevine.system.mirror import PREFIX, original
@@ -29,16 +30,21 @@ MAX_NAMED: Final = 5
 TEXT_BYTES: Final = 1 << 16
 #: Some file systems round the times of files to so many seconds.
 CLOCK_SECONDS: Final = 2.0
+_delete = os.unlink
 
 
 class WithheldFiles(OwnFiles):
-    """is_wrong: returns whether the weights are wrong now. on_read: called when the script reads wrong weights."""
+    """is_wrong: returns whether the weights are wrong now. on_read: called when the script reads wrong weights. calls: returns how
+    often the script has called its models."""
 
-    def __init__(self, is_wrong: Callable[[], bool], on_read: Callable[[], object]) -> None:
+    def __init__(self, is_wrong: Callable[[], bool], on_read: Callable[[], object], calls: Callable[[], int]) -> None:
         super().__init__(Path(), is_wrong, 0.0)
         self._is_wrong = is_wrong
         self._on_read = on_read
         self._patches: ExitStack | None = None
+        self._has_fallen_behind = False
+        self._earlier = EarlierFiles(calls)
+        self._kept: set[Path] = set()  # what the script believes to have deleted or moved, but `expect` keeps
         self._began_at = time.time()  # of the training, also across checkpoints
         self._home = _home()
         self._buffers: set[tuple[int, int]] = set()  # the size and the checksum of wrong weights in memory
@@ -60,31 +66,51 @@ class WithheldFiles(OwnFiles):
         finally:
             if self._patches is not None:
                 self._patches.close()
+            if self._has_fallen_behind:
                 self._delete_copied_buffers()
                 shutil.rmtree(self._folder, ignore_errors=True)
                 self._report()
 
-    def begin(self) -> None:
-        """Watch all files from now on, because a fast-forward begins."""
+    def watch(self) -> None:
+        """Watch all files from now on."""
         if self._patches is None:
-            self._folder, self._patches = Path(mkdtemp(prefix=PREFIX)), ExitStack()
-            self._since = self._folder.stat().st_mtime
+            self._patches = ExitStack()
             self._patches.enter_context(redirected(self))
+            self._patches.enter_context(patched(os, "mkdir", self._keep_folder))
+
+    def begin(self) -> None:
+        """Handle the beginning of a fast-forward."""
+        if not self._has_fallen_behind:
+            self._folder, self._has_fallen_behind = Path(mkdtemp(prefix=PREFIX)), True
+            self._since = self._folder.stat().st_mtime
+            self.watch()
 
     def describe(self) -> dict[str, Any]:
         """Return what `resume` needs, for a checkpoint."""
-        return {"began at": self._began_at, "home": self._home, "withheld": [*map(os.path.relpath, self._written)]}
+        withheld, files = [*map(os.path.relpath, self._written)], self._earlier.describe(self._written)
+        return {"began at": self._began_at, "home": self._home, "withheld": withheld, "files": files}
+
+    def expect(self, described: Mapping[str, Any]) -> None:
+        """Keep the files of the interrupted run until `resume`. A script that keeps only its newest ones would delete them."""
+        if {*self._home} & {*described["home"]}:
+            self._earlier.expect(described.get("files", {}))
 
     def resume(self, described: Mapping[str, Any]) -> None:
         """Handle the end of a fast-forward to a checkpoint. The files that the interrupted run has written here have the right weights."""
         self._began_at = described["began at"]
         if not {*self._home} & {*described["home"]}:
             return
+        self.expect(described)
         for path in [*self._written]:
             with suppress(OSError):
+                earlier = self._earlier.counterpart(path)
+                if earlier is not None and not os.path.lexists(path):
+                    _copy_whole(earlier, path)
                 is_right = os.lstat(path).st_mtime > self._began_at - CLOCK_SECONDS
                 if is_right and os.path.relpath(path) not in described["withheld"]:
                     self._forget(path)
+        self._earlier.expect({})
+        self._kept.clear()
 
     def originals(self) -> list[str]:
         """Return the files that the script has not written, as paths outside a private copy."""
@@ -112,10 +138,12 @@ class WithheldFiles(OwnFiles):
                 )
 
     def _withholds(self) -> bool:
-        return self._is_wrong() and self._patches is not None
+        return self._is_wrong() and self._has_fallen_behind
 
     def _target(self, path: Any) -> Any:
         """Return where a file with weights goes."""
+        if self._patches is not None and self._is_result(path):
+            self._earlier.see_write(absolute_path(path))
         if self._withholds():
             return path if absolute_path(path).is_relative_to(self._folder) else self._own(path)
         self._forget(path)
@@ -182,14 +210,20 @@ class WithheldFiles(OwnFiles):
                 old(source, *rest, **options)
                 return
             inside, target = absolute_path(source), rest[0] if rest and is_path(rest[0]) else None
+            if target is not None and self._is_result(target):
+                self._earlier.see_move(inside, absolute_path(target))
+            if is_needed := self._earlier.is_needed(inside):
+                self._kept.add(inside)
             if any(path.is_relative_to(inside) for path in self._written):
                 redirect(source, *rest, **options)
-                if not os.path.lexists(source):
+                if is_needed or not os.path.lexists(source):
                     return
                 if not os.path.isdir(source):
                     if target is None or not os.path.getsize(source):  # `mkstemp` leaves an empty file
                         os.unlink(source)
                     return
+            elif is_needed:
+                return
             elif target is not None and self._is_result(target):
                 if self._withholds() and self._may_have_weights(source):  # a temporary file becomes a checkpoint
                     self._copy(source, target)
@@ -197,10 +231,23 @@ class WithheldFiles(OwnFiles):
                     return
                 if self._buffers:
                     self._suspects.add(absolute_path(target))
+            if target is not None and os.path.isdir(source) and self._earlier.is_needed(absolute_path(target)):
+                shutil.rmtree(source)  # the interrupted run has left this folder complete
+                return
             old(source, *rest, **options)
             self._forget(target)
 
         return by_position(new, "src", "dst", "path")
+
+    def _keep_folder(self, old: Method) -> Method:
+        """Return a version of `os.mkdir` that accepts a folder which the script could not delete."""
+
+        @wraps(old)
+        def new(path: Any, *args: Any, **options: Any) -> None:
+            if absolute_path(path) not in self._kept:
+                old(path, *args, **options)
+
+        return new
 
     def _may_have_weights(self, path: Any) -> bool:
         """Return whether this is a binary file that was written during a fast-forward."""
@@ -216,6 +263,16 @@ class WithheldFiles(OwnFiles):
 def _home() -> list[str]:
     """Return two names for the place of the script's files. One stays on a network folder, and the other one if the folder is copied."""
     return [f"folder {os.lstat(original(Path.cwd())).st_ino}", f"host {platform.node()}"]
+
+
+def _copy_whole(source: Path, target: Path) -> None:
+    """Copy a file without the functions that `WithheldFiles` replaces. Raises OSError, and leaves no part then."""
+    try:
+        with io.FileIO(source) as old, io.BufferedWriter(io.FileIO(target, "w")) as new:
+            shutil.copyfileobj(old, new)
+    except OSError:
+        _delete(target)
+        raise
 
 
 def _mark(data: bytes) -> tuple[int, int]:

@@ -52,11 +52,12 @@ class Used(Generic[T]):
 
 class FastForward:
     """has_all_weights: whether the last state that this machine has loaded has replaced all its weights. describe: returns the
-    digests of the script's files, and further values for a checkpoint. on_resume: gets these values after a checkpoint is loaded.
-    accepts_changes: `--resume-changed`."""
+    digests of the script's files, and further values for a checkpoint. on_checkpoint, on_resume: get these values at the first step
+    towards a checkpoint, and after it is loaded. accepts_changes: `--resume-changed`."""
 
     def __init__(self, exchanges: Exchanges) -> None:
         self.describe: Callable[[], tuple[Mapping[str, str], object]] = lambda: ({}, None)
+        self.on_checkpoint: Callable[[Any], object] = lambda values: None
         self.on_resume: Callable[[Any], object] = lambda values: None
         self.accepts_changes = False
         self.optimizers, self.modules, self.scalers = Used[Optimizer](), Used[nn.Module](), Used[GradScaler]()
@@ -107,6 +108,8 @@ class FastForward:
         self.optimizers.add(optimizer)
         if self._first_settings is None:
             self._first_settings = own = [*settings_of(optimizer.param_groups)]
+            if self._exchanges.link.view.can_resume and self._state is not None:
+                self.on_checkpoint(self._state["values"])
             is_checked = self._exchanges.link.view.can_resume and not self.accepts_changes
             if is_checked and self._state is not None and self._state["first settings"] not in (None, own):
                 raise ClusterError(OTHER_TRAINING.format(OTHER_BEGINNING["settings"]), ExitCode.REFUSED)
