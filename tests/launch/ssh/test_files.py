@@ -114,6 +114,12 @@ async def test_results_follow_the_script_but_destroy_no_other_file(rig: Rig) -> 
     assert sorted(os.listdir(rig.here / "runs")) == ["mine", "step-2"]
 
 
+async def test_the_hidden_folder_of_a_running_command_is_no_result(rig: Rig) -> None:
+    write(rig.there, ".grapevine-91f0e43d0b56/0.tar", "log.csv")
+    await rig.bring(is_final=False)
+    assert sorted(os.listdir(rig.here)) == ["log.csv", "train.py"]
+
+
 async def test_a_large_file_arrives_when_it_no_longer_changes(rig: Rig) -> None:
     (rig.there / "model.pt").write_bytes(content := os.urandom(1_500_000))
     await rig.bring(is_final=False)

@@ -218,7 +218,7 @@ class Agent:
     def _scan(self) -> dict[str, list[int]]:
         found, root = {}, self._place.root
         for folder, folders, files in os.walk(root):
-            folders[:] = [name for name in folders if name != "__pycache__"]
+            folders[:] = [name for name in folders if name != "__pycache__" and not name.startswith(".grapevine-")]
             for path in (Path(folder, name) for name in (*folders, *files)):
                 with suppress(OSError):
                     mode, name = path.lstat().st_mode, f"/{path.relative_to(root)}"
