@@ -93,6 +93,8 @@ def resumed_at(output: str) -> int:
 def test_other_machines_continue_with_the_result_of_python(machine: Start, tmp_path: Path) -> None:
     variables = {"SEED": "1", "LOAD_BEST": "1"}
     interrupt(machine(*RUN, "--local", "2", "train.py", STALL="30", **variables))
+    exported = CliRunner().invoke(app, ["export", str(tmp_path / "saved"), "--save", str(tmp_path / "model")])
+    assert "not the final weights" in exported.output
     newest, older = files_in(tmp_path / "saved")
     newest.write_bytes(newest.read_bytes()[:-100])
     output = machine(*RUN, "--local", "3", "train.py", **variables).finish()
@@ -107,7 +109,7 @@ def test_other_machines_continue_with_the_result_of_python(machine: Start, tmp_p
 def test_a_script_without_a_seed_continues_only_if_it_is_unchanged(machine: Start, tmp_path: Path) -> None:
     whole = machine(*RUN, "train.py").finish()
     exported = CliRunner().invoke(app, ["export", str(tmp_path / "saved"), "--save", str(tmp_path / "model")])
-    assert "step 40: 4 tensors" in exported.output
+    assert "step 40: 4 tensors\n" in exported.output
     torch.testing.assert_close(load_file(tmp_path / "model"), dict(torch.load(tmp_path / "last.pt")))
     (tmp_path / "saved").rename(tmp_path / "moved")
     run = (*RUN, "--checkpoint", "moved")

@@ -50,5 +50,7 @@ def write_weights(packed: bytes, path: Path, reporter: Reporter) -> None:
     sentence = f"step {steps}: {len(weights)} tensors"
     if num_frozen := len(names) - len(weights):
         sentence += f", without {num_frozen} frozen ones; load them with strict=False"
+    if state.get("is_final") is False:
+        sentence += ". These are not the final weights: the script has not ended, or has replaced its last weights"
     reporter.emit(sentence, "exported", round=steps, peers=1)
     reporter.model(path)
