@@ -220,3 +220,27 @@ def test_a_resumed_script_gets_the_best_weights_of_the_interrupted_run(
             torch.testing.assert_close([load(f"{best}/{name}") for name in os.listdir(best)], [OLDER, OLDER])
             assert not script.num_reads
     assert capsys.readouterr().err == ""
+
+
+@pytest.mark.parametrize("name", ["best.pt", "renamed.pt"])
+def test_a_resumed_script_does_not_trust_a_file_that_is_older_than_its_checkpoint(
+    name: str, script: Script, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """A host gets such a file if all were killed before the newest results had arrived."""
+    with Script() as first:
+        first.files.watch()
+        torch.save(OLDER, "best.pt")
+        os.utime("best.pt", (earlier := os.path.getmtime("best.pt") - 1, earlier))
+        first.calls = 1
+        torch.save(NEWER, "best.pt")
+        described = first.files.describe()
+    torch.save(OLDER, "best.pt")
+    os.utime("best.pt", (earlier, earlier))
+    script.fall_behind()
+    script.calls = 1
+    torch.save(WRONG, name)
+    script.is_wrong = False
+    script.files.resume(described)
+    assert "best.pt is older than the checkpoint" in capsys.readouterr().err
+    load(name)
+    assert script.num_reads

@@ -11,10 +11,13 @@ from pathlib import Path
 
 
 class EarlierFiles:
-    """All paths are absolute. calls: returns how often the script has called its models."""
+    """All paths are absolute. calls: returns how often the script has called its models. outdated: files of the interrupted run of which
+    this machine has only an older version, as after a copy from another host."""
 
     def __init__(self, calls: Callable[[], int]) -> None:
+        self.outdated: set[Path] = set()
         self._calls = calls
+        self._replaced: dict[Path, int] = {}  # the time of the previous version of a file
         self._labels: dict[Path, str] = {}  # the files of this run
         self._recent: set[str] = set()  # the labels since the last call
         self._recent_call = -1
@@ -26,6 +29,7 @@ class EarlierFiles:
         if (call := self._calls()) != self._recent_call:
             self._recent, self._recent_call = set(), call
         if self._labels.get(path) not in self._recent:
+            self._replaced[path] = _time_of(path)
             self._labels[path] = f"{call} {len(self._recent)}"
             self._recent.add(self._labels[path])
 
@@ -33,17 +37,26 @@ class EarlierFiles:
         moved = [source] if os.path.isfile(source) else [path for path in self._labels if path.is_relative_to(source)]
         for path in moved:
             if path in self._labels:
-                self._labels[target / path.relative_to(source)] = self._labels.pop(path)
+                new = target / path.relative_to(source)
+                self._labels[new], self._replaced[new] = self._labels.pop(path), _time_of(new)
             else:
                 self.see_write(target)
 
-    def describe(self, withheld: Collection[Path]) -> dict[str, str]:
-        """Return the files with right weights by their labels, for a checkpoint."""
+    def describe(self, withheld: Collection[Path]) -> dict[str, tuple[str, int]]:
+        """Return the files with right weights by their labels, for a checkpoint. Each has a time that separates it from its previous
+        version. This is the middle between both, because each machine writes the file at another moment."""
         self._labels = {path: text for path, text in self._labels.items() if path in withheld or os.path.lexists(path)}
-        return {label: os.path.relpath(path) for path, label in self._labels.items() if path not in withheld}
+        self._replaced = {path: at for path, at in self._replaced.items() if at and path in self._labels}
+        times = {path: min((at + (now := _time_of(path))) // 2, now) for path, at in self._replaced.items()}
+        return {
+            label: (os.path.relpath(path), times.get(path, 0))
+            for path, label in self._labels.items()
+            if path not in withheld
+        }
 
-    def expect(self, described: Mapping[str, str]) -> None:
-        self._earlier = {label: Path(os.path.abspath(path)) for label, path in described.items()}
+    def expect(self, described: Mapping[str, tuple[str, int]]) -> None:
+        self._earlier = {label: Path(os.path.abspath(path)) for label, (path, _) in described.items()}
+        self.outdated = {path for label, path in self._earlier.items() if 0 < _time_of(path) < described[label][1]}
 
     def is_needed(self, path: Path) -> bool:
         """Return whether this is a file of the interrupted run, or a folder with one."""
@@ -52,4 +65,13 @@ class EarlierFiles:
     def counterpart(self, path: Path) -> Path | None:
         """Return what the interrupted run has written in place of this file, if it still exists."""
         earlier = self._earlier.get(self._labels.get(path, ""))
-        return earlier if earlier and earlier.suffix == path.suffix and os.path.lexists(earlier) else None
+        is_right = earlier and earlier.suffix == path.suffix and earlier not in self.outdated
+        return earlier if earlier and is_right and os.path.lexists(earlier) else None
+
+
+def _time_of(path: Path) -> int:
+    """Return when a file was changed, in nanoseconds; 0 if there is none."""
+    try:
+        return os.lstat(path).st_mtime_ns
+    except OSError:
+        return 0

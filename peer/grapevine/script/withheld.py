@@ -101,13 +101,19 @@ class WithheldFiles(OwnFiles):
         if not {*self._home} & {*described["home"]}:
             return
         self.expect(described)
+        for path in sorted(self._earlier.outdated):
+            print_notice(f"warning: {os.path.relpath(path)} is older than the checkpoint, so the script can't use it")
         for path in [*self._written]:
             with suppress(OSError):
                 earlier = self._earlier.counterpart(path)
                 if earlier is not None and not os.path.lexists(path):
                     _copy_whole(earlier, path)
                 is_right = os.lstat(path).st_mtime > self._began_at - CLOCK_SECONDS
-                if is_right and os.path.relpath(path) not in described["withheld"]:
+                if (
+                    is_right
+                    and path not in self._earlier.outdated
+                    and os.path.relpath(path) not in described["withheld"]
+                ):
                     self._forget(path)
         self._earlier.expect({})
         self._kept.clear()
