@@ -51,6 +51,6 @@ def write_weights(packed: bytes, path: Path, reporter: Reporter) -> None:
     if num_frozen := len(names) - len(weights):
         sentence += f", without {num_frozen} frozen ones; load them with strict=False"
     if state.get("is_final") is False:
-        sentence += ". These are not the final weights: the script has not ended, or has replaced its last weights"
+        sentence += ". These are not the final weights, but those of the last checkpoint"
     reporter.emit(sentence, "exported", round=steps, peers=1)
     reporter.model(path)
