@@ -29,16 +29,16 @@ class Script(ExitStack):
 
     def __init__(self) -> None:
         super().__init__()
-        self.is_wrong, self.num_reads = False, 0
-        self._files = WithheldFiles(lambda: self.is_wrong, self._count)
-        self.enter_context(self._files.active())
+        self.is_wrong, self.num_reads, self.calls = False, 0, 0
+        self.files = WithheldFiles(lambda: self.is_wrong, self._count, lambda: self.calls)
+        self.enter_context(self.files.active())
 
     def _count(self) -> None:
         self.num_reads += 1
 
     def fall_behind(self) -> None:
         self.is_wrong = True
-        self._files.begin()
+        self.files.begin()
 
 
 @pytest.fixture
@@ -177,22 +177,70 @@ def test_a_folder_is_renamed_and_deleted_with_its_withheld_files(
     assert f"absent: config, {os.path.join('2', 'model.pt')};" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("state", ["kept", "older", "deleted"])
-def test_after_a_checkpoint_only_the_files_of_the_interrupted_run_count_as_right(
-    state: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def train(script: Script, run: str, steps: range, keep: Callable[[str, int], str], weights: Weights) -> str:
+    """Save after each step, and return the path of the best weights, which are those of step 2."""
+    paths = {}
+    for script.calls in steps:
+        paths[script.calls] = keep(run, script.calls)
+        for save in ("path", "temporary folder"):
+            WAYS[save][0](weights if script.calls == 2 else NEWER, f"{paths[script.calls]}/{save}.pt")
+    return paths[2]
+
+
+def folder_for_each_run(run: str, step: int) -> str:
+    os.makedirs(folder := f"{run}/{step}")
+    return folder
+
+
+def only_the_newest_and_the_best(run: str, step: int) -> str:
+    for name in os.listdir():
+        if name != "2" or step <= 2:
+            shutil.rmtree(name)
+    os.mkdir(str(step))
+    return str(step)
+
+
+@pytest.mark.parametrize("keep", [folder_for_each_run, only_the_newest_and_the_best])
+def test_a_resumed_script_gets_the_best_weights_of_the_interrupted_run(
+    keep: Callable[[str, int], str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    with (interrupted := WithheldFiles(lambda: False, lambda: None)).active():
-        torch.save("right", "best.pt")
-    described = interrupted.describe() | {"began at": 0.0}
-    if state == "older":
-        os.utime("best.pt", (100, 100))
-    elif state == "deleted":
-        os.unlink("best.pt")
-    reads: list[str] = []
-    with (resumed := WithheldFiles(lambda: True, lambda: reads.append("wrong"))).active():
-        resumed.begin()
-        torch.save("wrong", "best.pt")
-        resumed.resume(described)
-        loaded = torch.load("best.pt")
-    assert (loaded, reads) == (("right", []) if state == "kept" else ("wrong", ["wrong"]))
+    with Script() as script:
+        script.files.watch()
+        train(script, "version_0", range(5), keep, OLDER)
+        described = script.files.describe()
+    for run in ("version_1", "version_2"):
+        with Script() as script:
+            script.fall_behind()
+            script.files.expect(described)
+            best = train(script, run, range(5), keep, WRONG)
+            script.is_wrong = False
+            script.files.resume(described)
+            described = script.files.describe()
+            torch.testing.assert_close([load(f"{best}/{name}") for name in os.listdir(best)], [OLDER, OLDER])
+            assert not script.num_reads
+    assert capsys.readouterr().err == ""
+
+
+@pytest.mark.parametrize("name", ["best.pt", "renamed.pt"])
+def test_a_resumed_script_does_not_trust_a_file_that_is_older_than_its_checkpoint(
+    name: str, script: Script, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """A host gets such a file if all were killed before the newest results had arrived."""
+    with Script() as first:
+        first.files.watch()
+        torch.save(OLDER, "best.pt")
+        os.utime("best.pt", (earlier := os.path.getmtime("best.pt") - 1, earlier))
+        first.calls = 1
+        torch.save(NEWER, "best.pt")
+        described = first.files.describe()
+    torch.save(OLDER, "best.pt")
+    os.utime("best.pt", (earlier, earlier))
+    script.fall_behind()
+    script.calls = 1
+    torch.save(WRONG, name)
+    script.is_wrong = False
+    script.files.resume(described)
+    assert "best.pt is older than the checkpoint" in capsys.readouterr().err
+    load(name)
+    assert script.num_reads

@@ -136,7 +136,7 @@ def read_newest(folder: Path, notify: Callable[[str], object]) -> Checkpoint | N
 
 def changes(header: Header, words: Sequence[str]) -> str:
     """Return how the script differs from that of a checkpoint; empty if it does not."""
-    if header.words != [*words]:
+    if [*map(os.path.normpath, header.words)] != [*map(os.path.normpath, words)]:
         return f"it belongs to `{' '.join(header.words)}`"
     changed = [name for name, digest in header.sources.items() if digest_of(Path(name)) != digest]
     return f"{', '.join(changed)} {'has' if len(changed) == 1 else 'have'} changed since then" if changed else ""

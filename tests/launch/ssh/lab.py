@@ -133,7 +133,7 @@ class Lab:
         return [
             each
             for name in NAMES[1:]
-            for each in (*self.processes(name, "grapevine").values(), *self.home(name).rglob("*grapevine*"))
+            for each in (*self.processes(name, "grapevine").values(), *_named_grapevine(self.home(name)))
         ]
 
     def start_sshd(self, *, shares_folder: bool = False) -> None:
@@ -205,3 +205,9 @@ class Expected:
         for name in ("out/early.pt", "out/model.pt"):
             torch.testing.assert_close(torch.load(project / name), torch.load(self._folder / name))
         assert sorted(os.listdir(project / "out")) == ["early.pt", "model.pt"]
+
+
+def _named_grapevine(home: Path) -> list[Path]:
+    """Unlike `rglob`, `os.walk` accepts that a folder is deleted meanwhile."""
+    found = (Path(folder, name) for folder, folders, files in os.walk(home) for name in (*folders, *files))
+    return [path for path in found if "grapevine" in path.name]
