@@ -34,10 +34,10 @@ unit-fast: $(VENV)/test-ready
 	$(BIN)/pytest -m "not slow and not processes and not scripts"
 
 # training scripts of ten other frameworks, and rare situations of `grapevine run`: about 7 minutes. Installs the frameworks.
-# TESTS=FILE runs only the tests of one file
+# TESTS=FILE runs only the tests of one file, and ONLY=WORD those with this word in their name
 TESTS ?= tests
 test-scripts: $(VENV)/scripts-ready
-	$(BIN)/pytest -n 3 -m scripts --ignore tests/script/test_trackers.py --ignore $(CLUSTERS) $(TESTS)
+	$(BIN)/pytest -n 3 -m scripts --ignore tests/script/test_trackers.py --ignore $(CLUSTERS) $(TESTS) -k '$(ONLY)'
 
 # `grapevine run` through ssh and under Slurm, in network namespaces: about 5 minutes. It needs root, and the Debian packages iproute2,
 # openssh-server, slurmd, slurmctld and slurm-client. ONLY=WORD runs only the tests with this word in their name
