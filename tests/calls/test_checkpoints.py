@@ -63,6 +63,8 @@ from torch import nn
 class Slow(nn.Tanh):
     def forward(self, x):
         time.sleep(float(os.environ.get("PAUSE", 0.003)) * len(x))
+        if len(x) > 5:  # a trial has fewer rows
+            print("computes")
         return super().forward(x)
 """
 RUN: Final = ("run", "--metrics-port", "-1", "--checkpoint", "saved", "--checkpoint-every", "0.1")
@@ -101,6 +103,7 @@ def test_other_machines_continue_with_the_result_of_python(machine: Start, tmp_p
     assert f"{newest} is truncated or damaged" in output
     assert resumed_at(output) == int(older.stem.removeprefix("script-")) > 3
     assert "not written" not in output
+    assert output.index("computes") > output.index("has fast-forwarded")
     last = torch.load(tmp_path / "last.pt")
     assert result(output) == pytest.approx(result(machine("train.py", PAUSE="0", **variables).finish()), abs=1e-5)
     torch.testing.assert_close(last, torch.load(tmp_path / "last.pt"))

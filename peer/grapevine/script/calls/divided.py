@@ -121,7 +121,8 @@ class DividedCall:
             if is_ordinary:
                 add_zeros(trained)
             return [*(0 * each for each in inputs), *(None if is_ordinary else 0 * each for each in trained)]
-        own, found = self._shards_of([exchanges.slot]), dict[range, list[Tensor | None]]()
+        # The log of a restarted machine has shards of its earlier process. A fast-forward does not compute them again.
+        own, found = self._shards_of([exchanges.slot] * exchanges.is_exact), dict[range, list[Tensor | None]]()
 
         def compute() -> None:
             found.update({rows: self._back(rows, seeds, self._pending.own) for rows in own})

@@ -187,7 +187,8 @@ class TrainerStep(Work):
                     gradients[parameter] = gradients[parameter].add_(gradient) if parameter in gradients else gradient
 
         if sources:
-            add(self.exchanges.slot, self._pending.own)
+            if self.exchanges.is_exact:
+                add(self.exchanges.slot, self._pending.own)
             counts = {
                 machine: sum(len(rows) for rows in sources if sources[rows] == machine)
                 for machine in sorted(sources.values())
