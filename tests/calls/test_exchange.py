@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from grapevine.calls.exchange import GRACE, Exchange, is_valid
 from grapevine.calls.fingerprints import Fingerprint
-from grapevine.calls.messages import Division, Entry, Shards, join, split
+from grapevine.calls.messages import Division, Entry, Shards, Status, join, split
 
 RIGHT, WRONG = Fingerprint(weights=(1.0,)), Fingerprint(weights=(2.0,))
 EQUAL = {0: 4, 1: 4, 2: 4}
@@ -127,3 +127,11 @@ def test_fingerprints_name_their_first_difference(other: Fingerprint, difference
 def test_a_fingerprint_agrees_with_its_copy(values: tuple[float, ...], tolerance: float) -> None:
     copy = tuple(float(repr(each)) for each in values)
     assert not Fingerprint(values, values, (values,), tolerance).difference(Fingerprint(copy, copy, (copy,), tolerance))
+
+
+def test_further_processes_do_not_outvote_the_first_one() -> None:
+    exchange = Exchange(1.0, 0.0)
+    for machine, mark in enumerate((RIGHT, WRONG, WRONG)):
+        exchange.add(machine, computed(EQUAL, [machine], mark), 0.0)
+    statuses = {machine: Status(is_copy=machine > 0) for machine in EQUAL}
+    assert [(machine, each.shards) for machine, each in exchange.assign(statuses, 0.0)] == [(0, (0, 1, 2))]

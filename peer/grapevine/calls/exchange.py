@@ -116,13 +116,15 @@ class Exchange:
         return machine in self.late, machine != shard, (rows + division[shard]) / max(division.get(machine, 0), 0.1)
 
     def _majority(self, statuses: Mapping[int, Status]) -> Shards:
-        """Return what most machines compute. In a tie, finite weights win, then the older ones, then the lowest number."""
+        """Return what most machines compute. Finite weights always win. In a tie, the older ones win, then the lowest number.
+
+        Further processes of a host only break a tie, because they may have read a file that they have written during a fast-forward."""
 
         def rank(machine: int) -> tuple[object, ...]:
-            own = self.received[machine]
-            count = sum(_agree(own, other) for other in self.received.values())
-            status = statuses.get(machine, Status())
-            return not own.fingerprint.is_finite, -count, status.loaded, not own.shards, status.is_copy, machine
+            own, status = self.received[machine], statuses.get(machine, Status())
+            votes = [statuses.get(slot, Status()).is_copy for slot, each in self.received.items() if _agree(own, each)]
+            counts = -votes.count(False), -len(votes)
+            return not own.fingerprint.is_finite, counts, status.loaded, not own.shards, status.is_copy, machine
 
         return self.received[min(self.received, key=rank)]
 
