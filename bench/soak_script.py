@@ -4,7 +4,7 @@
 
 A fault kills a machine, which restarts at once, or pauses it or drops its packets for 1 to 10 s. Each machine is a network namespace with
 a folder of its own, and always gets the same command. A real Prometheus evaluates the alerts. The run takes about ten minutes, and the one
-without faults six. This needs root, and the Debian packages iproute2 and prometheus.
+without faults eight. This needs root, and the Debian packages iproute2 and prometheus.
 
 The exit code is 1 if a machine fails or has another result, or if an alert fires after the end.
 """
