@@ -15,12 +15,13 @@ from typing import Any, cast
 
 import pytest
 
+from grapevine.launch.ssh import messages
 from grapevine.launch.ssh.agent import PREFIX, Agent, Workplace
 from grapevine.launch.ssh.attempt import Attempt
-from grapevine.launch.ssh.connection import Connection
+from grapevine.launch.ssh.connection import Connection, Lost, Unusable
 from grapevine.launch.ssh.folder import Copy
 from grapevine.launch.ssh.launcher import Launcher
-from grapevine.launch.ssh.messages import Part, Ready
+from grapevine.launch.ssh.messages import Listing, Part, Ready
 from grapevine.launch.ssh.results import Results, Seen
 from grapevine.launch.ssh.transfer import Receiver
 from grapevine.system.exit_codes import ConfigError
@@ -89,23 +90,32 @@ class Rig:
 
 
 @asynccontextmanager
-async def connected(root: Path) -> AsyncIterator[tuple[Agent, Connection]]:
+async def to_socket() -> AsyncIterator[tuple[Connection, socket.socket]]:
     near, far = socket.socketpair()
     reader, writer = await asyncio.open_connection(sock=near)
-    with far, far.makefile("rb") as source, far.makefile("wb") as output:
-        agent = Agent(cast(Workplace, SimpleNamespace(root=root)), output)
-        serving = threading.Thread(target=agent.serve, args=(source,))
-        serving.start()
-        process = SimpleNamespace(stdin=writer, stdout=reader, stderr=asyncio.StreamReader())
-        connection = Connection(cast(Any, process))
-        reading = asyncio.create_task(connection._read())
+    connection = Connection(cast(Any, SimpleNamespace(stdin=writer, stdout=reader, stderr=asyncio.StreamReader())))
+    reading = asyncio.create_task(connection._read())
+    with far:
         try:
-            yield agent, connection
+            yield connection, far
         finally:
             for task in (reading, *connection._tasks):
                 task.cancel()
-            writer.close()
-            await asyncio.to_thread(serving.join)
+            writer.transport.abort()
+
+
+@asynccontextmanager
+async def connected(root: Path) -> AsyncIterator[tuple[Agent, Connection]]:
+    async with to_socket() as (connection, far):
+        with far.makefile("rb") as source, far.makefile("wb") as output:
+            agent = Agent(cast(Workplace, SimpleNamespace(root=root)), output)
+            serving = threading.Thread(target=agent.serve, args=(source,))
+            serving.start()
+            try:
+                yield agent, connection
+            finally:
+                far.shutdown(socket.SHUT_RD)
+                await asyncio.to_thread(serving.join)
 
 
 @pytest.fixture
@@ -208,3 +218,26 @@ async def test_an_interrupted_command_keeps_the_newest_checkpoint_of_all_hosts(t
             launcher.hosts.attempts.append(Attempt(str(number), connection, ready, begins=not number, is_late=False))
         await launcher._bring_checkpoints()
     assert os.listdir(job.checkpoints) == [f"script-{1:012}.ckpt"]
+
+
+async def test_a_host_that_freezes_is_lost_although_its_connection_stays(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(messages, "SILENT_SECONDS", 0.05)
+    async with to_socket() as (connection, _):
+        with pytest.raises(Lost, match="silent"):
+            await connection.send(Part("/large", 0o100600, 0), bytes(1 << 23))
+
+
+async def test_a_request_without_an_answer_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("grapevine.launch.ssh.connection.ANSWER_SECONDS", 0.05)
+    async with to_socket() as (connection, _):
+        with pytest.raises(Lost, match="no answer"):
+            await connection.ask(Listing({}), Listing)
+
+
+@pytest.mark.parametrize(
+    "sent", [messages.LENGTHS.pack(1 << 31, 0), messages.encode(Listing({}))], ids=["huge", "unasked"]
+)
+async def test_a_host_that_sends_invalid_frames_takes_no_part(sent: bytes) -> None:
+    async with to_socket() as (connection, far):
+        far.sendall(sent)
+        assert isinstance(await asyncio.wait_for(connection.closed, 20), Unusable)

@@ -35,6 +35,7 @@ from grapevine.launch.ssh.messages import (
     Message,
     Output,
     Part,
+    Ping,
     Probe,
     Ready,
     Setup,
@@ -131,7 +132,7 @@ class Agent:
                 return
             self.heard_at = time.monotonic()
             work = partial(self._try, partial(self._handle, message, data))
-            if isinstance(message, Setup | Start | Listing | Fetch):  # these can take long
+            if isinstance(message, Setup | Start | Listing | Fetch):  # these can take long, and Pings need answers
                 threading.Thread(target=work, daemon=True).start()
             else:
                 work()
@@ -160,6 +161,8 @@ class Agent:
 
     def _handle(self, message: Message, data: bytes) -> None:
         match message:
+            case Ping():
+                self._send(message)
             case Setup():
                 self._send(self._set_up(message))
             case Probe(addresses):

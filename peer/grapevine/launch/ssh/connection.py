@@ -14,6 +14,7 @@ from typing import Final, TypeVar
 
 from grapevine.launch.ssh import messages
 from grapevine.launch.ssh.messages import Ended, Failed, Message, Output, Part, Ping
+from grapevine.system.event_loop import first_of
 from grapevine.system.version import __version__
 
 T = TypeVar("T")
@@ -28,6 +29,8 @@ OPTIONS: Final = (
 )
 #: How long an agent has to start, and to end.
 START_SECONDS, END_SECONDS = 90.0, 20.0
+#: A request fails if the agent sends neither its answer nor a part of a file for so many seconds, as when its disk hangs.
+ANSWER_SECONDS: Final = 600.0
 #: This goes to the input of `sh`, so it needs no quoting for the user's shell. It is one command, which `sh` reads before it runs it.
 SEARCH: Final = """{{
 attempt() {{
@@ -80,6 +83,7 @@ class Connection:
         self.closed: asyncio.Future[Lost | Unusable] = asyncio.get_running_loop().create_future()
         self._process, self._input, self._output = process, process.stdin, process.stdout
         self._answers: asyncio.Queue[Message | None] = asyncio.Queue()
+        self._num_asked = self._num_parts = 0  # requests without an answer, and Parts so far
         self._errors = b""
         self._tasks = [asyncio.create_task(self._read_errors())]
 
@@ -90,20 +94,30 @@ class Connection:
     async def send(self, message: Message, data: bytes = b"") -> None:
         """Wait until the connection has room for more. Raise Lost or Unusable."""
         self.post(message, data)
-        try:
-            await self._input.drain()
-        except OSError:
+        if self._input.transport.get_write_buffer_size():  # a silent agent reads nothing, and `_read` notices it
+            with suppress(OSError):
+                await first_of(self._input.drain(), asyncio.shield(self.closed))
+        if self._input.is_closing():
             await asyncio.shield(self.closed)
         if self.closed.done():
             raise self.closed.result()
 
     async def ask(self, message: Message, kind: type[T]) -> T:
         """Return the answer to a message. Raise Lost or Unusable."""
+        self._num_asked += 1
         await self.send(message)
-        if (answer := await self._answers.get()) is None:
-            raise self.closed.result()
-        assert isinstance(answer, kind)
-        return answer
+        while not self.closed.done():
+            num_parts = self._num_parts
+            try:
+                answer = await asyncio.wait_for(self._answers.get(), ANSWER_SECONDS)
+            except TimeoutError:
+                if num_parts == self._num_parts:
+                    self._end(Lost(f"no answer within {ANSWER_SECONDS:g} s"))
+            else:
+                if isinstance(answer, kind):
+                    return answer
+                self._end(Unusable(f"it has not answered with a {kind.__name__}"))
+        raise self.closed.result()
 
     async def open(self, name: str, pythons: Sequence[str]) -> None:
         """Start the agent. Raise Lost or Unusable."""
@@ -166,23 +180,39 @@ class Connection:
     async def _read(self) -> None:
         try:
             while True:
-                lengths = messages.LENGTHS.unpack(await self._output.readexactly(messages.LENGTHS.size))
-                text, data = [await self._output.readexactly(length) for length in lengths]
+                lengths = messages.LENGTHS.unpack(await self._read_bytes(messages.LENGTHS.size))
+                if max(lengths) > messages.MAX_BYTES:
+                    raise ValueError(f"a frame of {max(lengths)} bytes")
+                text, data = [await self._read_bytes(length) for length in lengths]
                 message = messages.decode(text)
-                if self.closed.done():
+                if self.closed.done() or isinstance(message, Ping):
                     continue
                 if isinstance(message, Failed):
                     self._end(Unusable(message.sentence))
                 elif isinstance(message, Output | Ended):
                     self.on_event(message, data)
                 elif isinstance(message, Part):
+                    self._num_parts += 1
                     self.on_part(message, data)
-                else:
+                elif self._num_asked:
+                    self._num_asked -= 1
                     self._answers.put_nowait(message)
+                else:
+                    raise ValueError("an answer without a request")
+        except TimeoutError:
+            self._end(Lost(f"it has been silent for {messages.SILENT_SECONDS:g} s"))
         except (asyncio.IncompleteReadError, OSError):
             self._end(Lost(await self._reason()))
         except Exception as error:  # else the launcher would wait for this host forever
             self._end(Unusable(f"its message caused {error!r}"))
+
+    async def _read_bytes(self, count: int) -> bytes:
+        """Raises TimeoutError and IncompleteReadError. The time limit is for each piece, because a link can be slow."""
+        data = bytearray()
+        while len(data) < count:
+            async with asyncio.timeout(messages.SILENT_SECONDS):
+                data += await self._output.readexactly(min(count - len(data), 1 << 14))
+        return bytes(data)
 
     async def _ping(self) -> None:
         while True:

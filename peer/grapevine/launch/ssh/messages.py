@@ -12,8 +12,10 @@ from typing import Final, NamedTuple, TypeAlias, get_args
 #: The first line of an agent, before its version. The start files of a shell may print other lines before it.
 GREETING: Final = "grapevine agent"
 LENGTHS: Final = struct.Struct(">II")
-#: The launcher sends a Ping after each pause. An agent ends after so many seconds without a message.
+#: The launcher sends a Ping after each pause, and the agent returns it. Both give up after so many seconds without a message.
 PING_SECONDS, SILENT_SECONDS = 2.0, 30.0
+#: The longest part of a frame. It is enough for a Listing of a million files.
+MAX_BYTES: Final = 1 << 28
 
 
 class Setup(NamedTuple):
