@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import ast
+import threading
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -10,8 +12,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import grapevine.script
-from grapevine.launch.ssh import attempt
-from grapevine.launch.ssh.output import Lines, Notices, Stream
+from grapevine.launch.ssh import attempt, terminal
+from grapevine.launch.ssh.output import MAX_LINE_BYTES, Lines, Notices, Stream
 
 
 def shown(first: bytes, before: bytes, after: bytes, *, has_failed: bool = False) -> bytes:
@@ -76,3 +78,26 @@ def test_the_scripts_still_print_the_notices_that_the_launcher_reads() -> None:
         assert len({*filter(pattern.match, texts)}) >= 2, pattern
     for phrase in (attempt.IDLE, attempt.LEFT):
         assert any(phrase in text for text in texts), phrase
+
+
+def test_a_line_without_an_end_takes_limited_memory() -> None:
+    lines, notices, piece = Lines(), Notices(), b"grapevine: " + b"." * MAX_LINE_BYTES
+    lines.add(piece)
+    assert len(lines.rest) == MAX_LINE_BYTES
+    assert notices.split(piece) == ["." * MAX_LINE_BYTES]
+
+
+def test_output_that_nobody_reads_is_left_out_with_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
+    is_read, written = threading.Event(), list[bytes]()
+    monkeypatch.setattr(terminal, "MAX_WAITING_BYTES", 20)
+
+    def write(number: int, data: bytes) -> None:
+        is_read.wait(20)
+        written.append(data)
+
+    monkeypatch.setattr(terminal, "_write_all", write)
+    with closing(terminal.Terminal([], None)) as shown:
+        for letter in "abcde":
+            shown.notify(letter)
+        is_read.set()
+    assert written == [b"grapevine: a\n", b"grapevine: b\n", terminal.LEFT_OUT]

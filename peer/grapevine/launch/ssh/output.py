@@ -14,6 +14,8 @@ from typing import Final
 SHIFT: Final = 100
 #: A host keeps at most so many lines that the terminal has not shown.
 MAX_LINES: Final = 100_000
+#: Of a line that has not ended yet, it keeps so many bytes.
+MAX_LINE_BYTES: Final = 1 << 16
 NOTICE: Final = re.compile(rb"grapevine: (.*)(\n?)")
 TRACEBACK: Final = b"Traceback (most recent call last):"
 
@@ -27,7 +29,7 @@ class Lines:
     def add(self, data: bytes) -> None:
         *lines, rest = (self.rest + data).split(b"\n")
         self.kept.extend(map(_visible, lines))
-        self.count, self.rest = self.count + len(lines), _visible(rest)
+        self.count, self.rest = self.count + len(lines), _visible(rest)[-MAX_LINE_BYTES:]
 
     def forget_before(self, number: int) -> None:
         while self.kept and self.count - len(self.kept) < number:
@@ -52,7 +54,7 @@ class Notices:
         for found in NOTICE.finditer(data):
             pieces.append(data[start : found.start()])
             start = found.end()
-            if found[2]:
+            if found[2] or len(found[0]) > MAX_LINE_BYTES:
                 pieces.append(found[1].decode(errors="replace"))
             else:
                 self._held = found[0]

@@ -8,10 +8,15 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from typing import Final
 
 from grapevine.launch.ssh.attempt import Attempt
 from grapevine.launch.ssh.output import Stream
 from grapevine.system.exit_codes import ConfigError
+
+#: If the reader of the output is behind by so many bytes, further output is left out.
+MAX_WAITING_BYTES: Final = 1 << 26
+LEFT_OUT: Final = b"\ngrapevine: some output was left out, because it was not read; --log-dir saves all of it\n"
 
 
 class Terminal:
@@ -22,7 +27,8 @@ class Terminal:
         # A reader such as `less` can block a write for long, and the agents would end without their Pings.
         self._writer = ThreadPoolExecutor(1, "output")
         self._streams = {number: Stream(partial(self._write, number)) for number in (1, 2)}
-        self._is_in_line = False
+        self._is_in_line = self._is_full = False
+        self._num_given = self._num_written = 0  # bytes; only the writer changes the second number
         self._warnings: set[str] = set()
         self._logs = {name: log_dir / (re.sub(r"[/:]", "_", name) + ".log") for name in names} if log_dir else {}
         try:
@@ -62,9 +68,17 @@ class Terminal:
         self._writer.shutdown()
 
     def _write(self, number: int, data: bytes) -> None:
+        was_full, self._is_full = self._is_full, self._num_given - self._num_written > MAX_WAITING_BYTES
+        if self._is_full:
+            number, data = 2, b"" if was_full else LEFT_OUT
         if data:
             self._is_in_line = not data.endswith(b"\n") if number == 2 else self._is_in_line
-            self._writer.submit(_write_all, number, data)
+            self._num_given += len(data)
+            self._writer.submit(self._write_now, number, data)
+
+    def _write_now(self, number: int, data: bytes) -> None:
+        _write_all(number, data)
+        self._num_written += len(data)
 
     def _log(self, name: str, data: bytes) -> None:
         if name in self._logs:
