@@ -241,3 +241,29 @@ async def test_a_host_that_sends_invalid_frames_takes_no_part(sent: bytes) -> No
     async with to_socket() as (connection, far):
         far.sendall(sent)
         assert isinstance(await asyncio.wait_for(connection.closed, 20), Unusable)
+
+
+@pytest.mark.parametrize("target", ["/", "..", "here/.."])
+async def test_a_link_that_leaves_the_folder_is_named_once_and_left_out(rig: Rig, target: str) -> None:
+    write(rig.there, "log.csv")
+    (rig.there / "here").symlink_to(".")
+    (rig.there / "out").symlink_to(target)
+    await rig.bring()
+    await rig.bring()
+    assert sorted(os.listdir(rig.here)) == ["here", "log.csv", "train.py"]
+    assert rig.notices == [f"the link out is left out, because it leads to {target}"]
+
+
+async def test_a_host_cannot_write_into_the_repository(rig: Rig) -> None:
+    write(rig.there, ".git/hooks/pre-commit")
+    await rig.bring()
+    assert not (rig.here / ".git").exists()
+    assert (rig.here / "grapevine-outside/.git/hooks/pre-commit").exists()
+
+
+def test_ignored_files_are_not_copied_if_git_is_missing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    write(tmp_path, ".env")
+    write(tmp_path, ".gitignore", text=".env")
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with pytest.raises(ConfigError, match="install git"):
+        copied(tmp_path)

@@ -101,4 +101,6 @@ def _ignored(folder: Path) -> set[Path]:
             place = [f"--git-dir={empty}", "--work-tree=."]
         listed = git(*place, "ls-files", "-z", "--others", "--ignored", "--exclude-standard", "--directory").stdout
         return {folder / os.fsdecode(name) for name in listed.split(b"\0") if name}
+    if (folder / ".gitignore").exists():  # it may name secrets
+        raise ConfigError(f"{folder} has a .gitignore, but this machine has no program git to read it; install git")
     return set()

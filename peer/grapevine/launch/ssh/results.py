@@ -7,7 +7,7 @@ import os
 import stat
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from itertools import count
+from itertools import count, dropwhile
 from pathlib import Path
 from typing import Final
 
@@ -85,10 +85,17 @@ class Results:
     async def _fetch(self, connection: Connection, names: list[str]) -> list[str]:
         """Return the names of the files that have arrived."""
         receiver, arrived, errors = Receiver(self._back_up), list[str](), list[OSError]()
+        wanted = set(names)
 
         def add(part: Part, data: bytes) -> None:
+            if part.name not in wanted:
+                raise ValueError(f"the file {part.name} was not requested")
             try:
                 self._remove_links(path := self._path(part.name), is_folder=stat.S_ISDIR(part.mode))
+                if stat.S_ISLNK(part.mode) and not self._stays_inside(path, target := os.fsdecode(data)):
+                    self._notify(f"the link {self._relative(path)} is left out, because it leads to {target}")
+                    arrived.append(part.name)
+                    return
                 receiver.add(part, data, path)
                 if stat.S_ISLNK(part.mode):
                     self._links.add(path)
@@ -111,6 +118,13 @@ class Results:
             raise errors[0]
         return arrived
 
+    def _stays_inside(self, link: Path, target: str) -> bool:
+        """Return whether a link leads into the copied folders. Through another one, a later run could write anywhere."""
+        if ".." in dropwhile(lambda step: step == "..", Path(target).parts):  # it may follow a link
+            return False
+        path = Path(os.path.normpath(link.parent.resolve() / target))
+        return any(path.is_relative_to(each) for folder in self._folders for each in (folder, folder.resolve()))
+
     def _remove_links(self, path: Path, *, is_folder: bool) -> None:
         """Delete a link from a host where a folder belongs now. A write through it could leave the user's folder."""
         for folder in (*reversed(path.parents), *[path] * is_folder):
@@ -125,7 +139,8 @@ class Results:
             assert self._checkpoints is not None
             return self._checkpoints / Path(name).name
         path = Path(os.path.normpath(name))
-        if any(path.is_relative_to(folder) for folder in self._folders):
+        # No host has got `.git` or `.ssh`, and a file in there can make this machine run a command.
+        if any(path.is_relative_to(each) and _is_ordinary(path.relative_to(each)) for each in self._folders):
             return path
         if not self._has_outside:
             self._has_outside = True
@@ -143,3 +158,7 @@ class Results:
         backup = next(path for i in count(1) if not (path := Path(f"{target}.~{i}~")).exists())
         target.rename(backup)
         self._notify(f"the hosts did not have {self._relative(target)}; the older file is now {backup.name}")
+
+
+def _is_ordinary(path: Path) -> bool:
+    return {".git", ".ssh"}.isdisjoint(path.parts)
