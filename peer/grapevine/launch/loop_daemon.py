@@ -175,7 +175,12 @@ class Session:
         """Handle the call of a peer that trains. If the first machine is about to begin a run, it joins that of the caller instead."""
         if slot.begins and host.state == "starting" and self.search.add_hint(address):
             host.request_stop("an earlier run still trains")
-        elif host.state == "training" and run != slot.config.run and run not in self._other_runs:
+        elif (
+            host.state == "training"
+            and run != slot.config.run
+            and run not in self._other_runs
+            and len(self._other_runs) < SLOTS
+        ):
             self._other_runs.add(run)
             print_notice(
                 f"the machine at {address} still trains an earlier run, which this one could not reach; stop one of the two runs"

@@ -44,6 +44,8 @@ SILENT_SECONDS: Final = 10.0
 HEAD_START_SECONDS: Final = 0.2
 #: How long the first machine waits before it begins a new run, if a process accepts connections at a known address but does not answer.
 PAUSED_SECONDS: Final = 30.0
+#: A search takes at most so many addresses from other peers.
+MAX_HINTS: Final = 256
 
 
 class Slot(NamedTuple):
@@ -143,8 +145,8 @@ class SlotSearch:
 
     def add_hint(self, address: str) -> bool:
         """Ask the peer at this address too, from now on. Return whether the hint is new."""
-        is_new = self._hints.get(address) != ""
-        self._hints[address] = ""
+        if is_new := self._hints.get(address) != "" and len(self._hints) < MAX_HINTS:
+            self._hints[address] = ""
         return is_new
 
     async def find(self, own: Mapping[str, object]) -> Slot:
@@ -226,7 +228,7 @@ class SlotSearch:
             return _NotFound(f"the peer at {address} belongs to another run")
         if status.task == SCRIPT and (invitation.is_joining or status.state == STATE_DRAINING):
             new = dict.fromkeys(filter(None, invitation.addresses), status.run).keys() - self._hints.keys()
-            self._hints |= dict.fromkeys(sorted(new), status.run)
+            self._hints |= dict.fromkeys(sorted(new)[: max(MAX_HINTS - len(self._hints), 0)], status.run)
             patience = WAIT_SECONDS if invitation.is_joining or new else 0.0
             return _NotFound(f"the peer at {address} is about to join or to leave its run", patience)
         return _Found(address, answer)

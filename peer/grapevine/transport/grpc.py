@@ -269,7 +269,7 @@ class GrpcTransport(Transport):
 
     async def _introduce(self, request: wire.IntroduceRequest, context: Context) -> wire.IntroduceReply:
         members = valid_members([request.member], self.identity.num_peers)
-        if members:
+        if members and peer_name(members[0].slot) in _certificate_names(context):
             self._service.on_caller(members[0], request.run)
         if request.run != self.identity.run or not members:
             await end(context, grpc.StatusCode.FAILED_PRECONDITION, f"this peer belongs to run {self.identity.run!r}")
