@@ -95,7 +95,7 @@ async def test_a_machine_that_waits_says_what_may_be_wrong(asked: Asked, monkeyp
 async def test_each_process_of_a_machine_has_its_own_port_for_its_page(asked: Asked) -> None:
     ports = {}
     for wanted in (9100, 0, -1):
-        request = ClusterRequest([free_address()], metrics_port=wanted)
+        request = ClusterRequest([free_address()], {"metrics_port": wanted})
         ports[wanted] = [(await find(request, number)).config.metrics_port for number in range(3)]
     assert ports == {9100: [9100, 9101, 9102], 0: [0, 0, 0], -1: [-1, -1, -1]}
 

@@ -100,7 +100,7 @@ async def test_the_processes_get_their_gpus_and_the_terminal_gets_the_line(
     program = [sys.executable, "-I", "-S", "-c", f"import os; print(os.environ['{HIP}'])"]
     monkeypatch.setattr(copies, "_command", lambda *_: program)
     monkeypatch.setattr(copies, "find_gpus", lambda: Gpus(HIP, ("4", "7")))
-    request = ClusterRequest([free_address()], num_loops=2, metrics_port=-1)
+    request = ClusterRequest([free_address()], {"metrics_port": -1}, num_loops=2)
     assert await copies.launch(request, [], is_module=False, log_dir=tmp_path) == 0
     assert [(tmp_path / f"peer-{number}.log").read_text() for number in range(2)] == ["4\n", "7\n"]
     assert "each process sees one of the 2 GPUs" in capsys.readouterr().err

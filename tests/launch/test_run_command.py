@@ -37,7 +37,7 @@ async def test_if_the_first_copy_fails_the_others_end_and_leave_no_files(
         "_command",
         lambda number, request, words: [sys.executable, "-I", "-S", "-c", PROGRAM, str(number), FILES],
     )
-    request = ClusterRequest([free_address()], num_loops=2, metrics_port=-1)
+    request = ClusterRequest([free_address()], {"metrics_port": -1}, num_loops=2)
     assert await launcher.launch(request, [], is_module=False, log_dir=None) == 3
     assert os.listdir(tmp_path) == []
 

@@ -107,7 +107,7 @@ def test_the_mean_of_an_epoch_without_data_is_no_error(
     (tmp_path / "train.py").write_text(f"losses = []\nprint({line})\n")
     monkeypatch.setattr(DaemonConnection, "_join", lambda _: Joined(0, 0, 0, "", ""))
     monkeypatch.setattr("grapevine.script.cluster.connect", lambda variable, number: Mock())
-    request = ClusterRequest([], seed=0, splits_loader=True)
+    request = ClusterRequest([], seed=0, split="loader")
     cluster = Cluster("", 0, request)
     cluster._daemon.is_open = False
     cluster.split_loader()

@@ -11,7 +11,7 @@ import types
 import typing
 from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, NamedTuple
 
 import typer
 from rich.markup import escape
@@ -60,9 +60,9 @@ ALIKE = " [alike]"
 NO = "no_"
 
 
-def switch(name: str, text: str) -> Any:
+def switch(name: str, text: str, **shown: Any) -> Any:
     """Return an option without a value. text: its description."""
-    return typer.Option(name, metavar="", help=text)
+    return typer.Option(name, metavar="", help=text, **shown)
 
 
 #: Options that several commands have.
@@ -91,26 +91,63 @@ def with_options(names: Collection[str], **always: object) -> Callable[[Callable
 
     def decorate(command: Callable[..., None]) -> Callable[..., None]:
         own = [p for p in inspect.signature(command, eval_str=True).parameters.values() if p.name != "config"]
-        switches = [name for name in names if declared(name).annotation is bool]
 
         @functools.wraps(command)
         def run(**arguments: Any) -> None:
             file: Path | None = arguments.pop("config", None)
             arguments.pop("help_all")
-            given = {name: arguments.pop(name) for name in (*names, *REMOVED_OPTIONS)}
-            chosen = {name: value for name, value in given.items() if value is not None and value != []}
-            chosen |= {name: False for name in switches if arguments.pop(NO + name)}
-            chosen |= always
+            chosen = _take_typed(arguments, (*names, *REMOVED_OPTIONS)) | always
             # Set the log format before the config file is read, so that errors in the file are also reported in this format.
             _set_error_format({"log_format": os.environ.get(ENV_PREFIX + "LOG_FORMAT"), **chosen})
             command(config=load(chosen, os.environ, file, _defaults_of, _set_error_format), **arguments)
 
-        parameters = [*own, *_common(), *(made for name in names for made in _parameters(name))]
-        run.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
-        run.__annotations__ = {p.name: p.annotation for p in parameters}
-        return run
+        options = (made for name in names for made in _parameters(name))
+        return _with_parameters(run, [*own, *_common(), *_removed(), *options])
 
     return decorate
+
+
+class Help(NamedTuple):
+    """How a command shows an option. text: its description, which may contain "(default: ...)". is_main: whether `--help` shows it."""
+
+    text: str
+    panel: str | None
+    is_main: bool
+
+
+def with_typed_options(shown: Mapping[str, Help]) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    """Return a decorator for the function `f(typed, file, ...)` of a command that has its own defaults and checks.
+
+    The command then accepts the options in `shown`, --config FILE and --help-all. `f` gets the typed values, and the file."""
+
+    def decorate(command: Callable[..., None]) -> Callable[..., None]:
+        own = [
+            p for p in inspect.signature(command, eval_str=True).parameters.values() if p.name not in ("typed", "file")
+        ]
+
+        @functools.wraps(command)
+        def run(**arguments: Any) -> None:
+            file, typed = arguments.pop("config"), _take_typed(arguments, shown)
+            arguments.pop("help_all")
+            command(typed=typed, file=file, **arguments)
+
+        options = (made for name in shown for made in _parameters(name, shown[name]))
+        return _with_parameters(run, [*own, *options, *_common()])
+
+    return decorate
+
+
+def _with_parameters(run: Callable[..., None], parameters: list[inspect.Parameter]) -> Callable[..., None]:
+    run.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
+    run.__annotations__ = {p.name: p.annotation for p in parameters}
+    return run
+
+
+def _take_typed(arguments: dict[str, Any], names: Collection[str]) -> dict[str, object]:
+    """Remove these options from the arguments of a command. Return those that the user has typed."""
+    given = {name: arguments.pop(name) for name in names}
+    typed = {name: value for name, value in given.items() if value is not None and value != []}
+    return typed | {name: False for name in names if arguments.pop(NO + name, False)}
 
 
 def _defaults_of(task: str) -> Mapping[str, object]:
@@ -159,19 +196,22 @@ def check_allowed(task: str, allowed: str | None) -> None:
 
 
 def _common() -> list[inspect.Parameter]:
-    """Return the parameters of every command with options of the config: --config, --help-all, and the options that were removed."""
+    """Return the parameters of every command with options of the config: --config and --help-all."""
     file = typer.Option(
         "--config", "-c", help="Config file; `grapevine init` writes one with comments", show_default=False
     )
     more = typer.Option(
         "--help-all", metavar="", is_eager=True, callback=_show_all, help="Show every option", show_default=False
     )
-    removed: dict[str, Any] = dict.fromkeys(REMOVED_OPTIONS, str) | {"reflection": bool}
     return [
         _keyword("config", Annotated[Path | None, file]),
         _keyword("help_all", Annotated[bool, more], default=False),
-        *(_keyword(name, Annotated[kind | None, typer.Option(hidden=True)]) for name, kind in removed.items()),
     ]
+
+
+def _removed() -> list[inspect.Parameter]:
+    removed: dict[str, Any] = dict.fromkeys(REMOVED_OPTIONS, str) | {"reflection": bool}
+    return [_keyword(name, Annotated[kind | None, typer.Option(hidden=True)]) for name, kind in removed.items()]
 
 
 def _show_all(context: typer.Context, wanted: bool) -> None:
@@ -183,15 +223,15 @@ def _show_all(context: typer.Context, wanted: bool) -> None:
         raise typer.Exit
 
 
-def described(name: str) -> str:
+def described(name: str, left_out: Collection[str] = ()) -> str:
     """Return the description of an option, with its possible values. If only some algorithms or topologies have the option, it names
-    them."""
+    them. left_out: algorithms that it must not name."""
     text = DEFAULT.sub("", declared(name).description or "").removesuffix(ALIKE)
     names = choices(name)
     if not all(choice in text for choice in names):
         text += f": {', '.join(names)}"
     if name in CHOICE_OPTIONS and len(CHOICES[CHOICE_OPTIONS[name].choice]) > 1:
-        text += f". For {joined(CHOICE_OPTIONS[name].fields)}"
+        text += f". For {joined(each for each in CHOICE_OPTIONS[name].fields if each not in left_out)}"
     return text
 
 
@@ -221,19 +261,23 @@ def _changes_nothing(name: str) -> bool:
     return name in REMOVED_OPTIONS or (name in OPTIONS and declared(name).default is True)
 
 
-def _parameters(name: str) -> list[inspect.Parameter]:
+def _help_of(name: str) -> Help:
+    default, panel = default_of(name), next(title for title, members in PANELS.items() if name in members)
+    return Help(described(name) + (f" [default: {default}]" if default else ""), panel, name in MAIN)
+
+
+def _parameters(name: str, own: Help | None = None) -> list[inspect.Parameter]:
     """Return the command-line parameters of a config option. There is one, or for a boolean option two: `--x` and `--no-x`."""
-    spelled, field, default = flag(name), declared(name), default_of(name)
-    text = described(name) + (f" [default: {default}]" if default else "")
+    spelled, field, (text, panel, is_main) = flag(name), declared(name), own or _help_of(name)
     shown: dict[str, Any] = {
         "help": escape(text),  # rich would read text in brackets as a style
-        "rich_help_panel": next(title for title, members in PANELS.items() if name in members),
+        "rich_help_panel": panel,
         "show_default": False,
     }
     if field.annotation is not bool:
-        option = typer.Option(spelled, hidden=name not in MAIN, **shown)
+        option = typer.Option(spelled, hidden=not is_main, **shown)
         return [_keyword(name, Annotated[_plain_type(field.annotation) | None, option])]
-    on = typer.Option(spelled, hidden=True, metavar="", **shown)
+    on = typer.Option(spelled, hidden=not is_main, metavar="", **shown)
     off = typer.Option(f"--no-{spelled.removeprefix('--')}", hidden=True, metavar="", **shown)
     return [_keyword(name, Annotated[bool | None, on]), _keyword(NO + name, Annotated[bool, off], default=False)]
 

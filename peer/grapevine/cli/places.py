@@ -4,20 +4,22 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator, Mapping
-from enum import Enum
 from pathlib import Path
 from typing import Annotated, Any, Final
 
 import typer
 
+from grapevine.cli.script_help import MACHINES
 from grapevine.launch import slurm
-from grapevine.launch.door import SLOTS
 from grapevine.launch.gpus import find_gpus
+from grapevine.launch.resuming import with_checkpoints
 from grapevine.launch.ssh.folder import MAX_MEGABYTES
 from grapevine.launch.ssh.hosts import parse_hosts, read_hostfile
 from grapevine.launch.ssh.job import PORT, Job
 from grapevine.launch.ssh.launcher import launch_on_hosts
-from grapevine.options.request import ClusterRequest
+from grapevine.options.config import flag
+from grapevine.options.request import SLOTS
+from grapevine.options.scripts import ScriptOptions
 from grapevine.security.keyring import find_keyring, new_keyring
 from grapevine.sharing.channel import CLUSTER
 from grapevine.system.event_loop import run_loop
@@ -29,6 +31,7 @@ Hosts = Annotated[
         "--hosts",
         metavar="HOST,...",
         help="Run the script on these hosts through ssh. HOST:4 starts four processes there",
+        rich_help_panel=MACHINES,
     ),
 ]
 Hostfile = Annotated[
@@ -37,6 +40,8 @@ Hostfile = Annotated[
         "--hostfile",
         metavar="FILE",
         help="Like --hosts, with one line for each host, as in DeepSpeed and MPI: HOST slots=4",
+        rich_help_panel=MACHINES,
+        hidden=True,
     ),
 ]
 Python = Annotated[
@@ -45,6 +50,8 @@ Python = Annotated[
         "--python",
         metavar="PATH",
         help="The Python on the hosts; if repeated, each takes the first that has Grapevine (default: the same as here, or their python3)",
+        rich_help_panel=MACHINES,
+        hidden=True,
     ),
 ]
 Copy = Annotated[
@@ -53,6 +60,8 @@ Copy = Annotated[
         "--copy",
         metavar="PATH",
         help=f"Copy this file or folder to the hosts too, even if git ignores it or it exceeds {MAX_MEGABYTES} MB; may be repeated",
+        rich_help_panel=MACHINES,
+        hidden=True,
     ),
 ]
 Env = Annotated[
@@ -61,6 +70,8 @@ Env = Annotated[
         "--env",
         metavar="NAME[=VALUE]",
         help="Set an environment variable on the hosts, by default to its value here; may be repeated",
+        rich_help_panel=MACHINES,
+        hidden=True,
     ),
 ]
 Port = Annotated[
@@ -70,12 +81,14 @@ Port = Annotated[
         min=1,
         max=65535,
         help=f"With --hosts or Slurm, the port on which the machines listen (default: {PORT}, or one from the number of the job)",
+        rich_help_panel=MACHINES,
+        hidden=True,
     ),
 ]
 
 ONLY_WITH_HOSTS: Final = ("python", "copy", "env")
-#: The launcher handles these parameters. The hosts get all others as they are.
-OF_LAUNCHER: Final = (*ONLY_WITH_HOSTS, "hosts", "hostfile", "port", "local", "log_dir", "checkpoint", "secret_file")
+#: The launcher handles these options of the run. The hosts get all others as they are.
+OF_LAUNCHER: Final = ("checkpoint", "secret_file", "peers")
 
 
 def check_place(given: Mapping[str, Any], *, has_hosts: bool, has_tasks: bool) -> None:
@@ -97,7 +110,13 @@ def check_place(given: Mapping[str, Any], *, has_hosts: bool, has_tasks: bool) -
         raise ConfigError("--log-dir: this option needs --local; a single process prints to the terminal")
 
 
-def run_on_hosts(context: typer.Context, request: ClusterRequest, words: list[str]) -> int:
+def key_paths(options: ScriptOptions) -> tuple[Path | None, Path | None]:
+    """Return the paths of --certificates and --secret-file."""
+    certificates, secret_file = map(options.given.get, ("certificates", "secret_file"))
+    return Path(certificates) if certificates else None, Path(secret_file) if secret_file else None
+
+
+def run_on_hosts(context: typer.Context, options: ScriptOptions, words: list[str]) -> int:
     """Return the exit code. words: the script and its arguments. Raise ConfigError."""
     given = context.params
     hosts = read_hostfile(Path(given["hostfile"])) if given["hosts"] is None else parse_hosts(given["hosts"])
@@ -105,37 +124,37 @@ def run_on_hosts(context: typer.Context, request: ClusterRequest, words: list[st
     for path in given["copy"] or ():
         if not os.path.exists(path):
             raise ConfigError(f"--copy: there is no file or folder {path}")
-    keyring = find_keyring(None, given["secret_file"] and Path(given["secret_file"]), os.environ) or new_keyring()
+    keyring = find_keyring(None, key_paths(options)[1], os.environ) or new_keyring()
+    passed, named = dict(options.given), [*(given["copy"] or ())]
+    if os.path.isfile(graph := passed.get("topology", "")):
+        passed["topology"] = os.path.relpath(graph)
+        named.append(graph)
     job = Job(
         hosts=[host._replace(slots=given["local"] or host.slots) for host in hosts],
         script=script,
         words=[
-            *passed_on(context),
+            *passed_on(passed),
+            *["-m"] * given["module"],
             os.path.relpath(script) if script and os.path.isabs(words[0]) else words[0],
             *words[1:],
         ],
         secret="\n".join(keyring.secrets),
         port=given["port"] or PORT,
         pythons=given["python"] or (),
-        named=[_absolute(path) for path in given["copy"] or ()],
+        named=[_absolute(path) for path in named],
         variables=dict(map(_variable, given["env"] or ())),
-        checkpoints=given["checkpoint"] and _absolute(given["checkpoint"]),
+        checkpoints=_absolute(passed["checkpoint"]) if "checkpoint" in passed else None,
         log_dir=given["log_dir"] and _absolute(given["log_dir"]),
-        waits=request.splits_loader and given["min_peers"] is None,
+        options=options,
     )
     return run_loop(launch_on_hosts(job))
 
 
-def passed_on(context: typer.Context) -> Iterator[str]:
-    """Yield the options that the user has set, and that `grapevine run` on each host handles."""
-    for option in context.command.params:
-        value = context.params[str(option.name)]
-        if option.param_type_name != "option" or option.name in OF_LAUNCHER or value == option.default:
-            continue
-        for each in value if isinstance(value, list | tuple) else [value]:
-            yield (
-                option.opts[0] if each is True else f"{option.opts[0]}={each.value if isinstance(each, Enum) else each}"
-            )
+def passed_on(given: Mapping[str, object]) -> Iterator[str]:
+    """Yield the words for `grapevine run` on each host. given: the options of the command line and of the config file."""
+    for name, value in given.items():
+        if name not in OF_LAUNCHER and value is not False:
+            yield flag(name) if value is True else f"{flag(name)}={value}"
 
 
 def _absolute(path: str | Path) -> Path:
@@ -157,23 +176,21 @@ def take_gpus(step: slurm.Step, local: int | None) -> int | None:
     return local or (len(own) if len(own) > 1 else None)
 
 
-def run_task(context: typer.Context, request: ClusterRequest, words: list[str], step: slurm.Step) -> int:
+def run_task(context: typer.Context, options: ScriptOptions, words: list[str], step: slurm.Step, num_loops: int) -> int:
     """Return the exit code of a task of a Slurm job. Raise ConfigError."""
-    given, total = context.params, step.num_tasks * request.num_loops
-    if total > SLOTS:
+    given, total = context.params, step.num_tasks * num_loops
+    if total > SLOTS and not options.is_gossip:
         raise ConfigError(f"a cluster has at most {SLOTS} processes, not {total}; start fewer tasks")
-    certificates, own_secret = (given[name] and Path(given[name]) for name in ("certificates", "secret_file"))
-    has_keys = find_keyring(certificates, own_secret, os.environ)
-    secret_file = slurm.create_step_secret(step)  # its end also shows the other tasks that the first one has ended
     port = given["port"] or step.port
+    # Other nodes may have fewer GPUs. Only a script that splits its loader needs all processes from its first step on.
+    expected = total if options.splits_loader else step.num_tasks
+    request = with_checkpoints(options.request(step.addresses(port), num_loops=num_loops, total=expected), words)
+    has_keys = find_keyring(*key_paths(options), os.environ)
+    secret_file = slurm.create_step_secret(step)  # its end also shows the other tasks that the first one has ended
     os.environ[CLUSTER] = f"{step.nodes[0]}:{port}"
-    request = request._replace(
-        addresses=step.addresses(port),
-        # Other nodes may have fewer GPUs. Only a script that splits its loader needs all processes from its first step on.
-        min_peers=given["min_peers"] or (total if request.splits_loader else step.num_tasks),
+    request = request.with_options(
         secret_file=request.secret_file if has_keys else str(secret_file),
-        metrics_port=request.metrics_port + step.local * request.num_loops * (request.metrics_port > 0),
-        seed=None,
+        metrics_port=request.metrics_port + step.local * num_loops * (request.metrics_port > 0),
     )
     log_dir = given["log_dir"] and Path(given["log_dir"])
     return run_loop(slurm.launch_task(step, request, words, is_module=given["module"], log_dir=log_dir))

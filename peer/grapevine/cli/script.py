@@ -5,21 +5,26 @@ from __future__ import annotations
 import os
 import re
 import secrets
-from enum import Enum
+import shutil
+from collections.abc import Mapping, Sequence
+from itertools import takewhile
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
 from grapevine.cli import places
-from grapevine.cli.options import Certificates, SecretFile, switch
+from grapevine.cli.options import switch, with_typed_options
+from grapevine.cli.script_help import HELP, MACHINES, SHARING
 from grapevine.launch import slurm
 from grapevine.launch.addresses import check_address, check_page_ports, free_address
 from grapevine.launch.copies import launch
-from grapevine.launch.door import MIN_SHARED_SECONDS, SLOTS
+from grapevine.launch.door import MIN_SHARED_SECONDS
 from grapevine.launch.programs import check_program
 from grapevine.launch.resuming import with_checkpoints
-from grapevine.options.request import CHECKPOINT_SECONDS, MIN_BATCH_NORM, NO_CHECKPOINTS, ClusterRequest, splits_loader
+from grapevine.options.config import OPTIONS, flag
+from grapevine.options.request import MIN_BATCH_NORM, SLOTS
+from grapevine.options.scripts import SCRIPT_OPTIONS, ScriptOptions, read_options, why_not
 from grapevine.security.keyring import find_keyring
 from grapevine.system.event_loop import run_loop
 from grapevine.system.exit_codes import ConfigError
@@ -30,6 +35,7 @@ Local = Annotated[
         "--local",
         min=1,
         help="Number of processes on this machine, or on each host (default: 1, but one for each GPU with --hosts or Slurm)",
+        rich_help_panel=MACHINES,
     ),
 ]
 Join = Annotated[
@@ -38,14 +44,7 @@ Join = Annotated[
         "--join",
         metavar="HOST:PORT",
         help="Address of a machine of the cluster; may be repeated. The first machine begins the run",
-    ),
-]
-MinPeers = Annotated[
-    int | None,
-    typer.Option(
-        "--min-peers",
-        min=1,
-        help="Training begins when so many peers are connected (default: the number of --local, or else 1)",
+        rich_help_panel=MACHINES,
     ),
 ]
 LogDir = Annotated[
@@ -53,88 +52,51 @@ LogDir = Annotated[
     typer.Option(
         "--log-dir",
         help="With --local, --hosts or Slurm, write what each process or host prints to a file in this folder",
+        rich_help_panel=MACHINES,
+        hidden=True,
     ),
 ]
-MetricsPort = Annotated[
-    int,
-    typer.Option(
-        "--metrics-port",
-        min=-1,
-        max=65535,
-        help="Port of the web page and of /metrics. With --local, the first process has this port, and the others have the next ones. "
-        "0: any free port, -1: none",
-    ),
-]
-PresetName = Enum("PresetName", {"local": "local", "lan": "lan", "wan": "wan"}, type=str)
-Preset = Annotated[
-    PresetName | None,
-    typer.Option(
-        "--preset",
-        help="Time-outs for links: local, lan, or wan for machines far apart (default: local on one machine, else lan)",
-    ),
-]
-SplitName = Enum("SplitName", {"calls": "calls", "loader": "loader"}, type=str)
 Split = Annotated[
-    SplitName | None,
+    str | None,
     typer.Option(
         "--split",
-        help="What the machines divide. calls (default): the calls of the model, with the result of one machine. loader: the batches, "
-        "so the script sees only its part, as with DDP",
+        metavar="calls|loader",
+        help="What the machines divide. calls: the calls of the model, with the result of one machine. loader: the batches, so the "
+        "script sees only its part, as with DDP (default: calls; loader with gossip)",
+        rich_help_panel=SHARING,
     ),
 ]
 MinBatchNorm = Annotated[
-    int,
+    int | None,
     typer.Option(
-        "--min-batch-norm", min=1, help="A model with BatchNorm gets at least so many samples on each machine"
+        "--min-batch-norm",
+        help=f"A model with BatchNorm gets at least so many samples on each machine (default: {MIN_BATCH_NORM})",
+        rich_help_panel=SHARING,
+        hidden=True,
     ),
 ]
-FullPrecision = Annotated[bool, switch("--full-precision", "Never send gradients with 8 bits, even on slow links")]
-WholeBatches = Annotated[
-    bool,
+FullPrecision = Annotated[
+    bool | None,
     switch(
-        "--whole-batches",
-        "Each machine computes whole batches of its own: the steps get better, not shorter. Selects --split loader",
-    ),
-]
-LocalSteps = Annotated[
-    int,
-    typer.Option(
-        "--local-steps",
-        min=1,
-        help="For slow links: each machine makes so many steps before it exchanges its model. Selects --split loader",
-    ),
-]
-Listen = Annotated[
-    str | None,
-    typer.Option(
-        "--listen",
-        metavar="HOST:PORT",
-        help="Only for the first machine, if a router or a container passes connections on to it: where they arrive on this machine",
-    ),
-]
-Checkpoint = Annotated[
-    Path | None,
-    typer.Option(
-        "--checkpoint",
-        metavar="FOLDER",
-        help="Save the training regularly in this folder. After all machines have stopped, the same command continues it",
-    ),
-]
-CheckpointEvery = Annotated[
-    float | None,
-    typer.Option(
-        "--checkpoint-every",
-        min=0.0,
-        help=f"Seconds between two checkpoints (default: {CHECKPOINT_SECONDS:g}, and more if saving takes long)",
+        "--full-precision", "Never send values with 8 bits, even on slow links", rich_help_panel=SHARING, hidden=True
     ),
 ]
 ResumeChanged = Annotated[
-    bool, switch("--resume-changed", "Continue from a checkpoint although the script or its arguments have changed")
+    bool | None,
+    switch(
+        "--resume-changed",
+        "Continue from a checkpoint although the script or its arguments have changed",
+        rich_help_panel=SHARING,
+        hidden=True,
+    ),
 ]
 
 
+@with_typed_options(HELP)
 def run(
     context: typer.Context,
+    typed: dict[str, Any],
+    file: Path | None,
     script: Annotated[str, typer.Argument(metavar="SCRIPT", help="A PyTorch script, unchanged")],
     arguments: Annotated[list[str] | None, typer.Argument(metavar="ARGS...", help="Arguments of the script")] = None,
     local: Local = None,
@@ -145,92 +107,76 @@ def run(
     env: places.Env = None,
     port: places.Port = None,
     join: Join = None,
-    listen: Listen = None,
-    min_peers: MinPeers = None,
     module: Annotated[bool, switch("-m", "SCRIPT is a module, as in python -m")] = False,
     log_dir: LogDir = None,
-    metrics_port: MetricsPort = 0,
-    preset: Preset = None,
     split: Split = None,
-    min_batch_norm: MinBatchNorm = MIN_BATCH_NORM,
-    full_precision: FullPrecision = False,
-    whole_batches: WholeBatches = False,
-    local_steps: LocalSteps = 1,
-    checkpoint: Checkpoint = None,
-    checkpoint_every: CheckpointEvery = None,
-    resume_changed: ResumeChanged = False,
-    secret_file: SecretFile = None,
-    certificates: Certificates = None,
+    min_batch_norm: MinBatchNorm = None,
+    full_precision: FullPrecision = None,
+    resume_changed: ResumeChanged = None,
 ) -> None:
     """Run an unmodified PyTorch script, which trains its model together with the same script on other machines."""
-    has_hosts = hosts is not None or hostfile is not None
+    has_hosts, words = hosts is not None or hostfile is not None, [script, *(arguments or [])]
+    _check_words(words, typed, hosts, is_module=module)
     step = None if has_hosts or join else slurm.find_step(os.environ)
-    places.check_place(context.params, has_hosts=has_hosts, has_tasks=step is not None and step.num_tasks > 1)
+    has_tasks = step is not None and step.num_tasks > 1
+    typed |= {"split": split, "min_batch_norm": min_batch_norm}
+    typed |= {"full_precision": full_precision, "resume_changed": resume_changed}
+    options = read_options(typed, file, counts_peers=not join)
+    places.check_place({**context.params, **options.given}, has_hosts=has_hosts, has_tasks=has_tasks)
     slurm.hide_ranks()
     if step is not None:
         local = places.take_gpus(step, local)
-    try:
-        splits = splits_loader(
-            split and split.value, whole_batches=whole_batches, local_steps=local_steps, min_batch_norm=min_batch_norm
-        )
-    except ValueError as error:
-        raise ConfigError(str(error)) from None
-    request = ClusterRequest(
-        join or [free_address()],
-        num_loops=local or 1,
-        min_peers=min_peers or (local if local is not None and join is None else 1),
-        secret_file=None if secret_file is None else str(secret_file),
-        certificates=None if certificates is None else str(certificates),
-        metrics_port=metrics_port,
-        preset=None if preset is None else preset.value,
-        whole_batches=whole_batches,
-        local_steps=local_steps,
-        listen=listen,
-        seed=None if join else secrets.randbits(32),
-        short_seconds=0.0 if min_peers or local_steps > 1 else MIN_SHARED_SECONDS,
-        splits_loader=splits,
-        min_batch_norm=min_batch_norm,
-        full_precision=full_precision,
-        checkpoint=None if checkpoint is None else str(checkpoint.absolute()),
-        checkpoint_seconds=checkpoint_every,
-        resumes_changed=resume_changed,
-    )
-    _check_checkpoint(request)
-    _check_cluster(request)
-    find_keyring(certificates, secret_file, os.environ)  # the daemon would report an error only at the first step
-    if not (has_hosts and re.fullmatch(r"(?!python)\w[\w-]*", script)):  # only the hosts need a command
-        _check_script(script, is_module=module)
-    words = [script, *(arguments or [])]
-    if has_hosts:
-        raise typer.Exit(places.run_on_hosts(context, request, words))
-    request = with_checkpoints(request, words)
-    if step is not None and step.num_tasks > 1:
-        raise typer.Exit(places.run_task(context, request, words, step))
-    raise typer.Exit(run_loop(launch(request, words, is_module=module, log_dir=log_dir)))
-
-
-def _check_checkpoint(request: ClusterRequest) -> None:
-    if request.checkpoint is None and (request.checkpoint_seconds is not None or request.resumes_changed):
-        option = "--resume-changed" if request.resumes_changed else "--checkpoint-every"
-        raise ConfigError(f"{option}: this option needs --checkpoint FOLDER")
-    if request.checkpoint is not None and request.splits_loader:
-        raise ConfigError(NO_CHECKPOINTS)
-
-
-def _check_cluster(request: ClusterRequest) -> None:
-    if request.num_loops > SLOTS:
-        raise ConfigError(f"--local: a cluster has at most {SLOTS} machines, not {request.num_loops}")
-    for address in request.addresses:
-        check_address(address)
-    if request.listen is not None:
-        check_address(request.listen)
-    if (file := request.secret_file) is not None and not Path(file).is_file():
-        raise ConfigError(f"--secret-file: there is no file {file}; `grapevine secret {file}` creates one")
-    check_page_ports(request.metrics_port, request.num_loops)
-
-
-def _check_script(script: str, *, is_module: bool) -> None:
-    if script.startswith("-"):
-        raise ConfigError(f"there is no option {script}; write the options of the script after its name")
-    if not is_module:
+    num_loops = local or 1
+    _check_cluster(options, join or [], num_loops)
+    if not module and not (has_hosts and re.fullmatch(r"(?!python)\w[\w-]*", script)):  # only the hosts need a command
         check_program(script)
+    if has_hosts:
+        raise typer.Exit(places.run_on_hosts(context, options, words))
+    if step is not None and has_tasks:
+        raise typer.Exit(places.run_task(context, options, words, step, num_loops))
+    request = options.request(
+        join or [free_address()], num_loops=num_loops, total=None if join else num_loops, is_open=bool(join)
+    )._replace(
+        seed=None if join else secrets.randbits(32),
+        short_seconds=0.0 if "min_peers" in options.given or options.is_gossip else MIN_SHARED_SECONDS,
+    )
+    raise typer.Exit(run_loop(launch(with_checkpoints(request, words), words, is_module=module, log_dir=log_dir)))
+
+
+def _check_cluster(options: ScriptOptions, addresses: Sequence[str], num_loops: int) -> None:
+    given = options.given
+    if num_loops > SLOTS and not options.is_gossip:
+        raise ConfigError(f"--local: a cluster has at most {SLOTS} machines, not {num_loops}")
+    if num_loops > given.get("peers", num_loops):
+        raise ConfigError(f"--peers: this number counts all processes, so it must be at least {num_loops}")
+    for address in (*addresses, *filter(None, [given.get("listen")])):
+        check_address(address)
+    if (file := given.get("secret_file")) is not None and not Path(file).is_file():
+        raise ConfigError(f"--secret-file: there is no file {file}; `grapevine secret {file}` creates one")
+    check_page_ports(given.get("metrics_port", 0), num_loops)
+    find_keyring(*places.key_paths(options), os.environ)  # the daemon would report an error only at the first step
+
+
+def _check_words(words: Sequence[str], typed: Mapping[str, Any], hosts: str | None, *, is_module: bool) -> None:
+    """Raise ConfigError if the first word after the options is obviously not the script."""
+    script = words[0]
+    if is_module and not script.startswith("-"):
+        return
+    if not os.path.isfile(script) and _is_script(folder := str(typed.get("checkpoint", ""))):
+        raise ConfigError(f"--checkpoint: {folder} is a script, not a folder; write --checkpoint FOLDER {folder}")
+    if script.startswith("-"):
+        option = script.partition("=")[0].replace("--no-", "--")
+        for name in OPTIONS:
+            if flag(name) == option and name not in SCRIPT_OPTIONS:
+                raise ConfigError(
+                    f"{why_not(name)}, or write it after the name of the script if it is one of its options"
+                )
+        raise ConfigError(f"there is no option {script}; write the options of the script after its name")
+    names = list(takewhile(lambda word: not (os.path.exists(word) or word.startswith("-")), words))
+    if hosts and names and not shutil.which(script) and any(map(_is_script, words[len(names) :][:1])):
+        listed = ",".join(name.strip(",") for name in (hosts, *names))
+        raise ConfigError(f"--hosts: separate the hosts with commas, and without spaces: --hosts {listed}")
+
+
+def _is_script(word: str) -> bool:
+    return word.endswith(".py") and os.path.isfile(word)

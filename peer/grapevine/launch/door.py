@@ -14,8 +14,6 @@ from typing import Final, cast
 
 from grapevine.sharing.channel import Enter, receive, send_at_once
 
-#: The largest number of machines in a cluster of scripts.
-SLOTS: Final = 32
 #: The processes of `--local` share no steps that are shorter than this, because a sum takes a quarter of this time, and each step has a
 #: fixed cost. `--min-peers` makes them try it.
 MIN_SHARED_SECONDS: Final = 0.01

@@ -39,11 +39,11 @@ from grapevine.gossip.algorithms.shared_batch import ScriptSteps
 from grapevine.gossip.closing import make_closing
 from grapevine.launch import known_peers
 from grapevine.launch.addresses import page_address, page_port
-from grapevine.launch.door import SLOTS, Door
+from grapevine.launch.door import Door
 from grapevine.launch.process import open_peer
 from grapevine.launch.start import Slot, SlotSearch
 from grapevine.options.config import SCRIPT, Config
-from grapevine.options.request import ClusterRequest
+from grapevine.options.request import SLOTS, ClusterRequest
 from grapevine.security.keyring import find_keyring, is_loopback
 from grapevine.sharing.channel import FOR_CALLS, DaemonFailed, Joined, Left, Others
 from grapevine.sharing.steps import Steps

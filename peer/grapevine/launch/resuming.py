@@ -16,6 +16,8 @@ def with_checkpoints(request: ClusterRequest, words: Sequence[str]) -> ClusterRe
     if request.checkpoint is None:
         return request
     files.check_writable(folder := Path(request.checkpoint))
+    if request.is_gossip:  # its peers have the checkpoints of tasks
+        return request
     seed = files.seed_for(folder)
     if (found := files.read_newest(folder, print_notice)) is not None:
         seed, changes = found.header.seed, files.changes(found.header, words)

@@ -53,6 +53,8 @@ TIMING = "timing"
 #: The value of the option `task` if the user's own script trains the model (`grapevine run`, `grapevine.join`), so that there is no task.
 SCRIPT = "script"
 
+MAX_PEERS = 100_000
+
 #: Options that have another name on the command line. The user repeats `--address` for each address, so this name is in the singular.
 FLAGS = {"addresses": "--address"}
 
@@ -96,7 +98,7 @@ class Config(BaseModel):
     run: str = Field(
         "grapevine", min_length=1, description="Name of the run. Peers only connect to peers of the same run [alike]"
     )
-    peers: int = Field(8, ge=1, le=100_000, description="Number of peers [alike]")
+    peers: int = Field(8, ge=1, le=MAX_PEERS, description="Number of peers [alike]")
     seed: int = Field(
         0,
         ge=0,
@@ -396,6 +398,10 @@ class Config(BaseModel):
     def options_of(self, choice: str) -> dict[str, Any]:
         """Return the options that exist only with the chosen value of `choice`: "topology", "closing" or "partition"."""
         return self._choice_values[choice].model_dump()
+
+    def options_in_effect(self) -> set[str]:
+        """Return the names of all options that exist with the chosen algorithm, topology, closing policy and partition."""
+        return {name for part in (self, *self._choice_values.values()) for name in type(part).model_fields}
 
     def misplaced(self) -> dict[str, str]:
         """Return an error message for each option that the user set, but that has no effect with the chosen algorithm, and so on."""

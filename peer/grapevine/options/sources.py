@@ -44,14 +44,11 @@ def load(
     The options of all sources are put together before they are validated. For instance, the batch size of the user may be valid only with
     the number of chunks that the task sets.
     """
-    in_file = _from_file(file) if file else {}
+    in_file = from_file(file) if file else {}
     given: dict[str, object] = {**in_file, **_from_environment(environment)}
     given.update(command_line)
     seen(given)
-    if removed := [
-        f"{flag(name)} ({why})" for name, why in REMOVED_OPTIONS.items() if given.pop(name, None) is not None
-    ]:
-        log.warning("these options were removed and have no effect: %s", ", ".join(removed))
+    given = without_removed(given)
     task = given.get("task", Config.model_fields["task"].default)
     defaults = defaults_of(task) if isinstance(task, str) else {}
     try:
@@ -65,7 +62,15 @@ def load(
     return validated({name: value for name, value in {**defaults, **given}.items() if name not in unwanted})
 
 
-def _from_file(path: Path) -> dict[str, object]:
+def without_removed(given: Mapping[str, object]) -> dict[str, object]:
+    """Return the options without those that only earlier versions had, and log a warning about these."""
+    if removed := [f"{flag(name)} ({why})" for name, why in REMOVED_OPTIONS.items() if given.get(name) is not None]:
+        log.warning("these options were removed and have no effect: %s", ", ".join(removed))
+    return {name: value for name, value in given.items() if name not in REMOVED_OPTIONS}
+
+
+def from_file(path: Path) -> dict[str, object]:
+    """Return the options in a config file, before their validation. Raise ConfigError."""
     try:
         values = parse_toml(read_text(path))
     except OSError as error:

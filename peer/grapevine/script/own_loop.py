@@ -11,16 +11,19 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final, Literal
+from typing import Any, Final
 
 from torch import nn
 from torch.optim import Optimizer
 
-from grapevine.options.request import MIN_BATCH_NORM, ClusterRequest, splits_loader
+from grapevine.options.request import ClusterRequest
+from grapevine.options.scripts import read_options
 from grapevine.script.cluster import Cluster
 from grapevine.script.daemon_connection import ClusterError
+from grapevine.state.script_checkpoints import check_writable
+from grapevine.system.exit_codes import ConfigError, ExitCode
 from grapevine.system.own_process import command
 
 #: The time, in seconds, that the daemon has to leave the cluster. After that, it is killed.
@@ -56,22 +59,32 @@ def _without_wrapper(optimizer: Any) -> Optimizer:
     return inner
 
 
+def _request(addresses: list[str], file: str | Path | None, typed: Mapping[str, Any]) -> ClusterRequest:
+    """Return the request for these arguments of `join`. Raises ClusterError."""
+    for each in [*addresses, *filter(None, [typed.get("listen")])]:
+        host, _, port = each.rpartition(":")
+        if not host or not port.isdecimal() or int(port) >= 1 << 16:
+            raise ClusterError(f"{each!r} is not an address; write HOST:PORT")
+    try:
+        request = read_options(typed, None if file is None else Path(file)).request(addresses)
+        if request.checkpoint is not None:
+            if not request.is_gossip:
+                raise ConfigError(
+                    "--checkpoint: with shared-batch, only `grapevine run` can save and continue a script"
+                )
+            check_writable(Path(request.checkpoint))
+    except ConfigError as error:
+        raise ClusterError(str(error), ExitCode.CONFIG) from None
+    return request
+
+
 def join(
     model: nn.Module | Sequence[nn.Module],
     optimizer: Optimizer | Sequence[Optimizer],
     address: str | Sequence[str],
     *,
-    min_peers: int = 1,
-    secret_file: str | Path | None = None,
-    certificates: str | Path | None = None,
-    metrics_port: int = 0,
-    preset: Literal["local", "lan", "wan"] | None = None,
-    listen: str | None = None,
-    whole_batches: bool = False,
-    local_steps: int = 1,
-    split: Literal["calls", "loader"] | None = None,
-    min_batch_norm: int = MIN_BATCH_NORM,
-    full_precision: bool = False,
+    config: str | Path | None = None,
+    **options: Any,
 ) -> Cluster:
     """Connect your training loop to a cluster. Use the result in a `with` statement.
 
@@ -79,39 +92,12 @@ def join(
     model. All others load this model when they join. The machines need a common secret (docs/guides/several-machines.md), unless all
     processes run on one machine.
 
-    min_peers: the number of peers that must be connected before the loop starts. metrics_port: the port of the web page and of `/metrics`;
-    0: any free port, -1: none. preset: how long peers wait for each other. Use `wan` for machines that are far apart. None: `local` if all
-    processes run on one machine, otherwise `lan`. listen: only for the machine with the first address, if this is the address of a router
-    or container host: the HOST:PORT at which connections arrive here. The last five: as the options of `grapevine run`. Raises
-    ClusterError."""
+    options: those of `grapevine run` (docs/reference/options.md), by their Python names. For instance, `min_peers=2` waits for a second
+    machine, and `algorithm="dpsgd", topology="ring", peers=4` selects gossip. config: a file with further options. Raises ClusterError."""
     optimizers = [*map(_without_wrapper, [optimizer] if hasattr(optimizer, "step") else optimizer)]
-    addresses = [address] if isinstance(address, str) else list(address)
-    for each in [*addresses, *([] if listen is None else [listen])]:
-        host, _, port = each.rpartition(":")
-        if not host or not port.isdecimal() or int(port) >= 1 << 16:
-            raise ClusterError(f"{each!r} is not an address; write HOST:PORT")
+    request = _request([address] if isinstance(address, str) else list(address), config, options)
     if not any(p.requires_grad for one in optimizers for group in one.param_groups for p in group["params"]):
         raise ClusterError("the optimizer has no parameter that requires a gradient, so there is nothing to train")
-    try:
-        splits = splits_loader(
-            split, whole_batches=whole_batches, local_steps=local_steps, min_batch_norm=min_batch_norm
-        )
-    except ValueError as error:
-        raise ClusterError(str(error)) from None
-    request = ClusterRequest(
-        addresses,
-        min_peers=min_peers,
-        secret_file=None if secret_file is None else str(secret_file),
-        certificates=None if certificates is None else str(certificates),
-        metrics_port=metrics_port,
-        preset=preset,
-        local_steps=local_steps,
-        whole_batches=whole_batches,
-        listen=listen,
-        splits_loader=splits,
-        min_batch_norm=min_batch_norm,
-        full_precision=full_precision,
-    )
     daemon = subprocess.Popen(
         command("grapevine.launch.loop_daemon", request.to_json()),
         stdin=subprocess.DEVNULL,

@@ -17,6 +17,8 @@ from grapevine.launch.ssh.folder import Copy
 from grapevine.launch.ssh.hosts import Host
 from grapevine.launch.ssh.messages import Listing, Ready, Setup
 from grapevine.launch.ssh.transfer import CHECKPOINTS, parts, stamp
+from grapevine.options.request import SLOTS
+from grapevine.options.scripts import ScriptOptions
 from grapevine.system.exit_codes import ConfigError
 
 PORT: Final = 7000
@@ -27,7 +29,7 @@ KEY_FILE: Final = "hosts.key"
 @dataclass
 class Job:
     """script: its path, or else None. words: the options that each host gets, the script and its arguments. named: the paths of `--copy`.
-    variables: for the environment of the script. waits: whether the training should begin only with all hosts. All paths are absolute."""
+    variables: for the environment of the script. options: those of the run. All paths are absolute."""
 
     hosts: Sequence[Host]
     script: Path | None
@@ -39,7 +41,27 @@ class Job:
     variables: Mapping[str, str] = field(repr=False)
     checkpoints: Path | None
     log_dir: Path | None
-    waits: bool
+    options: ScriptOptions
+
+    def count_peers(self, present: int, absent: int) -> int | None:
+        """Return the value of `--peers` for all starts of all hosts, or None if the run has no fixed size. Raise ConfigError.
+
+        present: the number of processes that start now. absent: that of the hosts which may come later."""
+        if not self.options.is_gossip:
+            if present > SLOTS:
+                raise ConfigError(
+                    f"--hosts: a cluster has at most {SLOTS} processes, not {present}; use fewer hosts, or --local"
+                )
+            return None
+        peers = int(self.options.request([], total=present + absent).options["peers"])
+        if peers < present:
+            raise ConfigError(f"--peers: the hosts start {present} processes, not {peers}; leave this option out")
+        return peers
+
+    def size_words(self, peers: int | None, present: int, *, is_late: bool) -> list[str]:
+        """Return the options that tell a host the size of the run. A script that splits its loader waits for all present processes."""
+        waits = self.options.splits_loader and "min_peers" not in self.options.given and not is_late
+        return [f"--peers={peers}"] * (peers is not None) + [f"--min-peers={present}"] * (waits and present != peers)
 
     @cached_property
     def folders(self) -> list[Path]:

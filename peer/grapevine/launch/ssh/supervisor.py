@@ -10,7 +10,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from grapevine.launch.door import SLOTS
 from grapevine.launch.ssh.attempt import Attempt
 from grapevine.launch.ssh.connection import Connection, Lost, Unusable, connect
 from grapevine.launch.ssh.hosts import Host
@@ -18,7 +17,7 @@ from grapevine.launch.ssh.job import Job
 from grapevine.launch.ssh.messages import Ended, Message, Output, Probe, Ready, Start
 from grapevine.launch.ssh.terminal import Terminal
 from grapevine.sharing.channel import CLUSTER
-from grapevine.system.exit_codes import ConfigError, ExitCode
+from grapevine.system.exit_codes import ExitCode
 
 #: The pause between two connections grows from the first number of seconds to the second.
 FIRST_PAUSE, LAST_PAUSE = 1.0, 30.0
@@ -44,6 +43,7 @@ class Supervisor:
         self._job, self._terminal = job, terminal
         self._addresses: dict[Host, str] = {}
         self._sizes: dict[Host, int] = {}
+        self._peers: int | None = None  # the size of a gossip run
         self._errors: dict[str, list[str]] = {host.name: [] for host in job.hosts}  # the last line of each
         self._states = dict.fromkeys(job.hosts, "starting")  # or "lost", or "done"
         self._cluster = ""  # the address of the host that has started first
@@ -116,10 +116,9 @@ class Supervisor:
                 )
             else:
                 self._sizes[host] = host.slots or ready.num_gpus or 1
-        if (total := sum(self._sizes.values())) > SLOTS:
-            raise ConfigError(
-                f"--hosts: a cluster has at most {SLOTS} processes, not {total}; use fewer hosts, or --local"
-            )
+        absent = sum(host.slots or 1 for host, state in self._states.items() if state == "lost" and host not in found)
+        if self._sizes or absent:
+            self._peers = self._job.count_peers(sum(self._sizes.values()), absent)
         if not all(found[host][1].is_shared for host in self._sizes):
             await asyncio.to_thread(getattr, self._job, "copy")
         if self._sizes:
@@ -227,9 +226,11 @@ class Supervisor:
         addresses = dict.fromkeys(others) if running else [self._addresses[host]]
         attempt = Attempt(host.name, connection, ready, begins=not running, is_late=is_late and bool(running))
         words = [f"--join={address}" for address in addresses]
-        self._sizes[host] = size = host.slots or ready.num_gpus or 1
+        # A gossip run has kept one slot for a host that was absent at its start.
+        size = host.slots or (self._sizes.get(host, 1) if self._peers else ready.num_gpus or 1)
+        self._sizes[host] = size
         words += [f"--local={size}"] * (size > 1)
-        words += [f"--min-peers={sum(self._sizes.values())}"] * (self._job.waits and not is_late)
+        words += self._job.size_words(self._peers, sum(self._sizes.values()), is_late=is_late)
         connection.on_event = partial(self._see, attempt)
         self._cluster = self._cluster or self._addresses[host]
         variables = {**self._job.variables, CLUSTER: self._cluster}

@@ -1,0 +1,291 @@
+"""Check the options of a script's run, and add the defaults for scripts. `grapevine run` and `grapevine.join` both use this module.
+
+config.py and methods.py declare the options. A script gets them from its command or call, and from a config file. It gets none from the
+environment: there, GRAPEVINE_PEERS, RANK and so on are meant for tasks and for other launchers.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import chain
+from pathlib import Path
+from typing import Any, Final
+
+from grapevine.options.config import (
+    CHOICE_OPTIONS,
+    MAX_PEERS,
+    OPTIONS,
+    SCRIPT,
+    Config,
+    declared,
+    default_algorithm,
+    flag,
+    validated,
+)
+from grapevine.options.methods import LocalStepsOptions
+from grapevine.options.request import MIN_BATCH_NORM, NO_CHECKPOINTS, SHARED_BATCH, SLOTS, ClusterRequest
+from grapevine.options.sources import from_file, without_removed
+from grapevine.security.keyring import is_loopback
+from grapevine.system.exit_codes import ConfigError
+from grapevine_topology import VARYING, TopologyError, build, build_varying
+from grapevine_topology.suggestion import suggest
+
+#: The options of `Config` that a script has with every algorithm.
+OF_ALL: Final = (
+    *("algorithm", "partition", "whole_batches", "min_peers", "checkpoint", "checkpoint_every"),
+    *("listen", "secret_file", "certificates", "metrics_port", "preset"),
+)
+#: The options of `Config` that a script has only with gossip, which is every algorithm but shared-batch.
+OF_GOSSIP: Final = (
+    *("peers", "seed", "topology", "wire_dtype", "closing", "round_timeout", "in_flight", "weighting"),
+    *("start_timeout", "log_level", "local_steps", "budget", "random_graph_every", "consensus_step"),
+    *("outer_lr", "outer_momentum", "head"),
+    *(name for name, option in CHOICE_OPTIONS.items() if option.choice in ("topology", "closing")),
+)
+SCRIPT_OPTIONS: Final = tuple(name for name in OPTIONS if name in (*OF_ALL, *OF_GOSSIP))
+#: The options that no task has.
+ONLY_OF_SCRIPTS: Final = ("split", "min_batch_norm", "full_precision", "resume_changed")
+
+_OWN_STEP: Final = "needs the gradients and makes the step itself, but a script has its own optimizer; use dpsgd"
+#: The algorithms that can't work with the optimizer of a script, and why.
+REFUSED: Final = {
+    "qg-dsgdm": _OWN_STEP,
+    "gradient-tracking": _OWN_STEP,
+    "async-sgd": "has one optimizer on its parameter server, but each script has its own; use ad-psgd or sync-sgd",
+}
+_REASONS: Final = {
+    ("task", "batch_size", "chunks", "lr", "optimizer", "device"): "a script chooses this itself",
+    ("target_loss", "max_rounds", "max_samples", "max_seconds"): "a script decides itself when its training ends",
+    ("eval_every", "eval_samples", "metrics_eval_every", "track"): "a script evaluates its model itself",
+    ("report", "save"): "a script saves its results itself",
+    ("scenario", "straggler", "chunk_seconds"): "only a task can run on emulated devices",
+    ("peer", "addresses"): "scripts find their cluster with --join",
+    ("resume",): "a script always continues from the folder of --checkpoint",
+    ("head_computes",): "each machine runs the script, so the parameter server computes too",
+    (
+        "backup_workers",
+    ): "the steps of a script can't be dropped, but with --closing first no peer waits for a slow one",
+}
+#: These algorithms average all present peers, so a run can have empty slots.
+OPEN_SIZE: Final = ("ring-all-reduce", "slowmo", "diloco")
+#: What --local-steps means without other options of rounds. DiLoCo's own momentum is made for hundreds of steps, and unstable with a few.
+LOCAL_STEPS: Final = {"algorithm": "diloco", "outer_lr": 1.0, "outer_momentum": 0.5, "closing": "deadline"}
+#: The default of --start-timeout, and that with --min-peers.
+START_SECONDS, PATIENT_SECONDS = 120.0, 600.0
+_NO_TASK: Final = {"task": SCRIPT, "batch_size": 1, "chunks": 1}
+
+
+def why_not(name: str) -> str:
+    """Return the error message for an option that only tasks have."""
+    reason = next((text for names, text in _REASONS.items() if name in names), "only tasks have this option")
+    return f"{flag(name)}: {reason}; leave it out"
+
+
+@dataclass(frozen=True, slots=True)
+class ScriptOptions:
+    """The checked options of a script, before the size of its cluster is known.
+
+    given: what the user has set, as JSON values. implied: the algorithm, and the defaults that follow from `given`."""
+
+    given: Mapping[str, Any]
+    implied: Mapping[str, Any]
+
+    @property
+    def is_gossip(self) -> bool:
+        return bool(self.implied["algorithm"] != SHARED_BATCH)
+
+    @property
+    def splits_loader(self) -> bool:
+        return self.is_gossip or bool(self.given.get("whole_batches")) or self.given.get("split") == "loader"
+
+    def request(
+        self, addresses: Sequence[str], *, num_loops: int = 1, total: int | None = None, is_open: bool = True
+    ) -> ClusterRequest:
+        """Return the request for a cluster. Raise ConfigError.
+
+        total: the number of all processes, if a launcher knows it. is_open: whether other machines can join."""
+        given = self.given
+        is_local = all(is_loopback(address.rpartition(":")[0]) for address in addresses)
+        options = {**_NO_TASK, "preset": "local" if is_local else "lan", **self.implied, **_of_config(given)}
+        if self.is_gossip:
+            options = self._size(total, is_open=is_open) | options
+            if is_open and "outer_lr" in self.implied and not given.get("full_precision"):
+                options.setdefault("wire_dtype", "int8")
+            config = validated(options)
+            _check_graph(config)
+            options |= {"local_steps": config.local_steps} if isinstance(config.method, LocalStepsOptions) else {}
+        else:
+            options = {"peers": SLOTS, "min_peers": total or 1, **options}
+        return ClusterRequest(
+            list(addresses),
+            options,
+            num_loops=num_loops,
+            listen=given.get("listen"),
+            split=given.get("split"),
+            whole_batches=given.get("whole_batches", False),
+            min_batch_norm=given.get("min_batch_norm", MIN_BATCH_NORM),
+            full_precision=given.get("full_precision", False),
+            resumes_changed=given.get("resume_changed", False),
+        )
+
+    def _size(self, total: int | None, *, is_open: bool) -> dict[str, int]:
+        """Return the defaults for the number of peers of a gossip run."""
+        algorithm, peers = self.implied["algorithm"], self.given.get("peers")
+        if peers is not None and not is_open and peers != total:
+            raise ConfigError(f"--peers: without --join, all peers run on this machine; write --local {peers}")
+        if (size := peers or total or 0) > 1:
+            return {"peers": size}
+        if algorithm in OPEN_SIZE:
+            return {"peers": max(SLOTS, self.given.get("min_peers", 1)), "min_peers": 1}
+        if size:
+            raise ConfigError(
+                f"--algorithm: {algorithm} needs at least 2 processes; add --local 2, or --join with --peers"
+            )
+        if self.given.get("min_peers", 1) > 1:
+            return {"peers": self.given["min_peers"]}
+        raise ConfigError(f"--peers: {algorithm} needs the number of all processes for its graph; add --peers N")
+
+
+def read_options(typed: Mapping[str, Any], file: Path | None = None, *, counts_peers: bool = False) -> ScriptOptions:
+    """Return the options of a script. Raise ConfigError if one is invalid, or would have no effect.
+
+    typed: those of the command or call, where None means not set. counts_peers: whether a launcher knows the number of all processes."""
+    typed = {name: value for name, value in typed.items() if value is not None}
+    in_file = {name: value for name, value in (from_file(file) if file else {}).items() if name not in typed}
+    given = without_removed({**in_file, **typed})
+    # `grapevine init` writes these values, so they are no error where they have no effect.
+    unchanged = {name for name in in_file if name in OPTIONS and _is_default(name, in_file[name])}
+    for name in unchanged:
+        is_idle = name == "checkpoint_every" and "checkpoint" not in given
+        if name not in SCRIPT_OPTIONS or name == "listen" or is_idle or (name == "peers" and counts_peers):
+            del given[name]
+    try:
+        return _checked(given, unchanged)
+    except ConfigError as error:
+        if any(str(error).startswith(f"{flag(name)}: ") for name in in_file):
+            raise ConfigError(f"{file}: {error}") from None
+        raise
+
+
+def _checked(given: dict[str, Any], unchanged: set[str]) -> ScriptOptions:
+    for name in given:
+        if name not in (*SCRIPT_OPTIONS, *ONLY_OF_SCRIPTS):
+            known = suggest(name, (*SCRIPT_OPTIONS, *ONLY_OF_SCRIPTS))
+            raise ConfigError(why_not(name) if name in OPTIONS else f"unknown option {name!r}; {known}")
+    implied = _implied(given)
+    is_gossip = implied["algorithm"] != SHARED_BATCH
+    if "checkpoint" not in given:
+        for name in ("resume_changed", "checkpoint_every"):
+            if given.get(name, False) is not False:
+                raise ConfigError(f"{flag(name)}: this option needs --checkpoint FOLDER")
+    values = {"peers": MAX_PEERS, **_NO_TASK, **implied, **_of_config(given)}
+    if not is_gossip and values.get("checkpoint_every") == 0:  # shared calls can save after every step
+        del values["checkpoint_every"]
+    config = validated(values)
+    own = validated({name: given[name] for name in ("whole_batches", "listen") if name in given})
+    parsed = own.model_dump(mode="json", exclude_unset=True) | config.model_dump(mode="json")
+    given = {name: parsed[name] if name in (*values, "whole_batches") else value for name, value in given.items()}
+    if "checkpoint" in given:
+        given["checkpoint"] = os.path.abspath(given["checkpoint"])
+    conflicts = _gossip_conflicts(config, given) if is_gossip else _shared_conflicts(given, unchanged)
+    if sentence := next(chain(_refusals(config, given), config.misplaced().values(), conflicts), None):
+        raise ConfigError(sentence)
+    has_effect = (*OF_ALL, *ONLY_OF_SCRIPTS, *(config.options_in_effect() if is_gossip else ()))
+    return ScriptOptions({name: value for name, value in given.items() if name in has_effect}, implied)
+
+
+def _implied(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the algorithm, and the defaults for scripts that do not depend on the cluster."""
+    has_own_data = given.get("partition") == "own"
+    without_steps = {name: value for name, value in given.items() if name != "local_steps"}
+    implied: dict[str, Any]
+    if "algorithm" in given:
+        implied = {"algorithm": given["algorithm"]}
+    elif "topology" in given or has_own_data or default_algorithm(without_steps) != SHARED_BATCH:
+        implied = {"algorithm": "dpsgd"}
+    else:
+        implied = {**LOCAL_STEPS} if str(given.get("local_steps", 1)) != "1" else {"algorithm": SHARED_BATCH}
+    if implied["algorithm"] != SHARED_BATCH:
+        implied["weighting"] = "peers" if has_own_data or implied["algorithm"] == "relay" else "samples"
+        implied["start_timeout"] = PATIENT_SECONDS if "min_peers" in given else START_SECONDS
+    return implied
+
+
+def _refusals(config: Config, given: Mapping[str, Any]) -> Iterator[str]:
+    """Yield an error message for each value that no script can have."""
+    if config.algorithm in REFUSED:
+        yield f"--algorithm: {config.algorithm} {REFUSED[config.algorithm]}"
+    if config.in_flight == "redo":
+        yield "--in-flight: a step of a script can't be undone, so redo is impossible; use carry or drain"
+    if config.partition not in ("iid", "own"):
+        yield f"--partition: {config.partition} needs the labels of a task; use iid, or own with a data set on each machine"
+    if given.get("split") not in (None, "calls", "loader"):
+        yield f"--split: use calls or loader, not {given['split']!r}"
+    if not isinstance(size := given.get("min_batch_norm", 1), int) or size < 1:
+        yield f"--min-batch-norm: use at least 1, not {size!r}"
+
+
+def _gossip_conflicts(config: Config, given: Mapping[str, Any]) -> Iterator[str]:
+    is_of_steps = config.algorithm == LOCAL_STEPS["algorithm"] and "algorithm" not in given
+    cause = "--local-steps" if is_of_steps else f"--algorithm {config.algorithm}"
+    yield from _loader_conflicts(given, cause)
+    if given.get("resume_changed"):
+        yield f"--resume-changed: with {cause}, a checkpoint does not depend on the text of the script; leave it out"
+    wire_dtype = config.wire_dtype or ("int8" if config.algorithm == "choco-sgd" else "fp32")
+    if given.get("full_precision") and wire_dtype != "fp32":
+        lossy = f"--wire-dtype {wire_dtype}" if config.wire_dtype else cause
+        yield f"--full-precision: {lossy} rounds the values; leave one of the two out"
+    if config.partition == "own" and config.algorithm == "al-dsgd":
+        yield "--algorithm: al-dsgd sends the loss to the neighbours, but --partition own keeps it private; use dpsgd"
+    if config.partition == "own" and given.get("whole_batches"):
+        yield "--whole-batches: with --partition own, each machine has its own batches anyway; leave it out"
+
+
+def _shared_conflicts(given: Mapping[str, Any], unchanged: set[str]) -> Iterator[str]:
+    cure = "leave it out, or choose a gossip algorithm, for instance --algorithm dpsgd"
+    for name in given:
+        if name in OF_GOSSIP and name not in (*unchanged, *CHOICE_OPTIONS):
+            yield f"{flag(name)}: this option has no effect on a script with shared-batch; {cure}"
+    if given.get("partition") == "own":
+        yield f"--partition: with shared-batch, all machines need the same data; {cure}"
+    if given.get("min_peers", 1) > SLOTS:
+        yield f"--min-peers: a cluster has at most {SLOTS} machines with shared-batch, not {given['min_peers']}"
+    if given.get("whole_batches") or given.get("split") == "loader":
+        yield from _loader_conflicts(given, "--whole-batches" if given.get("whole_batches") else "--split loader")
+        if "checkpoint" in given:
+            yield NO_CHECKPOINTS
+
+
+def _loader_conflicts(given: Mapping[str, Any], cause: str) -> Iterator[str]:
+    """cause: the option that makes the script split its loader."""
+    if given.get("split") == "calls":
+        yield f"{cause}: this option needs --split loader, not --split calls"
+    if given.get("min_batch_norm", MIN_BATCH_NORM) != MIN_BATCH_NORM:
+        yield f"--min-batch-norm: this option has no effect with {cause}; leave it out"
+
+
+def _check_graph(config: Config) -> None:
+    """Raise ConfigError for the errors of a method and its graph that can be found without torch. The daemon finds the others."""
+    if (sentence := config.method.conflict(config)) is not None:
+        raise ConfigError(sentence)
+    graph = config.options_of("topology")
+    try:
+        if config.topology in VARYING:
+            build_varying(config.topology, config.peers, seed=config.seed, k=graph.get("base_k"))
+        else:
+            build(config.topology, config.peers, seed=config.seed, **graph)
+    except TopologyError as error:
+        raise ConfigError(str(error)) from None
+
+
+def _of_config(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options that the config of a peer gets. With gossip, it would refuse --whole-batches."""
+    return {name: value for name, value in given.items() if name not in (*ONLY_OF_SCRIPTS, "whole_batches", "listen")}
+
+
+def _is_default(name: str, value: object) -> bool:
+    if name in CHOICE_OPTIONS:
+        return CHOICE_OPTIONS[name].is_default(value)
+    return bool((tuple(value) if isinstance(value, list) else value) == declared(name).default)
