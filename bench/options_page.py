@@ -8,18 +8,23 @@ from typing import Any
 from typer.main import get_command
 
 from grapevine.cli.app import app
-from grapevine.cli.options import DEFAULT, PANELS, default_of, described
+from grapevine.cli.options import DEFAULT, NO, PANELS, default_of, described
+from grapevine.cli.script_help import GOSSIP, MACHINES, SHARING
 from grapevine.options.config import declared, flag, is_alike
 
 PAGE = Path(__file__).resolve().parents[1] / "docs" / "reference" / "options.md"
 HEADER = """\
 # Options
 
-<!-- Written by `make options` from peer/grapevine/cli/script.py and peer/grapevine/options/. Change the descriptions there. -->
+<!-- Written by `make options` from peer/grapevine/cli/ and peer/grapevine/options/. Change the descriptions there. -->
 
 ## Options for a script
 
 `grapevine run [OPTIONS] SCRIPT [ARGS...]` runs [your own script](../guides/own-script.md). Write its options before the name of the script.
+
+`grapevine.join(..., local_steps=4, config="run.toml")` has the same options by their Python names, except those that start processes. The
+file of `--config` may contain the options that tasks have too: `local_steps = 4`. The command line has precedence over it. A script gets
+no options from GRAPEVINE_* variables. An option that would have no effect is an error, unless the file has its default value.
 """
 TASKS = """\
 ## Options for a task
@@ -40,8 +45,12 @@ COLUMNS = ("| option | default | what it does |", "|---|---|---|")
 def reference() -> str:
     """Return the text of docs/reference/options.md."""
     run = get_command(app).commands["run"]  # type: ignore[attr-defined]
-    options = [each for each in run.params if each.param_type_name == "option" and not each.hidden]
-    lines = [HEADER, *COLUMNS, *map(_script_row, options), "", TASKS]
+    options = [each for each in run.params if each.param_type_name == "option" and not each.name.startswith(NO)]
+    lines = [HEADER]
+    for panel in (None, MACHINES, SHARING, GOSSIP):
+        lines += [f"### {panel}\n"] * bool(panel)
+        lines += [*COLUMNS, *(_script_row(each) for each in options if each.rich_help_panel == panel), ""]
+    lines.append(TASKS)
     for title, names in PANELS.items():
         lines += [f"### {title}\n", *COLUMNS]
         lines += [_row(name) for name in names]

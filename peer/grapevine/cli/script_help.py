@@ -32,6 +32,7 @@ _TEXTS: Final = {
     "rounds, such as --closing)",
     "peers": "With --join, the number of processes on all machines (default: all that --local, --hosts or Slurm start; else "
     f"--min-peers, or up to {SLOTS} for {joined(OPEN_SIZE)})",
+    "seed": "Seed of random graphs and of the choice of neighbours (default: 0)",
     "topology": f"{described('topology')} (default: complete for noloco, star for sync-sgd, else ring)",
     "closing": "When a round ends. first: when the first peer has made its steps; barrier: when all peers have; quorum: when a share of "
     "the neighbours has; deadline: after a time limit; none: each peer has its own rounds (default: none for relay and ad-psgd, "

@@ -12,20 +12,20 @@ from grapevine.options.config import CHOICE_OPTIONS, declared, is_alike
 from grapevine.options.methods import METHODS
 from grapevine.system.exit_codes import ConfigError
 
-#: Options for which a task or an algorithm may have other defaults. The template does not set them.
+#: Options for which a task, a script or an algorithm may have other defaults. The template does not set them.
 VARIABLE_DEFAULTS = {
-    *("batch_size", "chunks", "lr", "optimizer", "listen"),
+    *("batch_size", "chunks", "lr", "optimizer", "listen", "weighting", "preset", "start_timeout"),
     *itertools.chain(*(kind.shared_defaults({"backup_workers": 1}) for kind in METHODS.values())),
 }
 COLUMNS = 80
 
 FILE_HEADER = """\
-# Configuration of grapevine, for `grapevine up --config FILE` and `grapevine
-# peer --config FILE`. To set an option that begins with #, remove the #. These
-# options have no default, or a default that depends on the task or algorithm,
-# or exist only with some algorithms, topologies and so on. The command line and
-# GRAPEVINE_* variables have precedence over this file. Options with the mark
-# [alike] must be equal on all peers.
+# Configuration of grapevine, for --config FILE of `grapevine up`, `peer` and
+# `run`. To set an option that begins with #, remove the #. These options have
+# no default, or a default that depends on the task, script or algorithm, or
+# exist only with some algorithms, topologies and so on. The command line has
+# precedence over this file, and for a task so have GRAPEVINE_* variables.
+# Options with the mark [alike] must be equal on all peers.
 """
 
 

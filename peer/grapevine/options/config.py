@@ -12,7 +12,7 @@ import os
 import re
 import typing
 import unicodedata
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
@@ -403,11 +403,13 @@ class Config(BaseModel):
         """Return the names of all options that exist with the chosen algorithm, topology, closing policy and partition."""
         return {name for part in (self, *self._choice_values.values()) for name in type(part).model_fields}
 
-    def misplaced(self) -> dict[str, str]:
-        """Return an error message for each option that the user set, but that has no effect with the chosen algorithm, and so on."""
+    def misplaced(self, strict: Collection[str] = ()) -> dict[str, str]:
+        """Return an error message for each option that the user set, but that has no effect with the chosen algorithm, and so on.
+
+        strict: the options for which even the default value is an error."""
         sentences = {}
         for name, value in self._misplaced.items():
-            if CHOICE_OPTIONS[name].is_default(value):
+            if name not in strict and CHOICE_OPTIONS[name].is_default(value):
                 continue
             choice, having = CHOICE_OPTIONS[name].choice, joined(CHOICE_OPTIONS[name].fields, "or")
             sentences[name] = (

@@ -111,7 +111,7 @@ class ScriptOptions:
         options = {**_NO_TASK, "preset": "local" if is_local else "lan", **self.implied, **_of_config(given)}
         if self.is_gossip:
             options = self._size(total, is_open=is_open) | options
-            if is_open and "outer_lr" in self.implied and not given.get("full_precision"):
+            if is_open and _has_only_local_steps(given, options["algorithm"]) and not given.get("full_precision"):
                 options.setdefault("wire_dtype", "int8")
             config = validated(options)
             _check_graph(config)
@@ -185,12 +185,16 @@ def _checked(given: dict[str, Any], unchanged: set[str]) -> ScriptOptions:
         del values["checkpoint_every"]
     config = validated(values)
     own = validated({name: given[name] for name in ("whole_batches", "listen") if name in given})
-    parsed = own.model_dump(mode="json", exclude_unset=True) | config.model_dump(mode="json")
+    parsed = config.model_dump(mode="json") | own.model_dump(mode="json", exclude_unset=True)
     given = {name: parsed[name] if name in (*values, "whole_batches") else value for name, value in given.items()}
     if "checkpoint" in given:
         given["checkpoint"] = os.path.abspath(given["checkpoint"])
+    # `--topology ring --budget 0.5` must not run dpsgd without a word. One local step is true of every algorithm.
+    misplaced = config.misplaced(
+        given.keys() - unchanged - ({"local_steps"} if given.get("local_steps") == 1 else set())
+    )
     conflicts = _gossip_conflicts(config, given) if is_gossip else _shared_conflicts(given, unchanged)
-    if sentence := next(chain(_refusals(config, given), config.misplaced().values(), conflicts), None):
+    if sentence := next(chain(_refusals(config, given), misplaced.values(), conflicts), None):
         raise ConfigError(sentence)
     has_effect = (*OF_ALL, *ONLY_OF_SCRIPTS, *(config.options_in_effect() if is_gossip else ()))
     return ScriptOptions({name: value for name, value in given.items() if name in has_effect}, implied)
@@ -213,6 +217,11 @@ def _implied(given: Mapping[str, Any]) -> dict[str, Any]:
     return implied
 
 
+def _has_only_local_steps(given: Mapping[str, Any], algorithm: str) -> bool:
+    """Return whether --local-steps has selected the algorithm."""
+    return "algorithm" not in given and algorithm == LOCAL_STEPS["algorithm"]
+
+
 def _refusals(config: Config, given: Mapping[str, Any]) -> Iterator[str]:
     """Yield an error message for each value that no script can have."""
     if config.algorithm in REFUSED:
@@ -228,8 +237,7 @@ def _refusals(config: Config, given: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _gossip_conflicts(config: Config, given: Mapping[str, Any]) -> Iterator[str]:
-    is_of_steps = config.algorithm == LOCAL_STEPS["algorithm"] and "algorithm" not in given
-    cause = "--local-steps" if is_of_steps else f"--algorithm {config.algorithm}"
+    cause = "--local-steps" if _has_only_local_steps(given, config.algorithm) else f"--algorithm {config.algorithm}"
     yield from _loader_conflicts(given, cause)
     if given.get("resume_changed"):
         yield f"--resume-changed: with {cause}, a checkpoint does not depend on the text of the script; leave it out"

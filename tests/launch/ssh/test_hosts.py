@@ -15,6 +15,7 @@ from grapevine.launch.ssh.hosts import Host, parse_hosts, read_hostfile
 from grapevine.launch.ssh.job import Job
 from grapevine.launch.ssh.messages import Ready, Start
 from grapevine.launch.ssh.supervisor import Supervisor
+from grapevine.options.scripts import read_options
 from grapevine.sharing.channel import CLUSTER
 from tests.conftest import Grapevine
 
@@ -87,7 +88,7 @@ def test_a_python_that_only_a_login_shell_has_is_found(tmp_path: Path, monkeypat
 async def test_a_host_that_starts_again_keeps_the_name_of_its_cluster() -> None:
     """It joins at another host. In a shared folder, it must still not write the results at the same time as that one."""
     hosts, starts = [Host("a"), Host("b")], list[Start]()
-    job: Any = SimpleNamespace(hosts=hosts, waits=False, words=[], variables={}, secret="")
+    job = Job(hosts, None, [], "", 1, [], [], {}, None, None, read_options({}))
     supervisor = Supervisor(job, cast(Any, SimpleNamespace(follow=id)))
     connection: Any = SimpleNamespace(closed=asyncio.Future(), post=starts.append)
     for number, host in enumerate([*hosts, hosts[0]]):

@@ -137,6 +137,12 @@ class Launcher:
         """The hosts keep their checkpoints unless this machine has got those of the best one."""
         if self._job.checkpoints is None:
             return
+        if self._job.options.is_gossip:  # each peer continues only from its own checkpoints
+            if own := [each.name for each in self.hosts.attempts if not each.ready.shares_checkpoints]:
+                self._terminal.notify(
+                    f"the checkpoints of {', '.join(own)} stay there, in ~/.cache/grapevine-checkpoints-*"
+                )
+            return
         attempts = [each for each in self.hosts.ranked if not each.differs]
         if not any(each.has_succeeded for each in attempts):  # the first host may have been absent for long
             newest = {each: await self._results.newest_checkpoint(each.connection) for each in attempts}
