@@ -10,6 +10,7 @@ import pytest
 
 from grapevine.launch import slurm
 from grapevine.launch.gpus import Gpus
+from grapevine.options.request import ClusterRequest
 from grapevine.sharing.channel import CLUSTER
 from grapevine.system.exit_codes import ConfigError
 from tests.conftest import Grapevine
@@ -81,11 +82,15 @@ async def test_only_a_task_that_has_not_joined_ends_with_the_first_one(
 def test_the_first_node_has_the_name_of_the_cluster_although_it_joins_at_its_ip_address(
     grapevine: Grapevine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def launch_task(*_: object, **__: object) -> int:
+    requests: list[ClusterRequest] = []
+
+    async def launch_task(_: slurm.Step, request: ClusterRequest, *__: object, **___: object) -> int:
+        requests.append(request)
         return 0
 
     monkeypatch.setattr(os, "environ", {**os.environ, **VARIABLES})
     monkeypatch.setattr(slurm.Step, "addresses", lambda _, port: [f"127.0.0.1:{port}"])
     monkeypatch.setattr(slurm, "launch_task", launch_task)
-    assert grapevine("run", "--port", "7001", __file__).code == 0
+    assert grapevine("run", "--port", "7001", "--local", "8", "--topology", "ring", __file__).code == 0
     assert os.environ[CLUSTER] == "gpu09:7001"
+    assert requests[0].options["peers"] == requests[0].min_peers == 40

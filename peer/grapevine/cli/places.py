@@ -11,6 +11,7 @@ import typer
 
 from grapevine.cli.script_help import MACHINES
 from grapevine.launch import slurm
+from grapevine.launch.door import MIN_SHARED_SECONDS
 from grapevine.launch.gpus import find_gpus
 from grapevine.launch.resuming import with_checkpoints
 from grapevine.launch.ssh.folder import MAX_MEGABYTES
@@ -116,6 +117,11 @@ def key_paths(options: ScriptOptions) -> tuple[Path | None, Path | None]:
     return Path(certificates) if certificates else None, Path(secret_file) if secret_file else None
 
 
+def short_seconds(options: ScriptOptions) -> float:
+    """Return the duration below which the processes of one machine do not share a step."""
+    return 0.0 if "min_peers" in options.given or options.is_gossip else MIN_SHARED_SECONDS
+
+
 def run_on_hosts(context: typer.Context, options: ScriptOptions, words: list[str]) -> int:
     """Return the exit code. words: the script and its arguments. Raise ConfigError."""
     given = context.params
@@ -188,7 +194,7 @@ def run_task(context: typer.Context, options: ScriptOptions, words: list[str], s
     has_keys = find_keyring(*key_paths(options), os.environ)
     secret_file = slurm.create_step_secret(step)  # its end also shows the other tasks that the first one has ended
     os.environ[CLUSTER] = f"{step.nodes[0]}:{port}"
-    request = request.with_options(
+    request = request._replace(short_seconds=short_seconds(options)).with_options(
         secret_file=request.secret_file if has_keys else str(secret_file),
         metrics_port=request.metrics_port + step.local * num_loops * (request.metrics_port > 0),
     )

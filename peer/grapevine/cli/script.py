@@ -19,7 +19,6 @@ from grapevine.cli.script_help import HELP, MACHINES, SHARING
 from grapevine.launch import slurm
 from grapevine.launch.addresses import check_address, check_page_ports, free_address
 from grapevine.launch.copies import launch
-from grapevine.launch.door import MIN_SHARED_SECONDS
 from grapevine.launch.programs import check_program
 from grapevine.launch.resuming import with_checkpoints
 from grapevine.options.config import OPTIONS, flag
@@ -138,7 +137,7 @@ def run(
         join or [free_address()], num_loops=num_loops, total=None if join else num_loops, is_open=bool(join)
     )._replace(
         seed=None if join else secrets.randbits(32),
-        short_seconds=0.0 if "min_peers" in options.given or options.is_gossip else MIN_SHARED_SECONDS,
+        short_seconds=places.short_seconds(options),
     )
     raise typer.Exit(run_loop(launch(with_checkpoints(request, words), words, is_module=module, log_dir=log_dir)))
 

@@ -24,6 +24,7 @@ from grapevine.launch.ssh.launcher import Launcher
 from grapevine.launch.ssh.messages import Listing, Part, Ready
 from grapevine.launch.ssh.results import Results, Seen
 from grapevine.launch.ssh.transfer import Receiver
+from grapevine.options.scripts import read_options
 from grapevine.system.exit_codes import ConfigError
 
 
@@ -209,6 +210,7 @@ def test_others_cannot_read_a_file_before_it_has_its_mode(tmp_path: Path) -> Non
 
 async def test_an_interrupted_command_keeps_the_newest_checkpoint_of_all_hosts(tmp_path: Path) -> None:
     job = SimpleNamespace(hosts=[], folders=[tmp_path / "project"], named=[], checkpoints=tmp_path / "saved")
+    job.options = read_options({})
     launcher = Launcher(cast(Any, job), cast(Any, SimpleNamespace(notify=print)))
     async with connected(tmp_path / "a") as first, connected(tmp_path / "b") as second:
         for number, (agent, connection) in enumerate((first, second)):

@@ -7,13 +7,16 @@ import subprocess
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import pytest
 
+from grapevine.launch.ssh.attempt import Attempt
 from grapevine.launch.ssh.connection import search_script
 from grapevine.launch.ssh.hosts import Host, parse_hosts, read_hostfile
 from grapevine.launch.ssh.job import Job
-from grapevine.launch.ssh.messages import Ready, Start
+from grapevine.launch.ssh.launcher import Launcher
+from grapevine.launch.ssh.messages import Probe, Ready, Start
 from grapevine.launch.ssh.supervisor import Supervisor
 from grapevine.options.scripts import read_options
 from grapevine.sharing.channel import CLUSTER
@@ -51,14 +54,72 @@ def test_a_wrong_option_causes_one_line(
     assert sentence in line
 
 
-def test_the_hosts_get_all_other_options(grapevine: Grapevine, monkeypatch: pytest.MonkeyPatch) -> None:
-    jobs: list[Job] = []
+@pytest.fixture
+def jobs(monkeypatch: pytest.MonkeyPatch) -> list[Job]:
+    """Record what `grapevine run` would start on the hosts."""
+    found: list[Job] = []
 
     async def launch(job: Job) -> int:
-        jobs.append(job)
+        found.append(job)
         return 0
 
     monkeypatch.setattr("grapevine.cli.places.launch_on_hosts", launch)
+    return found
+
+
+def test_the_hosts_get_the_values_of_the_config_file_and_the_graph(
+    grapevine: Grapevine, jobs: list[Job], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    (graph := Path.cwd() / "graph.json").touch()
+    Path("t.py").touch()
+    Path("run.toml").write_text(f"algorithm = 'matcha'\nbudget = 0.3\ntopology = '{graph}'\npeers = 8\nlr = 0.1")
+    assert grapevine("run", "--hosts", "a,b", "--config", "run.toml", "t.py").code == 0
+    (job,) = jobs
+    assert job.words == ["--algorithm=matcha", "--budget=0.3", "--topology=graph.json", "t.py"]
+    assert job.named == [graph]
+
+
+async def test_all_starts_of_a_gossip_run_have_the_same_size_with_a_slot_for_an_absent_host() -> None:
+    hosts, starts = [Host("a", 40), Host("b")], list[Start]()
+    job = Job(hosts, None, [], "", 1, [], [], {}, None, None, read_options({"topology": "ring"}))
+    supervisor = Supervisor(job, cast(Any, SimpleNamespace(follow=id, notify=id)))
+    connection: Any = SimpleNamespace(
+        closed=asyncio.Future(), post=starts.append, ask=AsyncMock(return_value=Probe([]))
+    )
+    first, second = (Ready("", True, True, 4, [f"{host.name}:1"], "") for host in hosts)
+    supervisor._states[hosts[1]] = "lost"
+    await supervisor._survey({hosts[0]: (connection, first)})
+    supervisor._start(hosts[0], connection, first, is_late=False)
+    supervisor._start(hosts[1], connection, second, is_late=True)
+    supervisor._start(hosts[0], connection, first, is_late=True)
+    assert [[word for word in each.words if "--join" not in word] for each in starts] == [
+        ["--local=40", "--peers=41", "--min-peers=40"],
+        ["--peers=41"],
+        ["--local=40", "--peers=41"],
+    ]
+
+
+async def test_the_hosts_keep_the_checkpoints_of_their_gossip_peers(tmp_path: Path) -> None:
+    """The folder of a host that shares it with this machine has only the checkpoints of its own peers."""
+    hosts, posted, notices = [Host("a"), Host("b")], list[object](), list[str]()
+    job = Job(hosts, None, [], "", 1, [], [], {}, tmp_path, None, read_options({"topology": "ring"}))
+    launcher = Launcher(job, cast(Any, SimpleNamespace(notify=notices.append)))
+    connection: Any = SimpleNamespace(closed=asyncio.Future(), post=posted.append)
+    for host in hosts:
+        attempt = Attempt(
+            host.name, connection, Ready("", True, host.name == "a", 0, [], ""), begins=True, is_late=False
+        )
+        attempt.ended.set_result(0)
+        launcher.hosts.attempts.append(attempt)
+    await launcher._bring_checkpoints()
+    assert not posted
+    assert "checkpoints of b stay there" in notices[0]
+
+
+def test_the_hosts_get_all_other_options(
+    grapevine: Grapevine, jobs: list[Job], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(Path(__file__).parent)
     options = "--hosts a,b:4 --local 2 --preset wan --full-precision --metrics-port -1 --checkpoint saved --checkpoint-every 0"
     assert grapevine("run", *options.split(), __file__, "--hosts", "two words").code == 0
@@ -66,7 +127,7 @@ def test_the_hosts_get_all_other_options(grapevine: Grapevine, monkeypatch: pyte
     assert job.hosts == [Host("a", 2), Host("b", 2)]
     assert job.checkpoints == Path.cwd() / "saved"
     assert job.words == [
-        *("--metrics-port=-1", "--preset=wan", "--full-precision", "--checkpoint-every=0.0"),
+        *("--checkpoint-every=0.0", "--metrics-port=-1", "--preset=wan", "--full-precision"),
         *("test_hosts.py", "--hosts", "two words"),
     ]
 
