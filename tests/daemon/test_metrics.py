@@ -290,7 +290,10 @@ async def test_a_peer_evaluates_its_own_model_if_it_is_configured_to() -> None:
     assert 0 <= page["grapevine_eval_accuracy_ratio"][()] <= 1
     assert page["grapevine_eval_loss"][()] > 0
     assert not any(name.startswith("grapevine_eval") for name in scrape(rig.peers[1].metrics))
-    assert not any(thread.name == "evaluation" for thread in threading.enumerate())
+    for thread in threading.enumerate():
+        if thread.name == "evaluation":
+            await asyncio.to_thread(thread.join, 30)  # a stopping peer waits only briefly for it
+            assert not thread.is_alive()
 
 
 async def evaluated(task: Task) -> tuple[float, dict[str, object]]:

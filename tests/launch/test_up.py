@@ -254,7 +254,11 @@ def test_ring_all_reduce_continues_without_a_killed_peer(tmp_path: Path) -> None
 
 def niceness(pid: int) -> set[int]:
     """Return the priorities (niceness) that the threads of a process have in the system."""
-    return {os.getpriority(os.PRIO_PROCESS, int(thread)) for thread in os.listdir(f"/proc/{pid}/task")}
+    found = set()
+    for thread in os.listdir(f"/proc/{pid}/task"):
+        with suppress(ProcessLookupError):  # gRPC ends its idle threads at any time
+            found.add(os.getpriority(os.PRIO_PROCESS, int(thread)))
+    return found
 
 
 @pytest.mark.slow

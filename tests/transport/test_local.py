@@ -11,8 +11,11 @@ import socket
 import struct
 import subprocess
 import sys
+import time
+from collections import Counter
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -77,8 +80,14 @@ def data_planes(*members: Member) -> set[str]:
     return {traffic.data_plane for member in members for traffic in member.transport.traffic().values()}
 
 
-def open_files() -> int:
-    return len(os.listdir("/proc/self/fd"))
+def open_files() -> Counter[str]:
+    """Return how often this process has opened each file, after a garbage collection. Each socket has a name of its own."""
+    gc.collect()
+    names = Counter[str]()
+    for descriptor in Path("/proc/self/fd").iterdir():
+        with suppress(FileNotFoundError):
+            names[os.readlink(descriptor)] += 1
+    return names
 
 
 async def until_accepting_has_ended() -> None:
@@ -186,7 +195,6 @@ async def test_an_invalid_message_ends_the_connection(pair: Pair, message: bytes
 async def test_peers_on_one_machine_use_shared_memory_and_close_all_files(rig: Rig) -> None:
     for first in await rig.pair():  # gRPC opens two files at its first use in a process, and keeps them
         await first.transport.stop()
-    gc.collect()
     before = open_files()
     a, b = await rig.pair()
     assert data_planes(a, b) == {"local"}
@@ -194,8 +202,10 @@ async def test_peers_on_one_machine_use_shared_memory_and_close_all_files(rig: R
         await check_exchange(a, b, round_)
     await a.transport.stop()
     await b.transport.stop()
-    gc.collect()
-    assert open_files() <= before
+    deadline = time.monotonic() + PATIENCE_SECONDS
+    while left := open_files() - before:  # a thread of gRPC closes its epoll and eventfd later, without a signal
+        assert time.monotonic() < deadline, left
+        await asyncio.sleep(0.01)
 
 
 def test_local_connections_work_with_uvloop() -> None:
