@@ -71,6 +71,23 @@ def test_fashion_has_the_same_loss_in_a_cluster() -> None:
     assert [loss(running) for running in both] == pytest.approx([alone, alone], rel=0.002)
 
 
+@needs_fashion
+@pytest.mark.scripts
+@pytest.mark.processes
+def test_a_site_alone_learns_only_its_own_classes(tmp_path: Path) -> None:
+    """The first of four sites has three of the ten classes."""
+
+    def accuracy(*words: str) -> float:
+        common = ["--data", str(FASHION), "--steps", "300", "--save", str(tmp_path / "model.pt")]
+        output, errors = start("examples/sites.py", *common, *words).communicate(timeout=LIMIT_SECONDS)
+        assert output, errors[-3000:]
+        return float(output.split()[-1].removesuffix("%"))
+
+    assert 20 < accuracy("--site", "0") <= 30
+    assert (tmp_path / "model.pt").exists()
+    assert accuracy() > 60
+
+
 @pytest.mark.slow
 @pytest.mark.processes
 def test_the_first_example_of_the_readme_learns_in_a_cluster(tmp_path: Path) -> None:
