@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import math
 import os
 import re
 import secrets
@@ -27,7 +26,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -41,7 +40,6 @@ from grapevine.launch.addresses import free_address
 
 HERE = Path(__file__).parent
 ROOT = HERE.parent
-#: A run that takes longer counts as failed.
 MAX_SECONDS = 900.0
 #: The bandwidth of the slow links in Mbit/s.
 MBIT = 100
@@ -81,12 +79,15 @@ class Run:
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """A table. runs: the first one is the reference for the others. table: returns the table for the results of each run."""
+    """A table. runs: the first one is the reference for the others. table: returns the table for the results of each run.
+
+    execute: runs a script in place of the function with this name."""
 
     title: str
     runs: Sequence[Run]
     table: Callable[[Part, Sequence[Sequence[Result]]], str]
     repeats: int = 3
+    execute: Callable[[Run, bool], Result | None] | None = None
 
 
 # how a script is started
@@ -143,11 +144,14 @@ def kill(machine: subprocess.Popen[bytes]) -> None:
     machine.wait()
 
 
-def execute(run: Run, is_quick: bool) -> Result | None:
-    """Run a script once. Return what it has printed, and the duration of the whole command. Return None if it fails."""
+def execute(run: Run, is_quick: bool, max_seconds: float = MAX_SECONDS, host: Sequence[str] = ()) -> Result | None:
+    """Run a script once. Return what it has printed, and the duration of the whole command.
+
+    Return None if a machine fails, or takes longer than `max_seconds`. host: the words that run a command in the network namespace
+    of all machines, unless they have slow links."""
     script, *arguments = run.script.split()
     words = [str(HERE / "workloads" / script), *arguments]
-    network: AbstractContextManager[list[list[str]]] = nullcontext([[]] * run.machines)
+    network: AbstractContextManager[list[list[str]]] = nullcontext([list(host)] * run.machines)
     if run.has_slow_links:
         network = slow_links.hosts(run.machines, run.mbit)
     with tempfile.TemporaryDirectory() as name, network as hosts:
@@ -156,22 +160,26 @@ def execute(run: Run, is_quick: bool) -> Result | None:
         (folder / "secret").write_text(secrets.token_hex(16))
         if run.fault:
             words += ["--pids", name, *(["--machine", "{peer}"] if run.method != "ddp" else [])]
-        if is_quick:
+        if is_quick and "--warm-up" not in words:  # a run with its own warm-up is short already
             words += ["--steps", "60" if run.fault else "12"]
         address = f"{slow_links.address(0)}:7000" if run.has_slow_links else free_address()
-        all_commands = [[*host, *each] for host, each in zip(hosts, commands(run, words, address), strict=False)]
+        all_commands = [[*prefix, *each] for prefix, each in zip(hosts, commands(run, words, address), strict=False)]
         began = time.monotonic()
         with started(all_commands, run, folder) as machines:
             cause_fault(run, folder, machines, commands(replace(run, machines=1), words, address)[0])
             with suppress(subprocess.TimeoutExpired):
                 for machine in machines:
-                    machine.wait(max(began + MAX_SECONDS - time.monotonic(), 0.0))
+                    machine.wait(max(began + max_seconds - time.monotonic(), 0.0))
         whole = time.monotonic() - began
         outputs = [out.read_text().splitlines() for out in sorted(folder.glob("*.out"))]
         results = [json.loads(lines[-1]) for lines in outputs if lines and lines[-1].startswith("{")]
         errors = (folder / "0.err").read_text()
-        if machines[0].returncode or not results:
-            print(f"failed: {' '.join(all_commands[0])}\n{errors[-2000:]}", flush=True)
+        failed = [number for number, machine in enumerate(machines) if machine.returncode]
+        if failed or not results:
+            number = failed[0] if failed else 0
+            how = f"machine {number}, exit code {machines[number].returncode} after {whole:.0f} s"
+            print(f"failed ({how}): {' '.join(all_commands[0])}", flush=True)
+            print((folder / f"{number}.err").read_text()[-2000:], flush=True)
             return None
     gains, reasons = re.findall(r"([\d.]+) times as fast", errors), re.findall(r"not more because (.*)", errors)
     summary = {"gain": float(gains[-1])} if gains else {}
@@ -242,22 +250,6 @@ def times(part: Part, results: Sequence[Sequence[Result]]) -> str:
     return "\n".join(lines)
 
 
-def times_to_target(part: Part, results: Sequence[Sequence[Result]]) -> str:
-    """Return a table with the usual duration of a step, and the time from the first step to the target loss."""
-    lines = [
-        f"| {part.title} | a step | to the target loss | final loss | with start |",
-        "|---|--:|--:|--:|--:|",
-    ]
-    for run, found in zip(part.runs, results, strict=True):
-        if not found:
-            continue
-        step = statistics.median(one["seconds"] / one["steps"] for one in found)
-        reached, loss, whole = (median(found, name) or 0.0 for name in ("reached", "loss", "whole"))
-        cells = f"{reached:.0f} s | {loss:.4f} | {whole:.0f} s" if reached < math.inf else "– | – | –"
-        lines.append(f"| {run.name} | {step:.2f} s | {cells} |")
-    return "\n".join(lines)
-
-
 def parts_of_speeds(part: Part, results: Sequence[Sequence[Result]]) -> str:
     """Return a table with the part of the sum of all speeds that the machines reach together."""
     head = "times as fast as the fastest | part of the sum of the speeds | the same with DDP, calculated"
@@ -312,9 +304,6 @@ PAUSED = "loop.py --sample-ms 2 --steps 300"
 SHORT = "loop.py --task recurrent --steps 500"
 FASHION = "loop.py --task fashion --batch 16 --steps 2000"
 LINKS_1M = "loop.py --sample-ms 7.8 --ballast 1000000 --steps 40"
-LINKS_25M = "loop.py --sample-ms 7.8 --ballast 25000000 --idle"
-#: The target is about the loss that one machine has at the end.
-TO_TARGET = f"{LINKS_25M} --steps 98 --target-loss 0.46"
 
 
 def both_ways(script: str, machines: int) -> list[Run]:
@@ -386,16 +375,6 @@ PARTS = {
         ],
         times,
     ),
-    "links-25m": Part(
-        f"links of {MBIT} Mbit/s, 25M parameters, steps of 0.5 s",
-        [
-            Run("one machine alone", TO_TARGET, "alone"),
-            Run("4 machines", TO_TARGET, "slow links", 4),
-            Run("4 machines, `--local-steps 16`", TO_TARGET, "slow links", 4, options="--local-steps 16"),
-            Run("4 machines, torch DDP, only 3 steps", f"{LINKS_25M} --steps 3 --warm-up 1", "ddp, slow links", 4),
-        ],
-        times_to_target,
-    ),
     "simulator": Part(
         "simulator, speeds of 1 to 10",
         [Run(f"{peers} machines", f"simulated.py --peers {peers}", "alone") for peers in (2, 4, 8, 16, 32, 64)],
@@ -425,22 +404,21 @@ def measure(saved: dict[str, Result], add: Callable[[str, Result], None], part: 
     for number in range(1 if a.quick else min(a.repeats, part.repeats)):
         for run in part.runs:
             name = key(run, number)
-            if name in saved:
+            if name in saved or not any(word in run.name for word in a.rows):
                 continue
             if run.has_slow_links and not slow_links.is_possible():
                 print(f"{name}: left out, because slow links need root and the package iproute2", flush=True)
                 continue
-            result = execute(run, a.quick)
+            result = (part.execute or execute)(run, a.quick)
             if result is not None:
                 add(name, result)
                 print(f"{name}: {result}  load {os.getloadavg()[0]:.1f}", flush=True)
 
 
-def tables(saved: dict[str, Result], names: Sequence[str]) -> str:
+def tables(saved: dict[str, Result], parts: Sequence[Part]) -> str:
     """Return the tables of these parts as Markdown."""
     found = []
-    for name in names:
-        part = PARTS[name]
+    for part in parts:
         keys = [[key(run, number) for number in range(part.repeats)] for run in part.runs]
         results = [[saved[each] for each in of_run if each in saved] for of_run in keys]
         if any(results):
@@ -448,26 +426,29 @@ def tables(saved: dict[str, Result], names: Sequence[str]) -> str:
     return "\n\n".join(found)
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", nargs="+", choices=list(PARTS), default=list(PARTS), metavar="PART")
+def main(benchmark: str, description: str | None, parts: Mapping[str, Part]) -> None:
+    """Run the command of a benchmark. benchmark: the name of its result file, and of its place in the page of results."""
+    parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--only", nargs="+", choices=list(parts), default=list(parts), metavar="PART")
+    parser.add_argument(
+        "--rows", nargs="+", default=[""], metavar="WORD", help="only runs with such a word in the name"
+    )
     parser.add_argument("--repeats", type=int, default=9, help="at most so many runs for each row")
     parser.add_argument("--table", action="store_true", help="only print the tables")
     parser.add_argument("--insert", action="store_true", help="print the tables and write them into the docs")
     parser.add_argument("--quick", action="store_true", help="only test the benchmark with a few steps")
-    parser.add_argument("--out", type=Path, default=HERE / "results" / "scripts.json")
+    parser.add_argument("--out", type=Path, default=HERE / "results" / f"{benchmark}.json")
     a = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that the processes of the current run are killed too
     with tempfile.TemporaryDirectory() as folder:
         file = ResultFile(Path(folder) / "quick.json" if a.quick else a.out, {"pause_seconds": PAUSE_SECONDS})
         if not (a.table or a.insert):
             for name in a.only:
-                measure(file.runs, file.add, PARTS[name], a)
-    text = tables(file.runs, a.only)
-    print(f"\n{text}")
+                measure(file.runs, file.add, parts[name], a)
+    print(f"\n{tables(file.runs, [parts[name] for name in a.only])}")
     if a.insert:
-        insert("scripts", text)
+        insert(benchmark, tables(file.runs, list(parts.values())))
 
 
 if __name__ == "__main__":
-    main()
+    main("scripts", __doc__, PARTS)

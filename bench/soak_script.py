@@ -12,7 +12,6 @@ The exit code is 1 if a machine fails or has another result, or if an alert fire
 from __future__ import annotations
 
 import argparse
-import json
 import os
 import random
 import re
@@ -22,15 +21,15 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
-from typing import Final
-from urllib.parse import urlencode
+from typing import Any, Final
 
 import slow_links
 import torch
+from prometheus_server import prometheus
 
 from grapevine.security.keyring import new_keyring
 from grapevine.security.secret import VARIABLE
@@ -97,30 +96,9 @@ class Machine:
             recover()
 
 
-@contextmanager
-def prometheus(host: Sequence[str], token: str, folder: Path) -> Iterator[Callable[[str], list[str]]]:
-    """Yield a function that returns the names of the alerts in the result of a query."""
-    targets = [f"{slow_links.address(number)}:{METRICS_PORT}" for number in range(NUM_MACHINES)]
-    job = {"job_name": "grapevine", "authorization": {"credentials": token}, "static_configs": [{"targets": targets}]}
-    config = {
-        "global": {"scrape_interval": "5s", "evaluation_interval": "5s"},
-        "rule_files": [str(HERE.parent / "docker/prometheus/rules/*.yml")],
-        "scrape_configs": [job],
-    }
-    (folder / "prometheus.yml").write_text(json.dumps(config))
-
-    def names(query: str) -> list[str]:
-        url = f"http://127.0.0.1:9090/api/v1/query?{urlencode({'query': query})}"
-        fetch = "import sys, urllib.request as r; print(r.build_opener(r.ProxyHandler({})).open(sys.argv[1]).read().decode())"
-        reply = subprocess.run([*host, sys.executable, "-c", fetch, url], check=True, capture_output=True, timeout=30)
-        return sorted({each["metric"].get("alertname", "") for each in json.loads(reply.stdout)["data"]["result"]})
-
-    words = [*host, "prometheus", "--config.file=prometheus.yml", "--web.listen-address=127.0.0.1:9090"]
-    with subprocess.Popen([*words, "--storage.tsdb.path=data", "--log.level=error"], cwd=folder) as server:
-        try:
-            yield names
-        finally:
-            server.terminate()
+def names(series: Sequence[dict[str, Any]]) -> list[str]:
+    """Return the names of the alerts in the result of a query."""
+    return sorted({each["metric"].get("alertname", "") for each in series})
 
 
 def train(
@@ -184,13 +162,14 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as name, slow_links.hosts(NUM_MACHINES + 1, 1000) as (*hosts, watcher):
         (folder := given.keep or Path(name)).mkdir(exist_ok=True)
         subprocess.run([sys.executable, SCRIPT, str(given.steps), "0"], cwd=folder, check=True, capture_output=True)
-        with prometheus(watcher, keyring.read_tokens()[0], folder) as alerts:
+        targets = [f"{slow_links.address(number)}:{METRICS_PORT}" for number in range(NUM_MACHINES)]
+        with prometheus("127.0.0.1:9090", targets, keyring.read_tokens()[0], folder, every=5, host=watcher) as series:
             seconds, machines = train(hosts, folder / "faults", given.steps, given.every, given.seed)
             time.sleep(AFTER_SECONDS)
-            assert alerts("last_over_time(grapevine_state[1h])"), "Prometheus has seen no peer"
+            assert series("last_over_time(grapevine_state[1h])"), "Prometheus has seen no peer"
             firing, fired = (
-                alerts('ALERTS{alertstate="firing"}'),
-                alerts('last_over_time(ALERTS{alertstate="firing"}[1h])'),
+                names(series('ALERTS{alertstate="firing"}')),
+                names(series('last_over_time(ALERTS{alertstate="firing"}[1h])')),
             )
         worst = max(difference(each, torch.load(folder / "result.pt")) for each in machines)
         print(

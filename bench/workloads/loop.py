@@ -5,12 +5,12 @@
     torchrun --nproc-per-node 4 bench/workloads/loop.py --sample-ms 2
 
 --sample-ms emulates an accelerator: the model sleeps so long for each sample, a third of it in the forward pass. --slowness multiplies this
-time, with one number for each machine. --load-ms is a sleep in the data set. --validation evaluates so many samples after each epoch; DDP
-divides them among its processes.
+time, with one number for each machine. --delay multiplies it by 1 + Exp(this mean), drawn for each machine and step. --load-ms is a sleep
+in the data set. --validation evaluates so many samples after each epoch; DDP divides them among its processes.
 
 The last line of the output has the results as JSON. `seconds`: the duration of the steps after the first ones (--warm-up), scaled to all
-steps. `all`: from the first step to the last. `joined`: from the first call of the model to the first shard. `reached`: from the first step
-until the loss on the test data is below --target-loss. `loss`: on the test data.
+steps. `all`: from the first step to the last. `joined`: from the first call of the model to the first shard. `reached`: for each
+--target-loss that the loss on the test data has fallen below, the step and the seconds since the first step. `loss`: on the test data.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ import gzip
 import json
 import math
 import os
+import random
 import time
 from collections.abc import Iterator
 from itertools import islice
@@ -161,25 +162,33 @@ def train(model: nn.Module, data: TensorDataset, test: TensorDataset, given: arg
     loader = DataLoader(samples, given.batch // machines, shuffle=sampler is None, sampler=sampler, drop_last=True)
     schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, given.steps)
     called_at = began = first_at = last_at = time.monotonic()
-    steps, reached = 0, math.inf
+    steps, reached, chance = 0, dict[str, dict[str, float]](), random.Random(f"{given.seed} {given.machine}")
+
+    def check_targets() -> None:
+        if missing := [target for target in given.target_loss if target not in reached]:
+            loss, now = test_loss(model, test), {"step": steps, "seconds": time.monotonic() - first_at}
+            reached.update({target: now for target in missing if loss < float(target)})
+
     while steps < given.steps:
         if sampler is not None:
             sampler.set_epoch(steps)
         for x, y in islice(loader, given.steps - steps):
+            if given.delay and isinstance(device, Accelerated):
+                device.seconds = sample_seconds * (1 + chance.expovariate(1 / given.delay))
             optimizer.zero_grad()
             cross_entropy(module(x), y).backward()  # type: ignore[no-untyped-call]
             optimizer.step()
             schedule.step()
             steps, last_at = steps + 1, time.monotonic()
             first_at = last_at if steps == 1 else first_at
-            if given.target_loss and reached == math.inf and test_loss(model, test) < given.target_loss:
-                reached = time.monotonic() - first_at
+            check_targets()
             if given.pids is not None and not given.machine and steps in (given.warm_up, given.steps // 2):
                 (given.pids / ("trains" if steps == given.warm_up else "half")).write_text(str(os.getpid()))
             began = time.monotonic() if steps == given.warm_up else began
         if given.validation:
             validate(device, test, given)
     seconds = (time.monotonic() - began) * steps / (steps - given.warm_up)
+    check_targets()  # with gossip, the model has now become the mean of all machines
     times = {"seconds": seconds, "all": last_at - first_at, "reached": reached, "joined": first_shard_at - called_at}
     return {**times, "steps": steps, "loss": test_loss(model, test)}
 
@@ -189,9 +198,10 @@ def options() -> argparse.Namespace:
     parser.add_argument("--task", choices=["numbers", "recurrent", "fashion"], default="numbers")
     parser.add_argument("--steps", type=int, default=200)
     parser.add_argument("--warm-up", type=int, default=10)
-    parser.add_argument("--target-loss", type=float, default=0.0)
+    parser.add_argument("--target-loss", nargs="+", default=[])
     parser.add_argument("--batch", type=int, default=64)
     parser.add_argument("--sample-ms", type=float, default=0.0)
+    parser.add_argument("--delay", type=float, default=0.0)
     parser.add_argument("--load-ms", type=float, default=0.0)
     parser.add_argument("--validation", type=int, default=0)
     parser.add_argument("--ballast", type=int, default=0, help="number of additional parameters")
