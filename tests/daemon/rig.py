@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 
 import torch
 
+from grapevine.daemon.base_peer import BasePeer
 from grapevine.daemon.peer import BoundPorts, Peer
 from grapevine.options.config import Config, validated
 from grapevine.report.figures import PeerSummary
@@ -38,9 +39,9 @@ def config(**values: object) -> Config:
     return validated({**small, "metrics_port": -1, "max_rounds": 10, **values})
 
 
-def grpc_transport(peer: Peer, listen: str = "127.0.0.1:0") -> GrpcTransport:
+def grpc_transport(peer: BasePeer, listen: str = "127.0.0.1:0") -> GrpcTransport:
     mine = KEYRING.credentials(peer.peer)
-    return GrpcTransport(peer.parts.identity, listen, service=peer, credentials=mine)
+    return GrpcTransport(peer.identity, listen, service=peer, credentials=mine)
 
 
 @dataclass(slots=True)

@@ -30,7 +30,7 @@ class WithCakes(PeerSummary):
 async def test_a_new_figure_is_shown_everywhere(monkeypatch: pytest.MonkeyPatch) -> None:
     """A new figure changes three files: figures.py, and two pages of the documentation, which `bench/metrics_page.py` writes. It is then in
     `grapevine status --json`, in the `/state` of all peers, on the web page, in the metrics and in the report."""
-    monkeypatch.setattr("grapevine.daemon.peer.PeerSummary", WithCakes)
+    monkeypatch.setattr("grapevine.daemon.base_peer.PeerSummary", WithCakes)
     monkeypatch.setattr(digest, "PUBLISH_SECONDS", 0.05)
     async with running(Rig(config(peers=2, max_rounds=None, chunk_seconds=0.002))) as rig:
         one, two = rig.peers

@@ -23,6 +23,7 @@ from grapevine.daemon.prometheus_metrics import EVERY_SECONDS, LoopLag, PeerMetr
 from grapevine.gossip.round import RoundReport
 from grapevine.training.evaluate import Cancelled, Evaluator
 from grapevine.training.task import Task, load_task
+from grapevine.training.trainer import Trainer
 from tests.daemon.rig import TASK, Rig, config
 from tests.transport.memory import MemoryNetwork
 from tests.virtual.trainer import in_virtual_time
@@ -216,6 +217,7 @@ async def test_a_scrape_takes_no_lock() -> None:
     rig = Rig(config(peers=2, max_rounds=2))
     await rig.run()
     peer, pages = rig.peers[0], list[bytes]()
+    assert isinstance(peer.parts.trainer, Trainer)
     with peer.parts.trainer._condition, peer.runner.master.lock:
         scrape = threading.Thread(target=lambda: pages.append(generate_latest(peer.metrics.registry)), daemon=True)
         scrape.start()

@@ -15,6 +15,7 @@ from grapevine.daemon.peer import Peer
 from grapevine.daemon.snapshots import Snapshots
 from grapevine.state.checkpoints import files_of
 from grapevine.state.snapshot import Snapshot, unpack
+from grapevine.training.trainer import Trainer
 from tests.daemon.rig import Rig, config, grpc_transport
 from tests.virtual.trainer import SwitchableTask
 
@@ -107,6 +108,7 @@ async def test_without_common_rounds_a_restarted_peer_does_not_repeat_its_data()
     new, task = run.start(RESTARTED)
     while new.state != "training":
         await asyncio.sleep(0.001)
+    assert isinstance(new.parts.trainer, Trainer)
     assert new.parts.trainer._stream.position >= 10 * run.rig.config.batch_size // 2
     await run.stop(task)
 

@@ -10,7 +10,7 @@ import secrets
 from collections import deque
 from typing import Final, Protocol
 
-from grapevine.daemon.peer import Peer
+from grapevine.daemon.base_peer import BasePeer
 from grapevine.members.records import Member
 from grapevine.transport.base import Listener, Transport
 from grapevine.transport.client import PeerClient, PeerUnreachable
@@ -156,9 +156,9 @@ class MemoryNetwork:
         listen: the address of the peer. None: the default address."""
         return MemoryTransport(self, identity, service=service, listen=listen)
 
-    def transport_of(self, peer: Peer, listen: str | None = None) -> MemoryTransport:
-        """Return the transport for a new `Peer`."""
-        return self.transport(peer.parts.identity, service=peer, listen=listen)
+    def transport_of(self, peer: BasePeer, listen: str | None = None) -> MemoryTransport:
+        """Return the transport for a new peer."""
+        return self.transport(peer.identity, service=peer, listen=listen)
 
     @staticmethod
     def address(peer: int) -> str:

@@ -15,11 +15,12 @@ from grapevine.calls.messages import PREFIX
 from grapevine.daemon.peer_parts import Parts
 from grapevine.daemon.prometheus_metrics import PeerMetrics
 from grapevine.gossip.broadcast import BroadcastLinks, decode, encode
+from grapevine.gossip.closing import make_closing
 from grapevine.gossip.coordination import MAY_END_ROUND, Closed, Coordination
 from grapevine.members.records import Member, NewRecord, State
 from grapevine.options.config import Config
 from grapevine.system.logs import event
-from grapevine.transport.base import ExchangeKey, LossReason, Transport
+from grapevine.transport.base import ExchangeKey, Identity, LossReason, Transport
 from grapevine.web.cluster_monitor import ClusterMonitor
 from grapevine_topology import Schedule
 
@@ -116,6 +117,7 @@ class Neighbors:
 class ControlLinks:
     """The `Listener` of the transport.
 
+    parts: None if the peer runs no algorithm.
     state_changed: is set after a message, a new or lost link, a finished batch, or a request to stop.
     refusals: the latest refused connection to each peer without a link.
     broadcast_links, stepping: the protocol that receives the messages of `Transport.send`. An algorithm has at most one of them.
@@ -126,25 +128,24 @@ class ControlLinks:
     def __init__(
         self,
         config: Config,
-        parts: Parts,
+        identity: Identity,
+        schedule: Schedule,
+        parts: Parts | None,
         transport: Transport,
         metrics: PeerMetrics,
         monitor: ClusterMonitor,
         spans: PeerSpans | None,
-        *,
-        on_membership: Callable[[], None],
         on_rival: Callable[[], None],
-        on_broadcast: Callable[[], None],
     ) -> None:
-        algorithm, loop = parts.algorithm, asyncio.get_running_loop()
-        self.peer = parts.identity.peer
+        algorithm, loop = None if parts is None else parts.algorithm, asyncio.get_running_loop()
+        self.peer = identity.peer
         self.transport = transport
         self.spans = spans
         self.state_changed = Change()
         self.refusals: dict[int, RefusedLink] = {}
-        self.neighbors = Neighbors(self.peer, parts.schedule, transport, metrics)
+        self.neighbors = Neighbors(self.peer, schedule, transport, metrics)
         self.broadcast_links: BroadcastLinks | None = None
-        if algorithm.broadcast is not None:
+        if algorithm is not None and algorithm.broadcast is not None:
             self.broadcast_links = BroadcastLinks(
                 algorithm.broadcast, lambda peer, frame: transport.send(peer, encode(frame)), loop.time, loop.call_at
             )
@@ -152,20 +153,20 @@ class ControlLinks:
         self.calling: Calling | None = None
         self.coordination = Coordination(
             self.peer,
-            parts.schedule,
-            parts.closing,
+            schedule,
+            make_closing("none") if parts is None else parts.closing,
             transport,
-            payload_means_closed=algorithm.sends_after_close,
+            payload_means_closed=algorithm is not None and algorithm.sends_after_close,
             round_timeout=config.round_timeout,
-            idle=algorithm.idle_peers,
-            process=parts.identity.process,
+            idle=() if algorithm is None else algorithm.idle_peers,
+            process=identity.process,
         )
-        self._required_role = algorithm.required_role
+        self.on_membership: Callable[[], None] = lambda: None
+        self.on_broadcast: Callable[[], None] = lambda: None
+        self._algorithm = algorithm
         self._metrics = metrics
         self._monitor = monitor
-        self._on_membership = on_membership
         self._on_rival = on_rival
-        self._on_broadcast = on_broadcast
         self._is_leaving = False
         self._seen: set[int] = set()  # peers that had a link, or whose missing link was logged
         self._now = loop.time
@@ -189,12 +190,16 @@ class ControlLinks:
         parts = {} if steps.plan is None else {peer: part.size for peer, part in steps.plan.parts.items()}
         return Progress(steps.num_steps, parts, self.stepping.pace.gain, self.stepping.limit)
 
+    def required_role(self, peer: int) -> str:
+        """Return "" if this peer can continue without that one, as `Algorithm.required_role` does."""
+        return "" if self._algorithm is None else self._algorithm.required_role(peer)
+
     # the state of this peer
 
     def announce(self, state: State, **changes: Any) -> None:
         """Publish a new state of this peer. changes: new values of other fields in its record."""
         self.coordination.announce(state, self._now(), **changes)
-        self._on_membership()
+        self.on_membership()
         self.state_changed.set()
 
     def announce_exit(self) -> None:
@@ -210,7 +215,7 @@ class ControlLinks:
     def report_loss(self, peer: int, reason: str, *, is_new_suspect: bool) -> None:
         """Log a failed exchange if this peer has stopped waiting for the neighbour, or has never had a link to it."""
         if is_new_suspect:
-            role = self._required_role(peer)
+            role = self.required_role(peer)
             effect = f"can't continue without {role}" if role else f"continues without peer {peer}"
             fields = event("neighbor-silent", neighbor=peer, round=self.round)
             log.warning("peer %d %s, which does not respond", self.peer, effect, extra=fields)
@@ -232,7 +237,7 @@ class ControlLinks:
         for change in urgent:
             self._log_change(peer, change)
         if urgent:
-            self._on_membership()
+            self.on_membership()
         self._monitor.changed(changes)
         self.neighbors.add_addresses({after.slot: after.address for _, after in changes})
         is_claimed = self.coordination.members.rival is not None
@@ -266,7 +271,7 @@ class ControlLinks:
         for protocol in (self.stepping, self.broadcast_links, self.calling):
             if protocol is not None:
                 protocol.link_up(peer)
-        self._on_membership()
+        self.on_membership()
         self.state_changed.set()
 
     def on_link_down(self, peer: int, reason: str) -> None:
@@ -277,12 +282,12 @@ class ControlLinks:
             # If the peer has left or was silent before, the log already contains a message about it. So this one is less important.
             level = logging.WARNING if self.coordination.link_down(peer, self._now()) else logging.INFO
             lost = event("link-lost", neighbor=peer, reason=reason)
-            name = self._required_role(peer) or f"peer {peer}"
+            name = self.required_role(peer) or f"peer {peer}"
             log.log(level, "peer %d lost its link to %s: %s", self.peer, name, reason, extra=lost)
             if self.broadcast_links is not None and not self.broadcast_links.broadcast.links:
                 alone = "peer %d trains alone until it can reach a neighbour again"
                 log.log(level, alone, self.peer, extra=event("alone"))
-            self._on_membership()
+            self.on_membership()
         self.state_changed.set()
 
     def on_message(self, peer: int, data: bytes) -> str:
@@ -293,7 +298,7 @@ class ControlLinks:
         if self.broadcast_links is None:
             return "it sent an unexpected message"
         fault = self.broadcast_links.receive(peer, decode(data))
-        self._on_broadcast()
+        self.on_broadcast()
         return fault
 
     def on_refused(self, peer: int | None, field: str, sentence: str) -> None:

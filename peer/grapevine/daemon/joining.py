@@ -45,32 +45,20 @@ TEMPORARY: Final = ("secret", "duplicate", "peer", "data")
 
 
 class Joining:
-    """Lets one peer join the run, from its start until its training begins.
+    """Lets one peer join the run, from its start until its training begins. It copies no model; `JoiningWithState` does.
 
     begins: whether the peer may start a new run together with others. resumed: a text with the round and the model with which the peer
     continues; "" for a new run. is_late: whether the other peers already trained when this peer joined."""
 
-    def __init__(
-        self,
-        config: Config,
-        parts: Parts,
-        control: ControlLinks,
-        checkpoints: Checkpointing,
-        snapshots: Snapshots,
-        *,
-        begins: bool,
-    ) -> None:
+    def __init__(self, config: Config, control: ControlLinks, *, begins: bool) -> None:
         self.resumed = ""
         self.is_late = False
         self.begins = begins
         self._config = config
-        self._algorithm = parts.algorithm
         self._control = control
         self._coordination = control.coordination
         self._transport = control.transport
         self._neighbors = control.neighbors
-        self._checkpoints = checkpoints
-        self._snapshots = snapshots
         self._peer = control.peer
         self._loop = asyncio.get_running_loop()
         self._started_at = 0.0
@@ -78,7 +66,6 @@ class Joining:
         self._linked_at: float | None = None
         self._refusal = ""  # why the latest attempt to copy the state of a neighbour failed
         self._state_lost = False
-        self._own_state = Checkpoint(0, 0)  # identifies the present state of this peer
         self._is_alone = False  # whether no neighbour responds at any known address
 
     async def run(self) -> None:
@@ -88,7 +75,7 @@ class Joining:
             with suppress(TimeoutError):
                 async with asyncio.timeout(RETRY_SECONDS):
                     await self._control.state_changed.wait()
-        if self._state_lost and not self.resumed:
+        if self._state_lost and not (self.resumed or self.is_late):
             message = "peer %d starts again at round 0: all peers have restarted, and none has the model"
             log.error(message, self._peer, extra=event("state-lost"))
 
@@ -154,7 +141,7 @@ class Joining:
     def _is_enough(self, members: list[int]) -> bool:
         """Return whether the training can start if only these peers take part."""
         config = self._config
-        if any(self._algorithm.required_role(j) and j not in members for j in range(config.peers) if j != self._peer):
+        if any(self._control.required_role(j) and j not in members for j in range(config.peers) if j != self._peer):
             return False
         least = config.peers if self._loop.time() < self._deadline else config.peers // 2 + 1
         return len(members) >= (least if config.min_peers is None else min(config.min_peers, config.peers))
@@ -280,6 +267,38 @@ class Joining:
         return status.state if is_rival else None
 
     # the state
+
+    async def _agree(self) -> None:
+        """Publish that this peer is ready to start together with the others."""
+        if self._coordination.members.own.state is not State.READY:
+            self._control.announce(State.READY)
+
+    async def _catch_up(self) -> bool:
+        """Get ready to join peers that already train. Return whether that succeeded."""
+        if self._coordination.sources():
+            self.is_late = True
+            self._control.announce(State.READY)
+        return self.is_late
+
+
+class JoiningWithState(Joining):
+    """Also gets the training state with which the peer starts: from a checkpoint, or from another peer."""
+
+    def __init__(
+        self,
+        config: Config,
+        parts: Parts,
+        control: ControlLinks,
+        checkpoints: Checkpointing,
+        snapshots: Snapshots,
+        *,
+        begins: bool,
+    ) -> None:
+        super().__init__(config, control, begins=begins)
+        self._algorithm = parts.algorithm
+        self._checkpoints = checkpoints
+        self._snapshots = snapshots
+        self._own_state = Checkpoint(0, 0)  # identifies the present state of this peer
 
     async def _agree(self) -> None:
         """Get the state with which all peers start, and publish that this peer is ready.

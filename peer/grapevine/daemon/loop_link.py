@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import math
-import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, Final
@@ -19,12 +18,21 @@ from grapevine.sharing import channel
 from grapevine.sharing.events import Begin, Donate, Ended, Failed, Load, Rested, Result, StepEvent
 from grapevine.sharing.messages import Gradient, Origin
 from grapevine.system.exit_codes import ExitCode
-from grapevine.training.accumulator import Samples
 
 #: Vectors with more elements are copied in a thread, so that they do not block the event loop.
 INLINE_ELEMENTS: Final = 1 << 18
 #: If no other machine takes part, the loop makes steps for so many seconds without this process.
 ALONE_SECONDS: Final = 0.25
+
+
+@dataclass(slots=True)
+class Work:
+    """What a loop has computed, and in how many seconds. loss_sum: the sum of the losses of its samples."""
+
+    steps: int = 0
+    samples: float = 0.0
+    seconds: float = 0.0
+    loss_sum: float = 0.0
 
 
 class LoopLink:
@@ -33,20 +41,15 @@ class LoopLink:
     stepping: set it before `run`. on_finished: called when the loop has ended, with whether it has ended normally. is_complete: this or
     another machine has completed the training. was_interrupted: the loop has sent `Interrupt`.
     is_stopped: returns whether a signal has stopped the loop. Then its normal end does not mean that the training is complete.
-    on_advanced: gets the reports of the loop about its progress."""
+    on_advanced: gets the reports of the loop about its progress. total, new: its work since the start, and since `take_new`."""
 
     stepping: Stepping
 
-    def __init__(self, slot: int, connection: Connection, on_finished: Callable[[bool], None]) -> None:
-        self.quota_chunks = 1
-        self.local_optimizer = None
-        self.position = 0
+    def __init__(self, connection: Connection, on_finished: Callable[[bool], None]) -> None:
+        self.total, self.new = Work(), Work()
         self.is_complete = self.was_interrupted = False
         self.is_stopped: Callable[[], bool] = lambda: False
         self.on_advanced: Callable[[channel.Advanced], object] = lambda advanced: None
-        self._num_samples = self._seconds = self._idle = 0.0
-        self._began_at = math.inf
-        self._slot = slot
         self._connection = connection
         self._on_finished = on_finished
         self._events = asyncio.get_running_loop()
@@ -116,63 +119,30 @@ class LoopLink:
                 self.stepping.end()
                 self._on_finished(True)
 
-    def count(self, samples: float, seconds: float) -> None:
-        """Record what the loop has computed."""
-        self._num_samples += samples
-        self._seconds += seconds
+    def count(self, steps: int, samples: float = 0.0, seconds: float = 0.0, loss: float | None = None) -> None:
+        """Record what the loop has computed. loss: the mean loss of these samples."""
+        for work in (self.total, self.new):
+            work.steps += steps
+            work.samples += samples
+            work.seconds += seconds
+            work.loss_sum += (loss or 0.0) * samples
+
+    def take_new(self) -> Work:
+        new, self.new = self.new, Work()
+        return new
 
     def _add(self, step: channel.Step) -> None:
         self._waiting = vector = self._vectors[step.memory]
         alone, steps = step.alone, self.stepping.steps
-        self.count(step.samples + alone.samples, step.seconds + alone.seconds)
-        self.stepping.count(*alone, step.loss)
+        self.count(alone.num_steps, step.samples + alone.samples, step.seconds + alone.seconds, step.loss)
         number = steps.next_step + alone.num_steps
         gradient = Gradient(number, step.about, step.seconds, step.samples, step.num_ahead, vector.numel(), None)
-        self.stepping.add(gradient, vector, step.loss)
+        self.stepping.add(gradient, vector)
 
     def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
         task = asyncio.create_task(work, name=name)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-
-    # what the peer reads of its trainer
-
-    def begin(self) -> None:
-        self._began_at = time.monotonic()
-
-    def start(self) -> None:
-        """Do nothing, because the loop runs already."""
-
-    def stop(self, timeout: float) -> bool:
-        return True
-
-    def revoke(self, num_samples: int, fate: str = "abandoned") -> None:
-        """Do nothing, because the samples of a loop are counted when they are in a step."""
-
-    def seek(self, position: int) -> None:
-        """Do nothing, because `load` passes the position on."""
-
-    @property
-    def samples(self) -> Samples:
-        num_samples = round(self._num_samples)
-        return Samples(started=num_samples, applied=num_samples)
-
-    @property
-    def seconds(self) -> tuple[float, float]:
-        """How many seconds the loop has computed, and how many it has waited. Neither ever falls.
-
-        The loop reports a step after its end. Until then the step looks like waiting, so the second value can be one step too large."""
-        self._idle = max(time.monotonic() - self._began_at - self._seconds, self._idle)
-        return self._seconds, self._idle
-
-    # what the peer reads of its optimizer
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return an empty state, because the state of the optimizer is in the process of the loop."""
-        return {}
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Do nothing, because `load` passes the state on."""
 
     # `Loop`
 
@@ -192,6 +162,7 @@ class LoopLink:
             case Begin(donates_to):
                 self.send(channel.Start(steps.share, bool(donates_to)))
             case Result(done):
+                self.count(1)
                 alone_seconds = ALONE_SECONDS if steps.may_train_alone() else 0.0
                 share = None if done.plan is None else done.plan.share_of(steps.slot)
                 summed = channel.Summed(done.sum, share, steps.num_behind, bool(done.donates_to), alone_seconds)

@@ -23,7 +23,7 @@ from grapevine.gossip.broadcast import Broadcast
 from grapevine.gossip.coordination import Coordination, Status
 from grapevine.members.records import State
 from grapevine.members.script_status import LIMITS, STATES, ScriptStatus
-from grapevine.options.config import SCRIPT, Config
+from grapevine.options.config import Config
 from grapevine.report.figures import CLOSE_REASONS, Measured, PeerSummary
 from grapevine.report.totals import Exchanges, Totals
 from grapevine.system.version import __version__
@@ -43,7 +43,8 @@ class MeteredPeer:
     deadline: returns how many seconds the peer waits for the vector of a neighbour.
     fates: the number of computed chunks, by what happened to them, for instance "finished" or "redone".
     evaluation: evaluates the model at regular intervals, if the user wants this.
-    script: returns the status of the script, or None if the peer runs a task."""
+    script: returns the status of the script, or None if the peer runs a task.
+    is_elastic: whether any number of machines may take part, so that none is missing."""
 
     config: Config
     schedule: Schedule
@@ -60,6 +61,7 @@ class MeteredPeer:
     evaluation: Evaluation | None
     figures: type[PeerSummary] = PeerSummary
     script: Callable[[], ScriptStatus | None] = lambda: None
+    is_elastic: bool = False
 
     @property
     def neighbors(self) -> tuple[int, ...]:
@@ -169,7 +171,7 @@ def _waited(peer: MeteredPeer) -> Values:
 
 def _peers(peer: MeteredPeer) -> Values:
     numbers = Counter(map(peer.coordination.status, range(peer.config.peers)))
-    if peer.config.task == SCRIPT:  # any number of machines may take part, so none is missing
+    if peer.is_elastic:
         del numbers[Status.ABSENT]
     return {status: numbers[status] for status in Status}
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
@@ -28,11 +28,13 @@ from grapevine.assembly.parts import (
     nominal_chunk_seconds,
 )
 from grapevine.daemon.trainer_choice import TrainerKind, first_chunk, make_gradient_worker
-from grapevine.gossip.algorithm import Algorithm
+from grapevine.gossip.algorithm import Algorithm, Optimizer
 from grapevine.gossip.closing import ClosingPolicy
+from grapevine.gossip.effects import Accumulated
 from grapevine.options.config import Config, flag
 from grapevine.options.scenario import Scenario
 from grapevine.system.exit_codes import ConfigError
+from grapevine.training.accumulator import Samples
 from grapevine.training.chunk import LocalGradientWorker
 from grapevine.training.devices import device_of_peer
 from grapevine.training.flat import FlatModel
@@ -41,6 +43,47 @@ from grapevine.training.task import Task, build_model, check_task, load_task
 from grapevine.training.trainer import ChunkEvent, Trainer
 from grapevine.transport.base import Identity
 from grapevine_topology import Schedule
+
+
+class RoundTrainer(Protocol):
+    """Computes the work of a peer in each round: the `Trainer` of a task, which explains the methods, or a script."""
+
+    def begin(self) -> None: ...
+
+    def start(self) -> None: ...
+
+    def stop(self, timeout: float) -> bool: ...
+
+    def open(self, round: int, params: Tensor, lock: AbstractContextManager[object], samples_clock: int, /) -> None: ...
+
+    def close(self, round: int, reason: str) -> Accumulated: ...
+
+    def hold(self) -> bool: ...
+
+    def seek(self, position: int) -> None: ...
+
+    def revoke(self, num_samples: int, fate: str = "abandoned") -> None: ...
+
+    @property
+    def in_flight(self) -> bool: ...
+
+    @property
+    def quota_done(self) -> bool: ...
+
+    @property
+    def quota_chunks(self) -> int: ...
+
+    @property
+    def position(self) -> int: ...
+
+    @property
+    def local_optimizer(self) -> Optimizer | None: ...
+
+    @property
+    def samples(self) -> Samples: ...
+
+    @property
+    def seconds(self) -> tuple[float, float]: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +103,7 @@ class Parts:
     scenario: Scenario
     algorithm: Algorithm
     closing: ClosingPolicy
-    trainer: Trainer
+    trainer: RoundTrainer
     trainer_kind: TrainerKind
     fingerprint: str
     identity: Identity

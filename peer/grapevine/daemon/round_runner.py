@@ -28,7 +28,6 @@ from grapevine.gossip.effects import (
     ComputePart,
     Effect,
     Inbox,
-    MakeSteps,
     MoreRows,
     Publish,
 )
@@ -50,6 +49,7 @@ from grapevine.gossip.round import RoundReport, advance
 from grapevine.members.digest import MAX_SHARES
 from grapevine.report.totals import Totals
 from grapevine.system.logs import event
+from grapevine.training.trainer import Trainer
 from grapevine.transport.base import ExchangeKey
 
 log = logging.getLogger("grapevine.peer")
@@ -58,8 +58,6 @@ T = TypeVar("T")
 
 #: An operation runs on the event loop if it reads at most this many elements. That takes less time than passing it to another thread.
 INLINE: Final = 1 << 18
-#: Steps of a training loop in another process are reported together, so that short steps cost no time.
-REPORT_SECONDS: Final = 0.1
 #: Shorter waits for other peers are not shown on the web page, because every round has some.
 SHOWN_WAIT_SECONDS: Final = 1.0
 
@@ -278,8 +276,6 @@ class RoundRunner:
                 assert self.task_steps is not None
                 assert self.host.gradients is not None
                 return await self.task_steps.add_up(action, self.host.gradients, self.host.accumulating)
-            case MakeSteps():
-                return await self._make_steps()
         return None
 
     async def _advance(self, action: Advance) -> Effect | Update:
@@ -308,18 +304,6 @@ class RoundRunner:
         part = self.task_steps.part(effect.num_samples)
         if part.stop <= part.start:
             return Accumulated(zeros(0), 0, 0, 0.0, (), str(CloseReason.QUOTA))
+        assert isinstance(self._trainer, Trainer), "only a task shares its batches in rounds"
         self._trainer.take_part(effect.position + part.start, part.stop - part.start)
         return None
-
-    async def _make_steps(self) -> tuple[Accumulated, float]:
-        """Let the training loop make steps with the other machines, for at least REPORT_SECONDS and one step. Describe them."""
-        control, stepping = self._control, self._control.stepping
-        assert stepping is not None
-        while not (stepping.num_new_steps and time.monotonic() >= self.host.began + REPORT_SECONDS):
-            control.round = control.progress().steps
-            self.totals.first_round = control.round - self.totals.rounds
-            self.host.check_stop()
-            await control.state_changed.next(REPORT_SECONDS)
-        control.round = control.progress().steps - 1
-        self.totals.first_round = control.round - self.totals.rounds  # one report can describe several steps
-        return stepping.take_report()

@@ -15,8 +15,6 @@ import torch
 from torch import Tensor
 
 from grapevine.daemon.vector_sum import VectorSum, time_limit, wait_for
-from grapevine.gossip.closing import CloseReason
-from grapevine.gossip.effects import Accumulated
 from grapevine.sharing.events import Begin, Copy, Donate, Failed, Result, StepEvent, Transfer
 from grapevine.sharing.lead import OTHER_MODEL, SMALL_BYTES, weighted_mean
 from grapevine.sharing.messages import Close, Done, Gradient, Message, Offer, Origin, decode, encode
@@ -63,10 +61,8 @@ class Stepping:
         self.steps = steps
         self.pace = Pace()
         self.small_bytes = SMALL_BYTES
-        self.num_new_steps = 0
         self.has_rounded = False  # whether a vector has travelled with 8 bits
         self._asked: tuple[float, Gradient, int] | None = None  # when, with what, and after how many steps alone
-        self._new_samples = self._new_losses = self._new_seconds = 0.0
         self._transport = transport
         self._loop = loop
         self._neighbors = neighbors
@@ -116,12 +112,10 @@ class Stepping:
             self.pace.whole_seconds.append(whole_seconds)
         self._handle()
 
-    def add(self, gradient: Gradient, vector: Tensor, loss: float | None = None) -> None:
-        """The loop has computed a gradient, and waits for the sum. vector: must not change before the event `Result`. loss: that of its
-        part."""
+    def add(self, gradient: Gradient, vector: Tensor) -> None:
+        """The loop has computed a gradient, and waits for the sum. vector: must not change before the event `Result`."""
         self._vector = vector
         self._asked = self.now, gradient, gradient.step - self.steps.next_step
-        self.count(0, gradient.samples, gradient.seconds, loss)
         is_small = vector.nbytes <= self.small_bytes
         self.steps.add(gradient._replace(vector=vector) if is_small else gradient, self.now)
         self._handle()
@@ -133,26 +127,10 @@ class Stepping:
             self.steps.leading.min_machines = num_machines
         self._tick()
 
-    def count(self, num_steps: int, samples: float, seconds: float, loss: float | None) -> None:
-        """Add what the loop has computed to the next report."""
-        self.num_new_steps += num_steps
-        self._new_samples += samples
-        self._new_seconds += seconds
-        self._new_losses += (loss or 0.0) * samples
-
     def saved(self, state: Tensor) -> None:
         """Send the state of the loop, as bytes, to the machines that need it."""
         machines, self._donates_to = self._donates_to, ()
         self._spawn(self._send_state(state, machines, self._state_of), SEND_STATE)
-
-    def take_report(self) -> tuple[Accumulated, float]:
-        """Return (what this loop has computed since the last call, how many seconds it has computed)."""
-        done = Accumulated(
-            torch.zeros(0), round(self._new_samples), self.num_new_steps, self._new_losses, (0,), str(CloseReason.QUOTA)
-        )
-        seconds = self._new_seconds
-        self.num_new_steps, self._new_samples, self._new_losses, self._new_seconds = 0, 0.0, 0.0, 0.0
-        return done, seconds
 
     def end(self) -> None:
         """The loop has ended normally."""
@@ -236,7 +214,6 @@ class Stepping:
                 event = Failed(OTHER_MODEL)
             case Result(done):
                 self._donates_to, self._state_of = done.donates_to, done.after
-                self.num_new_steps += 1
                 self._measure(done)
                 self._on_change()
             case Donate(to):

@@ -4,7 +4,7 @@ One round of an algorithm is a generator that yields effects. The host (host.py)
 generator. So an algorithm needs no clock, socket or thread.
 
     effect                    answer
-    Accumulate, MakeSteps     Accumulated
+    Accumulate                Accumulated
     ComputePart               Accumulated
     AddUp                     BatchGradient, or MoreRows
     Exchange, Gather, Reply   Inbox
@@ -32,11 +32,6 @@ class Accumulate:
     computes: False for a peer that only waits. Its batch counts as finished when all other peers have closed the round."""
 
     computes: bool = True
-
-
-@dataclass(frozen=True, slots=True)
-class MakeSteps:
-    """Effect: let the training loop in another process make steps (grapevine/sharing). The answer describes those since the last answer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,9 +167,7 @@ class GetView:
     failed: Exception | None = None
 
 
-Effect: TypeAlias = (
-    Accumulate | MakeSteps | ComputePart | AddUp | Exchange | Gather | Reply | Publish | Both | Either | GetView
-)
+Effect: TypeAlias = Accumulate | ComputePart | AddUp | Exchange | Gather | Reply | Publish | Both | Either | GetView
 
 
 class Accumulated(NamedTuple):

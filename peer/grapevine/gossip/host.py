@@ -37,7 +37,6 @@ from grapevine.gossip.effects import (
     Gather,
     GetView,
     Inbox,
-    MakeSteps,
     Publish,
     Reply,
     View,
@@ -114,9 +113,9 @@ class CatchUp:
     sources: Sequence[int]
 
 
-#: The driver also carries out the effects of other protocols. The result is the answer for the algorithm, with two exceptions.
-#: `ComputePart`: None if the trainer must compute the part as its next batch. `MakeSteps`: (the answer, the seconds of computation).
-Delegated: TypeAlias = Publish | ComputePart | AddUp | MakeSteps
+#: The driver also carries out the effects of other protocols. The result is the answer for the algorithm, with one exception.
+#: `ComputePart`: None if the trainer must compute the part as its next batch.
+Delegated: TypeAlias = Publish | ComputePart | AddUp
 Wait: TypeAlias = WaitForChange | WaitForExchanges
 Action: TypeAlias = Advance | OpenBatch | FinishChunk | CloseBatch | Wait | CatchUp | Delegated
 T = TypeVar("T")
@@ -308,10 +307,6 @@ class Host:
         seconds = self._now - started
         if isinstance(effect, AddUp):
             self.exchanging += seconds
-        elif isinstance(effect, MakeSteps):
-            result, computing = result
-            self.computing = self.accumulating = min(computing, seconds)
-            self.exchanging = seconds - self.computing
         elif isinstance(effect, ComputePart):
             self.computing += seconds
             self.accumulating += seconds

@@ -13,34 +13,26 @@ import os
 import secrets
 import signal
 import sys
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any, Final, cast
+from typing import Final
 
-import torch
-
-from grapevine.assembly.parts import make_real_scenario, make_schedule
 from grapevine.calls.leader import Options
 from grapevine.calls.log import Log
 from grapevine.calls.member import Member
 from grapevine.calls.messages import Totals
 from grapevine.calls.replica import Replica
+from grapevine.daemon.base_peer import BasePeer, BoundPorts
 from grapevine.daemon.call_checkpoints import LOG_BYTES, CallCheckpoints
 from grapevine.daemon.calling import Calling
 from grapevine.daemon.loop_link import LoopLink
-from grapevine.daemon.peer import BoundPorts, Peer
-from grapevine.daemon.peer_parts import Parts, identity
-from grapevine.daemon.script_watch import ScriptWatch
 from grapevine.daemon.stepping import FINAL_SECONDS, Stepping
-from grapevine.gossip.algorithm import PeerState
-from grapevine.gossip.algorithms.shared_batch import ScriptSteps
-from grapevine.gossip.closing import make_closing
 from grapevine.launch import known_peers
 from grapevine.launch.addresses import page_address, page_port
 from grapevine.launch.door import SLOTS, Door
-from grapevine.launch.process import open_peer
+from grapevine.launch.process import open_sharing_peer
 from grapevine.launch.start import Slot, SlotSearch
 from grapevine.options.config import SCRIPT, Config
 from grapevine.options.request import ClusterRequest
@@ -50,7 +42,6 @@ from grapevine.sharing.steps import Steps
 from grapevine.system.event_loop import run_loop
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.system.own_process import print_notice
-from grapevine.training.trainer import ChunkEvent, Trainer
 
 log = logging.getLogger("grapevine.peer")
 
@@ -61,7 +52,7 @@ COUNT_SECONDS: Final = 0.25
 
 
 class Session:
-    """Connects the loops of this machine to the cluster.
+    """Connects the loops of this machine to the cluster. A subclass can serve them in another way, with its own `_serve`.
 
     joined: the numbers of the loops that have joined it. stopped: the user has stopped the loops, so their end is no failure."""
 
@@ -69,10 +60,7 @@ class Session:
         self.joined: set[int] = set()
         self._request = request
         self._stopped = stopped or asyncio.Event()
-        self._neighbors: dict[int, Stepping] = {}
-        self._callings: dict[int, Calling] = {}
-        self._min_peers = request.min_peers
-        self._number = secrets.randbits(52)  # of this host
+        self._sharing = Sharing(request)
         self._first_listens = asyncio.Event()
         self._is_complete = False
         self._other_runs: set[str] = set()
@@ -92,11 +80,7 @@ class Session:
 
     def forget(self, number: int) -> None:
         """Handle the end of a loop's process. The first step no longer waits for it."""
-        self._min_peers -= 1
-        for calling in self._callings.values():
-            calling.member.leader.options = calling.member.leader.options._replace(min_machines=self._min_peers)
-        for stepping in list(self._neighbors.values()):
-            stepping.expect(self._min_peers)
+        self._sharing.expect_one_less()
 
     async def connect(self, number: int, door: Door) -> None:
         """Connect one loop to the cluster until it has ended. Errors are reported to the loop."""
@@ -108,7 +92,7 @@ class Session:
             self._first_listens.set()
             if not isinstance(error, Fatal | ConfigError):
                 log.exception("a training loop has lost its cluster")
-            loop = LoopLink(number, await door.loop(number), lambda _: None)
+            loop = LoopLink(await door.loop(number), lambda _: None)
             loop.send(DaemonFailed(str(error), int(error.code if isinstance(error, Fatal) else ExitCode.CONFIG)))
             loop.close()
         finally:
@@ -119,11 +103,7 @@ class Session:
         leaving: list[asyncio.Future[None]] = []
 
         async def leave(has_ended: bool) -> None:
-            # A loop that finds no cluster would begin a new one.
-            with suppress(TimeoutError):
-                async with asyncio.timeout(FINAL_SECONDS):
-                    for arrived in () if number else self._arrived:
-                        await arrived.wait()
+            await self._wait_for_other_loops(number)
             self._is_complete |= loop.is_complete and not number
             if has_ended:
                 if calling.checkpoints is not None:
@@ -139,39 +119,55 @@ class Session:
                 host.request_stop("the training loop has ended with an error, or was killed", has_failed=True)
 
         loop = LoopLink(
-            slot.number,
-            await door.loop(number),
-            lambda has_ended: leaving.append(asyncio.ensure_future(leave(has_ended))),
+            await door.loop(number), lambda has_ended: leaving.append(asyncio.ensure_future(leave(has_ended)))
         )
+        loop.is_stopped = self._stopped.is_set
+
+        def joined() -> None:
+            message = self._join(number, slot, host)
+            loop.send(message)
+            loop.run()
+            calling.serve(calls)
+            _report_others(host, loop, message.num_others)
+
+        calls = await door.loop(number + FOR_CALLS)
+        async with open_sharing_peer(slot, loop) as host:
+            host.on_start.append(joined)
+            host.control.stepping = loop.stepping = self._sharing.make_stepping(number, host, loop)
+            host.control.calling = calling = self._sharing.make_calling(number, host, loop)
+            await self._run(number, slot, host)
+
+    # for every way to serve a loop
+
+    async def _run(self, number: int, slot: Slot, host: BasePeer) -> None:
+        """Run the peer of a loop until it stops. Raises Fatal, also if it has stopped before `_join`."""
 
         async def listening(bound: BoundPorts) -> Mapping[int, str]:
             self._first_listens.set()
             return slot.address_book(bound.address)
 
-        def joined() -> None:
-            port, num_others = host.bound.metrics_port, host.num_ready() - 1
-            page = page_address(slot.config.listen, port, slot.keyring) if port > 0 else ""
-            self.joined.add(number)
-            self._arrived[number].set()
-            loop.send(Joined(_seed_of(slot.config), slot.number, num_others, slot.address(host.bound.address), page))
-            loop.run()
-            calling.serve(calls)
-            _report_others(host, loop, num_others)
-
-        calls = await door.loop(number + FOR_CALLS)
-        async with open_peer(slot, partial(make_parts, loop)) as host:
-            host.on_start.append(joined)
-            host.control.stepping = loop.stepping = self._make_stepping(number, host, loop)
-            host.control.calling = calling = self._make_calling(number, host, loop)
-            watch = ScriptWatch(host.control)
-            host.script_status, loop.on_advanced = watch.status, watch.advance
-            host.on_training_caller = partial(self._on_caller, slot, host)
-            async with self._remembering(number, host):
-                await host.run(listening)
+        host.on_training_caller = partial(self._on_caller, slot, host)
+        async with self._remembering(number, host):
+            await host.run(listening)
         if number not in self.joined:
             raise Fatal(ExitCode.ABSENT, f"peer {slot.number} has stopped: {host.stop_reason}")
 
-    def _on_caller(self, slot: Slot, host: Peer, address: str, run: str) -> None:
+    def _join(self, number: int, slot: Slot, host: BasePeer) -> Joined:
+        """Record that a loop has joined the cluster, and return the message for it."""
+        self.joined.add(number)
+        self._arrived[number].set()
+        port = host.bound.metrics_port
+        page = page_address(slot.config.listen, port, slot.keyring) if port > 0 else ""
+        return Joined(_seed_of(slot.config), slot.number, host.num_ready() - 1, slot.address(host.bound.address), page)
+
+    async def _wait_for_other_loops(self, number: int) -> None:
+        """Keep the first loop in the cluster until the others of this machine have joined. Otherwise they would begin a new one."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(FINAL_SECONDS):
+                for arrived in () if number else self._arrived:
+                    await arrived.wait()
+
+    def _on_caller(self, slot: Slot, host: BasePeer, address: str, run: str) -> None:
         """Handle the call of a peer that trains. If the first machine is about to begin a run, it joins that of the caller instead."""
         if slot.begins and host.state == "starting" and self.search.add_hint(address):
             host.request_stop("an earlier run still trains")
@@ -187,7 +183,7 @@ class Session:
             )
 
     @asynccontextmanager
-    async def _remembering(self, number: int, host: Peer) -> AsyncIterator[None]:
+    async def _remembering(self, number: int, host: BasePeer) -> AsyncIterator[None]:
         """Keep the addresses of the peers in a file until the training is complete, if other machines can join."""
         if number or self._request.seed is not None:
             yield
@@ -214,7 +210,26 @@ class Session:
             if self._is_complete:
                 known_peers.forget(first)
 
-    def _make_stepping(self, number: int, host: Peer, loop: LoopLink) -> Stepping:
+
+class Sharing:
+    """Makes the protocols with which the loops of this machine share calls or batches. They reach each other without the network."""
+
+    def __init__(self, request: ClusterRequest) -> None:
+        self._request = request
+        self._neighbors: dict[int, Stepping] = {}
+        self._callings: dict[int, Calling] = {}
+        self._min_peers = request.min_peers
+        self._number = secrets.randbits(52)  # of this host
+
+    def expect_one_less(self) -> None:
+        """Begin the first step with one machine less."""
+        self._min_peers -= 1
+        for calling in self._callings.values():
+            calling.member.leader.options = calling.member.leader.options._replace(min_machines=self._min_peers)
+        for stepping in list(self._neighbors.values()):
+            stepping.expect(self._min_peers)
+
+    def make_stepping(self, number: int, host: BasePeer, loop: LoopLink) -> Stepping:
         """Return the protocol for `--split loader`. A script may select it later, with `grapevine.part`."""
         request = self._request
         steps = Steps(
@@ -223,20 +238,17 @@ class Session:
             stragglers="wait",
             can_rest=not request.whole_batches,
             is_copy=number > 0,
-            has_slow_links=None if request.full_precision else request.local_steps > 1,
+            has_slow_links=None if request.full_precision else False,
             short_seconds=request.short_seconds,
         )
         stepping = Stepping(steps, host.transport, loop, self._neighbors)
-        stepping.pace.is_whole, loop.is_stopped = request.whole_batches, self._stopped.is_set
+        stepping.pace.is_whole = request.whole_batches
         return stepping
 
-    def _make_calling(self, number: int, host: Peer, loop: LoopLink) -> Calling:
+    def make_calling(self, number: int, host: BasePeer, loop: LoopLink) -> Calling:
         def count(before: Totals, now: Totals) -> None:
-            samples, seconds = now.samples - before.samples, now.seconds - before.seconds
-            loop.count(samples, seconds)
-            loop.stepping.count(
-                max(now.steps - before.steps, 0), samples, seconds, None if math.isnan(now.loss) else now.loss
-            )
+            steps, loss = max(now.steps - before.steps, 0), None if math.isnan(now.loss) else now.loss
+            loop.count(steps, now.samples - before.samples, now.seconds - before.seconds, loss)
 
         options = Options(self._min_peers, not self._request.full_precision)
         has_checkpoints = self._request.checkpoint is not None
@@ -253,7 +265,7 @@ def _seed_of(config: Config) -> int:
     return int(config.run.rpartition("-")[2], 16)
 
 
-def _report_others(host: Peer, loop: LoopLink, before: int) -> None:
+def _report_others(host: BasePeer, loop: LoopLink, before: int) -> None:
     """Send the number of other machines to the loop, now and whenever it changes. before: the number that the loop has."""
     now = max(host.num_ready() - 1, 0)
     if loop.stepping.steps.plan is not None:  # then it has a link to each of them, and a lost one does not count
@@ -262,32 +274,6 @@ def _report_others(host: Peer, loop: LoopLink, before: int) -> None:
         loop.send(Others(now))
     if host.state in ("starting", "ready", "training"):
         asyncio.get_running_loop().call_later(COUNT_SECONDS, _report_others, host, loop, now)
-
-
-def make_parts(loop: LoopLink, config: Config, peer: int, notify: Callable[[ChunkEvent], None]) -> Parts:
-    """Create the parts of a peer whose training loop is a script of the user."""
-    state = PeerState(
-        peer=peer,
-        num_peers=1,  # only this peer starts now; others join later
-        params=torch.zeros(0),
-        optimizer=cast(Any, loop),
-        batch_size=1,
-        weighting=config.weighting,
-    )
-    schedule = make_schedule(config)
-    return Parts(
-        task=None,
-        schedule=schedule,
-        scenario=make_real_scenario(config),
-        algorithm=ScriptSteps(state),
-        closing=make_closing("none"),
-        trainer=cast(Trainer, loop),
-        trainer_kind="process",
-        fingerprint=SCRIPT,
-        identity=identity(config, peer, schedule, SCRIPT),
-        integers={},
-        data=None,
-    )
 
 
 def options_of(request: ClusterRequest, number: int) -> Mapping[str, object]:

@@ -9,13 +9,16 @@ import signal
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import torch
 
 from grapevine.assembly.parts import BAD_INPUT
-from grapevine.daemon.peer import BoundPorts, MakeParts, Peer
+from grapevine.daemon.base_peer import BasePeer, BoundPorts
+from grapevine.daemon.loop_link import LoopLink
+from grapevine.daemon.peer import MakeParts, Peer
 from grapevine.daemon.peer_parts import assemble, warm_up
+from grapevine.daemon.sharing_peer import SharingPeer
 from grapevine.launch.start import Slot
 from grapevine.members.deadlines import PRESETS
 from grapevine.options.config import Config
@@ -32,9 +35,6 @@ try:
     import resource
 except ImportError:  # on Windows
     resource = None  # type: ignore[assignment]
-
-if TYPE_CHECKING:
-    from grapevine.web.server import WebServer
 
 #: How many files and sockets a peer allows its process to open. A link needs up to five. So with the usual limit of 1024, a peer could have
 #: only about 190 neighbours on one machine.
@@ -74,21 +74,12 @@ async def open_peer(slot: Slot, make_parts: MakeParts = assemble) -> AsyncIterat
     """Build a peer and its network, and serve its web page and its metrics inside a `with` block. The block calls `Peer.run`.
 
     All errors are raised as Fatal."""
-    config, peer, keyring = slot.config, slot.number, slot.keyring
+    config, peer = slot.config, slot.number
 
     def make_transport(host: Peer) -> GrpcTransport:
-        return GrpcTransport(
-            host.parts.identity,
-            config.listen,
-            service=host,
-            credentials=keyring.credentials(peer),
-            timeout=PRESETS[config.preset].least,
-            network=_slow_network(host.parts.scenario, config.seed + peer),
-        )
+        return _make_transport(slot, host, _slow_network(host.parts.scenario, config.seed + peer))
 
-    configure_logs(config.log_format, config.log_level, config.peer)
-    raise_file_limit()
-    torch.set_num_threads(1)
+    _prepare_process(config)
     async with AsyncExitStack() as opened:
         try:
             host = Peer(config, peer, make_transport, make_parts, begins=slot.begins)
@@ -104,9 +95,31 @@ async def open_peer(slot: Slot, make_parts: MakeParts = assemble) -> AsyncIterat
             if crash.peer == peer:
                 events = asyncio.get_running_loop()
                 host.on_start.append(partial(events.call_later, crash.at, os.kill, os.getpid(), kill))
-        if config.metrics_port >= 0:
-            opened.push_async_callback((await _serve_web(config, host, keyring)).stop)
+        async with _serving_web(config, host, slot.keyring):
+            yield host
+
+
+@asynccontextmanager
+async def open_sharing_peer(slot: Slot, script: LoopLink) -> AsyncIterator[SharingPeer]:
+    """Do the same as `open_peer` for a script that shares its calls or splits its loader. Raises Fatal and ConfigError."""
+    _prepare_process(slot.config)
+    host = SharingPeer(slot.config, slot.number, partial(_make_transport, slot), script, begins=slot.begins)
+    check_open_files(len(host.schedule.links(0, slot.number)))
+    async with _serving_web(slot.config, host, slot.keyring):
         yield host
+
+
+def _prepare_process(config: Config) -> None:
+    configure_logs(config.log_format, config.log_level, config.peer)
+    raise_file_limit()
+    torch.set_num_threads(1)
+
+
+def _make_transport(slot: Slot, host: BasePeer, network: SlowNetwork | None = None) -> GrpcTransport:
+    credentials, timeout = slot.keyring.credentials(slot.number), PRESETS[slot.config.preset].least
+    return GrpcTransport(
+        host.identity, slot.config.listen, service=host, credentials=credentials, timeout=timeout, network=network
+    )
 
 
 def _slow_network(scenario: Scenario, seed: int) -> SlowNetwork | None:
@@ -114,8 +127,12 @@ def _slow_network(scenario: Scenario, seed: int) -> SlowNetwork | None:
     return None if network is None else SlowNetwork(network.latency, network.jitter, network.bandwidth, seed)
 
 
-async def _serve_web(config: Config, host: Peer, keyring: Keyring) -> WebServer:
-    """Start the HTTP server for the web page and the metrics of a peer. Raises Fatal if the port is in use."""
+@asynccontextmanager
+async def _serving_web(config: Config, host: BasePeer, keyring: Keyring) -> AsyncIterator[None]:
+    """Serve the web page and the metrics of a peer inside a `with` block, if it has a port for them. Raises Fatal if that is in use."""
+    if config.metrics_port < 0:
+        yield
+        return
     from grapevine.web.server import WebServer  # imported here, as it takes 0.3 s and the launcher does not need it
 
     address = config.listen.rpartition(":")[0] or "127.0.0.1"
@@ -127,4 +144,7 @@ async def _serve_web(config: Config, host: Peer, keyring: Keyring) -> WebServer:
         advice = "; try another --metrics-port" if why.errno == errno.EADDRINUSE else ""
         raise Fatal(ExitCode.PORT, f"peer {host.peer} can't serve metrics: {why.strerror}{advice}") from None
     host.bound = BoundPorts(host.peer, "", port)
-    return web
+    try:
+        yield
+    finally:
+        await web.stop()

@@ -28,9 +28,9 @@ from grapevine.assembly.parts import (
     make_wire,
     parameter_server_of,
 )
+from grapevine.daemon.base_peer import STOP_REQUESTED
 from grapevine.daemon.checkpointing import check_checkpoints
 from grapevine.daemon.evaluation import pause_after
-from grapevine.daemon.peer import STOP_REQUESTED
 from grapevine.daemon.tracing import check_tracing
 from grapevine.launch.addresses import address_here, check_page_ports, page_address
 from grapevine.launch.launcher import Launcher

@@ -75,8 +75,8 @@ class PeerService(Protocol):
 
     def status(self) -> wire.StatusReply: ...
 
-    async def snapshot(self) -> tuple[int, Tensor]:
-        """Return the number of finished rounds, and a copy [d] of the model after them, float32."""
+    async def snapshot(self) -> tuple[int, Tensor] | None:
+        """Return the number of finished rounds, and a copy [d] of the model after them, float32. None if the peer holds no model."""
 
     def introduce(self, member: Member) -> Sequence[Member]:
         """Store the record of another peer, to which there may be no link yet. Return all records, that of this peer first."""
@@ -294,8 +294,9 @@ class GrpcTransport(Transport):
                         await end(context, grpc.StatusCode.FAILED_PRECONDITION, "it has no state to copy at present")
                     round_, vector, dtype = 0, state, DType.BYTES
                 else:
-                    round_, vector = await self._service.snapshot()
-                    dtype = DType.FLOAT32
+                    if (model := await self._service.snapshot()) is None:
+                        await end(context, grpc.StatusCode.FAILED_PRECONDITION, "its model is in a script")
+                    (round_, vector), dtype = model, DType.FLOAT32
                 for message in encode_frames(ExchangeKey(round_, 0), request.tag, byte_view(vector), dtype):
                     async with asyncio.timeout(SNAPSHOT_WRITE_SECONDS):
                         await context.write(message)

@@ -6,13 +6,11 @@ The protocol is in grapevine/sharing. With common data, the others compute the r
 
 from __future__ import annotations
 
-import math
-
 import torch
 from torch import Tensor
 
 from grapevine.gossip.algorithm import Algorithm, Delivery, PeerState, RoundGenerator, ScheduleOptions, Update
-from grapevine.gossip.effects import Accumulated, AddUp, BatchGradient, ComputePart, MakeSteps, MoreRows
+from grapevine.gossip.effects import Accumulated, AddUp, BatchGradient, ComputePart, MoreRows
 from grapevine_topology import FixedSchedule, RoundPlan, Schedule, build
 
 
@@ -83,11 +81,3 @@ class SharedBatch(Algorithm):
         """Continue from a model. If another algorithm has trained it, the next batch begins after the samples that it has used."""
         super().continue_with(model)
         self.position = max(self.position, self.state.samples_clock)
-
-
-class ScriptSteps(SharedBatch):
-    """Shared batches for a training loop in another process, which has the model and makes the steps."""
-
-    def round(self, plan: RoundPlan) -> RoundGenerator:
-        done: Accumulated = yield MakeSteps()
-        return Update(done if done.loss_sum else done._replace(loss_sum=math.nan))  # most loops report no loss

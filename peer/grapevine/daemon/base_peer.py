@@ -1,0 +1,370 @@
+"""What every peer does, however it trains: it listens, joins the run, answers requests, shows its figures, and leaves."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+import socket
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Self
+
+from torch import Tensor
+
+from grapevine.assembly.parts import parameter_server_of
+from grapevine.daemon.control_links import Change, ControlLinks
+from grapevine.daemon.evaluation import Evaluation
+from grapevine.daemon.joining import Joining
+from grapevine.daemon.metrics import MeteredPeer
+from grapevine.daemon.peer_parts import Parts
+from grapevine.daemon.prometheus_metrics import LoopLag, PeerMetrics
+from grapevine.gossip.broadcast import Broadcast
+from grapevine.gossip.coordination import Status
+from grapevine.members.deadlines import PRESETS
+from grapevine.members.digest import Digest
+from grapevine.members.records import Checkpoint, Member, State
+from grapevine.members.script_status import ScriptStatus
+from grapevine.options.config import SCRIPT, Config, options_of_run
+from grapevine.report.figures import Measured, PeerSummary, with_further
+from grapevine.report.totals import Exchanges, Totals
+from grapevine.system.event_loop import Interrupted, unless_stopped
+from grapevine.system.exit_codes import ExitCode, Fatal
+from grapevine.training.accumulator import Samples
+from grapevine.transport.base import Identity, Traffic, Transport
+from grapevine.transport.records import encode_script
+from grapevine.web.cluster_monitor import ClusterMonitor, PeerEnd
+from grapevine.wire.gossip_pb2 import Invitation, Neighbor, StatusReply
+from grapevine.wire.gossip_pb2 import State as StateInReply
+from grapevine_topology import Schedule
+
+if TYPE_CHECKING:
+    from grapevine.daemon.spans import PeerSpans
+
+#: A machine that has got an invitation takes its slot within so many seconds.
+OFFER_SECONDS: Final = 30.0
+#: If a peer ended its training after a request to stop, and not because of a limit, its `stop_reason` starts with this text.
+STOP_REQUESTED = "asked: "
+
+
+@dataclass(frozen=True, slots=True)
+class BoundPorts:
+    """Where a started peer can be reached. metrics_port: the port of the web page and the metrics; -1 without an HTTP server."""
+
+    peer: int
+    address: str
+    metrics_port: int
+
+
+#: Takes the address on which this peer listens, and returns the known addresses of all peers. Behind NAT, that of this peer differs.
+AddressBook = Callable[[BoundPorts], Awaitable[Mapping[int, str]]]
+
+
+class BasePeer(ABC):
+    """One peer of a run, from its start to its exit. It also answers the requests of other processes (`PeerService`).
+
+    make_transport: may use `peer` and `identity` of its argument. parts: those of its algorithm, if it runs one.
+    stop_reason: why the training ended; "" before its end. on_start: functions to call when the training starts.
+    on_training_caller: gets the address and the run of each training peer that introduces itself.
+    script_status, script_weights: return the status and the packed weights of its script, or None with a task."""
+
+    #: Whether any number of machines may take part. Then a free slot is no missing peer.
+    is_elastic: ClassVar[bool] = False
+
+    totals: Totals
+    exchanges: Exchanges
+    _joining: Joining
+
+    def __init__(
+        self,
+        config: Config,
+        identity: Identity,
+        schedule: Schedule,
+        make_transport: Callable[[Self], Transport],
+        parts: Parts | None = None,
+        spans: PeerSpans | None = None,
+    ) -> None:
+        self.config = config
+        self.identity = identity
+        self.schedule = schedule
+        self.peer = peer = identity.peer
+        self.bound = BoundPorts(peer, "", -1)
+        self.stop_reason = ""
+        self.on_start: list[Callable[[], object]] = []
+        self.on_training_caller: Callable[[str, str], object] = lambda address, run: None
+        self.script_status: Callable[[], ScriptStatus | None] = lambda: None
+        self.script_weights: Callable[[], Coroutine[Any, Any, Tensor | None]] = _no_weights
+        self._loop = asyncio.get_running_loop()
+        self._offered: dict[int, float] = {}  # slots that a machine is about to take, and until when
+        self._is_complete = False  # whether the training has ended because its goal is reached
+        self._has_failed = False
+        self._fatal: Fatal | None = None
+        self._started_at = self._ended_at = math.inf
+        self._stop_requested = asyncio.Event()
+        self._rival_seen = Change()
+        self._background: list[asyncio.Task[None]] = []
+        self._trainer_kind = "process" if parts is None else parts.trainer_kind
+        self.transport = make_transport(self)
+        self.metrics = PeerMetrics(config.run, peer, identity.settings)
+        self.monitor = ClusterMonitor(peer, config, schedule, self._digest, self.links)
+        self.control = ControlLinks(
+            config, identity, schedule, parts, self.transport, self.metrics, self.monitor, spans, self._rival_seen.set
+        )
+        self.monitor.parts = lambda: self.control.progress().parts
+        self.monitor.end, self.monitor.reason = self._end_of_training, self._reason
+
+    def _export(
+        self, deadline: Callable[[int], float], fates: Mapping[str, int], evaluation: Evaluation | None = None
+    ) -> None:
+        """Let the metrics read the parts of this peer. The arguments are as in `MeteredPeer`."""
+        self.metrics.source = MeteredPeer(
+            self.config,
+            self.schedule,
+            self._trainer_kind,
+            self.control.coordination,
+            self._broadcast,
+            self.totals,
+            self.exchanges,
+            state=self._shown_state,
+            measure=self._measure,
+            deadline=deadline,
+            transport=self.transport,
+            fates=fates,
+            evaluation=evaluation,
+            figures=PeerSummary,
+            script=lambda: self.script_status(),
+            is_elastic=self.is_elastic,
+        )
+
+    @property
+    def state(self) -> str:
+        """The state of this peer: starting, ready, training, finished, or draining (about to exit)."""
+        return self.control.coordination.members.own.state.name.lower()
+
+    @property
+    def _broadcast(self) -> Broadcast | None:
+        return None if self.control.broadcast_links is None else self.control.broadcast_links.broadcast
+
+    # from the start to the exit
+
+    @abstractmethod
+    async def run(self, address_book: AddressBook) -> PeerSummary:
+        """Join the run, train until a call of `request_stop`, and leave the run. Raises Fatal."""
+
+    def request_stop(self, reason: str, *, is_complete: bool = False, has_failed: bool = False) -> None:
+        """End the training soon, and leave the run. is_complete: the goal is reached. has_failed: the reason is an error."""
+        self._is_complete |= is_complete
+        self._has_failed |= has_failed
+        self._stop_requested.set()
+        self._end(STOP_REQUESTED + reason)
+
+    @asynccontextmanager
+    async def _running(self) -> AsyncIterator[None]:
+        """Publish the statistics of this peer inside a `with` block, and leave the run at its end."""
+        control, lag = self.control, LoopLag(self.metrics.lag)
+        lag.start()
+        try:
+            self.monitor.start(control.coordination)
+            yield
+        finally:
+            for task in self._background:
+                task.cancel()
+            control.announce_exit()
+            for protocol in (control.stepping, control.calling):
+                if protocol is not None:
+                    protocol.close()
+            await self._leave()
+            self.monitor.stop()
+            lag.stop()
+
+    async def _join(self, address_book: AddressBook, checkpoints: tuple[Checkpoint, ...] = ()) -> None:
+        """Connect to the other peers, and wait until the training can start or the peer must stop. checkpoints: those that it has."""
+        try:
+            address = await self.transport.start(self.control)
+        except OSError as error:
+            raise Fatal(ExitCode.PORT, f"peer {self.peer} can't listen: {error.strerror or error}") from None
+        self.bound = BoundPorts(self.peer, address, self.bound.metrics_port)
+        book, neighbors = await address_book(self.bound), self.control.neighbors
+        if self.stop_reason:
+            return
+        neighbors.add_addresses(book)
+        neighbors.connect(0)
+        address = neighbors.addresses.get(self.peer, address)
+        machine = socket.gethostname() if self.config.task == SCRIPT else ""
+        self.control.announce(State.STARTING, address=address, machine=machine, checkpoints=checkpoints)
+        self._background += map(asyncio.create_task, (self._joining.keep_introducing(), self._defend_slot()))
+        if self.config.task == SCRIPT:
+            self._background.append(asyncio.create_task(self._joining.keep_calling_first()))
+        with suppress(Interrupted):
+            await unless_stopped(self._stop_requested, self._joining.run())
+
+    async def _defend_slot(self) -> None:
+        """Whenever another process uses the id of this peer during the training, check which of the two keeps it."""
+        try:
+            while True:
+                await self._rival_seen.next()
+                if self.state == "training":
+                    await self._joining.resolve_slot_conflict()
+        except Fatal as taken:
+            self._fail(taken)
+
+    def _announce_training(self) -> None:
+        self.control.announce(State.TRAINING, checkpoints=())
+        self._started_at = self._loop.time()
+
+    def _end(self, reason: str) -> None:
+        """End the training of this peer."""
+        self.stop_reason = self.stop_reason or reason
+        self._interrupt()
+
+    def _fail(self, fatal: Fatal) -> None:
+        self._fatal = self._fatal or fatal
+        self._interrupt()
+
+    @abstractmethod
+    def _interrupt(self) -> None:
+        """Make the training notice at once that it must end."""
+
+    def _raise_fatal(self) -> None:
+        if self._fatal is not None:
+            raise self._fatal from None
+
+    async def _leave(self) -> None:
+        """Close the links, after the peer has announced its exit."""
+        if self.stop_reason:
+            # `Transport.stop` waits for the neighbours too, but not as long, because a peer must exit soon after a request to stop.
+            with suppress(Interrupted, TimeoutError):
+                async with asyncio.timeout(PRESETS[self.config.preset].most):
+                    await unless_stopped(self._stop_requested, self.transport.goodbye())
+        await self.transport.stop()
+
+    # requests of other processes
+
+    @abstractmethod
+    async def snapshot(self) -> tuple[int, Tensor] | None: ...
+
+    @abstractmethod
+    async def complete_snapshot(self, *, of_script: bool = False) -> Tensor | None: ...
+
+    def introduce(self, member: Member) -> Sequence[Member]:
+        self.control.on_members(member.slot, [member])
+        members = self.control.coordination.members
+        return [members.own, *(held.member for slot, held in members.held.items() if slot != self.peer)]
+
+    def on_caller(self, member: Member, run: str) -> None:
+        if member.state is State.TRAINING:
+            self.on_training_caller(member.address, run)
+
+    def invitation(self) -> Invitation:
+        """A machine takes the first empty slot. Scripts often start at the same time, so each of them gets another one first."""
+        now, coordination = self._loop.time(), self.control.coordination
+        records = [coordination.members.get(slot) for slot in range(self.config.peers)]
+        empty = sorted(coordination.empty_slots(now), key=lambda slot: self._offered.get(slot, now) > now)
+        if empty and self.config.task == SCRIPT:
+            self._offered[empty[0]] = now + OFFER_SECONDS
+        return Invitation(
+            options=json.dumps(options_of_run(self.config.model_dump(mode="json", exclude_unset=True))),
+            addresses=[self.control.neighbors.addresses.get(slot, "") for slot in range(self.config.peers)],
+            empty_slots=empty,
+            machines=[record.machine if record else "" for record in records],
+            lost_slots=[record.slot for record in records if record and not coordination.is_alive(record.slot)],
+            is_joining=self.state == "starting" and not self._joining.begins,
+        )
+
+    def status(self) -> StatusReply:
+        config = self.config
+        return StatusReply(
+            num_peers=config.peers,
+            run=config.run,
+            algorithm=config.algorithm,
+            topology=config.topology,
+            task=config.task,
+            state=StateInReply.Value(f"STATE_{self._shown_state().upper()}"),
+            fingerprint=self.identity.fingerprint,
+            trainer=self._trainer_kind,
+            metrics_port=max(self.bound.metrics_port, 0),
+            neighbors=self.links(),
+            head=parameter_server_of(config),
+            process=self.identity.process,
+            gain_reason=self._reason(),
+            script=encode_script(self.script_status()),
+            **with_further(PeerSummary.shown_in("status", self._measure()), StatusReply.DESCRIPTOR.fields_by_name),
+        )
+
+    # status and metrics
+
+    def seconds(self) -> float:
+        """Return how many seconds this peer has trained so far."""
+        return max(min(self._ended_at, self._loop.time()) - self._started_at, 0.0)
+
+    def num_ready(self) -> int:
+        """Return how many peers train or are ready to train, including this one."""
+        return len(self.control.coordination.ready())
+
+    def _end_of_training(self) -> PeerEnd | None:
+        if self._fatal is not None:
+            return PeerEnd("failed", self._fatal.sentence)
+        if not self.stop_reason:
+            return None
+        how = "finished" if self._is_complete else "stopped"
+        return PeerEnd("failed" if self._has_failed else how, self.stop_reason.removeprefix(STOP_REQUESTED))
+
+    def _digest(self) -> Digest:
+        """Return the present statistics of this peer, which it publishes for the web pages of all peers."""
+        digest = self.monitor.recent_rounds.digest(self.totals, self.exchanges, self.seconds())
+        figures = with_further(PeerSummary.shown_in("state", self._measure()), Digest._fields)
+        return digest._replace(**figures, script=self.script_status())
+
+    def summary(self) -> PeerSummary:
+        return PeerSummary.of(self._measure())
+
+    @abstractmethod
+    def _work(self) -> tuple[Samples, float, float]:
+        """Return (the samples of this peer, how many seconds it has computed, how many it was idle)."""
+
+    def _measure(self) -> Measured:
+        links = self.transport.traffic().values()
+        return Measured(
+            self.peer,
+            self.stop_reason,
+            self.seconds(),
+            self.totals,
+            *self._work(),
+            bytes_sent=sum(link.bytes_sent for link in links),
+            bytes_received=sum(link.bytes_received for link in links),
+            samples_of_workers={},
+            gain=self.control.progress().gain,
+        )
+
+    def links(self) -> list[Neighbor]:
+        """Return the status of each neighbour, and of the link to it."""
+        neighbors = self.schedule.control_graph(self.control.round).neighbors(self.peer)
+        if self.is_elastic:
+            neighbors = tuple(j for j in neighbors if self.monitor.membership(j) != Status.ABSENT)
+        return list(map(self._link, neighbors))
+
+    def _link(self, neighbor: int) -> Neighbor:
+        broadcast, traffic = self._broadcast, self.transport.traffic().get(neighbor, Traffic())
+        return Neighbor(
+            peer=neighbor,
+            address=self.control.neighbors.addresses.get(neighbor, ""),
+            state=str(self.control.coordination.status(neighbor)),
+            bytes_sent=traffic.bytes_sent,
+            bytes_received=traffic.bytes_received,
+            missed=self.totals.lost_by_neighbor[neighbor],
+            round_trip_seconds=traffic.round_trip_seconds,
+            data_plane=traffic.data_plane,
+            messages_behind=None if broadcast is None else broadcast.messages_behind(neighbor),
+        )
+
+    def _reason(self) -> str:
+        return self.control.progress().limit()[1]
+
+    def _shown_state(self) -> str:
+        return "resting" if self.state == "training" and self.monitor.rests(self.peer) else self.state
+
+
+async def _no_weights() -> None:
+    return None
