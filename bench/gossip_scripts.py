@@ -6,7 +6,7 @@
     python bench/gossip_scripts.py --table                    # only print the tables of the result file
     python bench/gossip_scripts.py --insert                   # the same, and write them into docs/reference/results.md
 
-A run that has failed or whose options have changed counts as missing. This machine should do nothing else. The benchmark needs root, and the
+A run that has failed or whose options have changed counts as missing. This machine should do nothing else. The benchmark needs root and the
 Debian packages iproute2, prometheus and dataset-fashion-mnist.
 
 A target loss counts as reached when the first machine's own model has it after a step, or else when the final mean model has it.

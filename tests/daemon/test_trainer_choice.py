@@ -22,6 +22,7 @@ import torch
 from torch import Tensor
 
 from grapevine.daemon import trainer_choice
+from grapevine.daemon.peer import Peer
 from grapevine.daemon.peer_parts import assemble, warm_up
 from grapevine.daemon.trainer_choice import PROCESS_FROM, make_gradient_worker, num_cores, trainer_kind, why_no_process
 from grapevine.launch.forkserver import context
@@ -235,7 +236,7 @@ def refuse_a_config_after_the_fork() -> None:
 
 
 async def open_and_close(options: Config) -> None:
-    async with open_peer(Slot(WORKER, options, new_keyring(), {})):
+    async with open_peer(Slot(WORKER, options, new_keyring(), {}), Peer):
         pass
 
 

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import pytest
 
 from grapevine.launch import start
-from grapevine.launch.loop_daemon import Session, options_of
+from grapevine.launch.session import Session, options_of
 from grapevine.launch.start import InvitationAnswer, Slot
 from grapevine.options.request import ClusterRequest
 from grapevine.security.keyring import Keyring
@@ -84,7 +84,7 @@ async def test_a_machine_that_waits_says_what_may_be_wrong(asked: Asked, monkeyp
             notices.append(sentence)
             taken.close()
 
-        monkeypatch.setattr("grapevine.launch.loop_daemon.print_notice", read)
+        monkeypatch.setattr("grapevine.launch.session.print_notice", read)
         slot = await find(ClusterRequest([address]))
     assert slot.config.listen == address
     (notice,) = notices

@@ -15,7 +15,7 @@ import pytest
 from grapevine.launch import known_peers, start
 from grapevine.launch.former_slots import former_slots
 from grapevine.launch.known_peers import KnownPeers, recall, remember
-from grapevine.launch.loop_daemon import Session
+from grapevine.launch.session import Session
 from grapevine.launch.start import InvitationAnswer
 from grapevine.options.config import SCRIPT
 from grapevine.options.request import ClusterRequest
@@ -124,7 +124,7 @@ async def test_no_second_run_begins_while_a_peer_is_paused_or_joins(network: Net
 async def test_a_caller_stops_a_new_run_once_and_is_then_named(monkeypatch: pytest.MonkeyPatch) -> None:
     """The first machine may be unable to reach the caller, which can be behind a router."""
     events: list[str] = []
-    monkeypatch.setattr("grapevine.launch.loop_daemon.print_notice", events.append)
+    monkeypatch.setattr("grapevine.launch.session.print_notice", events.append)
     request = ClusterRequest([free_address()])
     session, slot = Session(request), await find(request)
     for state in ("starting", "starting", "training", "training"):

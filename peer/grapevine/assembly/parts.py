@@ -16,7 +16,7 @@ from grapevine.gossip.algorithms import ALGORITHMS
 from grapevine.gossip.closing import Backups, ClosingPolicy, make_closing
 from grapevine.gossip.host import RoundSettings
 from grapevine.members.deadlines import PRESETS
-from grapevine.options.config import TIMING, Config, alike, flag, joined
+from grapevine.options.config import SCRIPT, TIMING, Config, alike, flag, joined
 from grapevine.options.methods import AsyncSGDOptions, HasParameterServer, MixingOptions, RandomGraphs, SyncSGDOptions
 from grapevine.options.scenario import Scenario, load_scenario, spec_error
 from grapevine.system.exit_codes import ConfigError
@@ -124,7 +124,7 @@ def handshake_options(config: Config) -> dict[str, object]:
 
 def steps_locally(config: Config) -> bool:
     """Return whether a peer makes optimizer steps of its own in a round. The result is then a change of its model, not a gradient."""
-    return config.local_steps > 1 or ALGORITHMS[config.algorithm].steps_locally
+    return config.local_steps > 1 or config.task == SCRIPT or ALGORITHMS[config.algorithm].steps_locally
 
 
 def parameter_server_of(config: Config) -> int | None:
@@ -192,12 +192,18 @@ def nominal_chunk_seconds(config: Config, scenario: Scenario) -> float:
 
 
 def make_algorithm(
-    config: Config, peer: int, params: Tensor, optimizer: Optimizer, num_elements: int | None = None
+    config: Config,
+    peer: int,
+    params: Tensor,
+    optimizer: Optimizer,
+    num_elements: int | None = None,
+    num_params: int | None = None,
 ) -> Algorithm:
     """Return the object that runs the algorithm of one peer. Raise ConfigError if the options are invalid.
 
     params [d]: the initial parameters, which are equal on all peers; the algorithm updates them in place. optimizer: applies gradients to
-    them. num_elements: the size of the simulated model if `params` is empty, as with the task `timing`."""
+    them. num_elements: the size of the simulated model if `params` is empty, as with the task `timing`. num_params: for a script, as in
+    `PeerState`."""
     state = PeerState(
         peer=peer,
         num_peers=config.peers,
@@ -213,6 +219,8 @@ def make_algorithm(
         consensus_step=_consensus_step(config) or wire_dtype(config).fraction,
         options=config.method,
         num_elements=num_elements,
+        num_params=num_params,
+        steps_locally=steps_locally(config),
     )
     if isinstance(optimizer, MasterOptimizer):
         state.num_params, state.learning_rate_factor = optimizer.num_params, optimizer.learning_rate_factor

@@ -9,10 +9,11 @@ from pathlib import Path
 
 from rich.console import Console
 
-from grapevine.cli.export_script import checkpoints_in, newest_state, write_weights
+from grapevine.cli.export_script import checkpoints_in, newest_state, write_mean, write_weights
 from grapevine.cli.options import check_allowed
 from grapevine.members.records import Checkpoint, choose_start
 from grapevine.options.config import SCRIPT, validated
+from grapevine.options.request import SHARED_BATCH
 from grapevine.report.model_file import ModelFile, NotSaved
 from grapevine.security.keyring import Keyring
 from grapevine.state.checkpoints import CheckpointFile, files_of
@@ -59,6 +60,9 @@ class Mean:
     def write(self, path: Path, reporter: Reporter) -> None:
         first = self.first
         assert first is not None
+        if first.settings["task"] == SCRIPT:
+            write_mean(first, len(self.peers), path, reporter)
+            return
         try:
             task = load_task(first.settings["task"], check=False)
             if FlatModel(build_model(task, first.settings["seed"])).layout.fingerprint() != first.fingerprint:
@@ -90,7 +94,7 @@ async def export_running(
     try:
         await crawl.refresh()
         answering = crawl.answering
-        if answering and answering[0].task == SCRIPT:
+        if answering and answering[0].task == SCRIPT and answering[0].algorithm == SHARED_BATCH:
             foremost = crawl.client(max(answering, key=lambda each: each.round).peer)
             write_weights(bytes(await foremost.script_weights(MAX_STATE_BYTES, SILENCE_SECONDS)), path, reporter)
             return

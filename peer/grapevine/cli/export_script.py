@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import json
+import math
 from collections.abc import Sequence
 from pathlib import Path
+
+import torch
+from torch import Tensor
 
 from grapevine.script.weights import weights_in
 from grapevine.state import script_checkpoints as files
 from grapevine.state.packing import pack
-from grapevine.state.snapshot import BadSnapshot, unpack_tree
+from grapevine.state.snapshot import BadSnapshot, Snapshot, unpack_tree
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.output import OutputFile
 from grapevine.system.version import __version__
@@ -44,14 +49,34 @@ def write_weights(packed: bytes, path: Path, reporter: Reporter) -> None:
         weights = weights_in(state["groups"], names)
     except (BadSnapshot, LookupError, TypeError, AttributeError):
         raise ConfigError("export: the state of the script is damaged") from None
+    is_old = state.get("is_final") is False
+    remark = ". These are not the final weights, but those of the last checkpoint" if is_old else ""
+    _write(weights, len(names), steps, 1, remark, path, reporter)
+
+
+def write_mean(mean: Snapshot, num_peers: int, path: Path, reporter: Reporter) -> None:
+    """Write the model of a script with gossip to a file. mean: a snapshot with the mean of so many peers. Raises ConfigError and Fatal."""
+    weights = {}
+    try:
+        places = json.loads(mean.optimizer["names"])
+        for name, (start, shape, kind) in filter(lambda item: item[1], places.items()):
+            dtype = getattr(torch, kind.removeprefix("torch."))
+            values = mean.model[start : start + math.prod(shape) * (1 + dtype.is_complex)].clone()
+            weights[name] = (values.view(torch.complex64) if dtype.is_complex else values).view(shape).to(dtype)
+    except (ValueError, LookupError, TypeError, AttributeError, RuntimeError):
+        raise ConfigError("export: the state of the script is damaged") from None
+    _write(weights, len(places), mean.position, num_peers, f". They are the mean of {num_peers} peers", path, reporter)
+
+
+def _write(
+    weights: dict[str, Tensor], num_names: int, steps: int, num_peers: int, remark: str, path: Path, reporter: Reporter
+) -> None:
     if not weights:
         raise ConfigError("export: the script trains no torch.nn.Module")
     with OutputFile("--save", path) as file:
         file.write(pack(weights, {"format": "pt", "grapevine": __version__, "steps": str(steps)}).numpy().data)
     sentence = f"step {steps}: {len(weights)} tensors"
-    if num_frozen := len(names) - len(weights):
+    if num_frozen := num_names - len(weights):
         sentence += f", without {num_frozen} frozen ones; load them with strict=False"
-    if state.get("is_final") is False:
-        sentence += ". These are not the final weights, but those of the last checkpoint"
-    reporter.emit(sentence, "exported", round=steps, peers=1)
+    reporter.emit(sentence + remark, "exported", round=steps, peers=num_peers)
     reporter.model(path)

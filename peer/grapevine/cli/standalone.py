@@ -81,7 +81,7 @@ async def _run(
     # The peer first loads its data on this thread. Only an exception can interrupt the loading, so ctrl-C must raise one.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     with ExitStack() as signals:
-        async with open_peer(slot) as host:
+        async with open_peer(slot, Peer) as host:
             results.prepare(host.task)
             # Only now, because a peer with the threads of a tracker could not fork its trainer.
             results.connect(slot.number)

@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from torch import Tensor
 
@@ -71,7 +71,7 @@ class BasePeer(ABC):
     script_status, script_weights: return the status and the packed weights of its script, or None with a task."""
 
     #: Whether any number of machines may take part. Then a free slot is no missing peer.
-    is_elastic: ClassVar[bool] = False
+    is_elastic = False
 
     totals: Totals
     exchanges: Exchanges
@@ -193,7 +193,8 @@ class BasePeer(ABC):
         neighbors.connect(0)
         address = neighbors.addresses.get(self.peer, address)
         machine = socket.gethostname() if self.config.task == SCRIPT else ""
-        self.control.announce(State.STARTING, address=address, machine=machine, checkpoints=checkpoints)
+        own = {"address": address, "machine": machine, "start_clock": self._joining.first_model}
+        self.control.announce(State.STARTING, checkpoints=checkpoints, **own)
         self._background += map(asyncio.create_task, (self._joining.keep_introducing(), self._defend_slot()))
         if self.config.task == SCRIPT:
             self._background.append(asyncio.create_task(self._joining.keep_calling_first()))

@@ -12,6 +12,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from grapevine.calls.messages import PREFIX
+from grapevine.daemon.mean_model import PREFIX as OF_MEAN
+from grapevine.daemon.mean_model import MeanModel
 from grapevine.daemon.peer_parts import Parts
 from grapevine.daemon.prometheus_metrics import PeerMetrics
 from grapevine.gossip.broadcast import BroadcastLinks, decode, encode
@@ -121,7 +123,7 @@ class ControlLinks:
     state_changed: is set after a message, a new or lost link, a finished batch, or a request to stop.
     refusals: the latest refused connection to each peer without a link.
     broadcast_links, stepping: the protocol that receives the messages of `Transport.send`. An algorithm has at most one of them.
-    calling: the protocol of shared calls, which a script has as well.
+    calling: the protocol of shared calls, which a script has as well. means: that of the final model, which a script with gossip has.
     on_membership: called when peers have become reachable or unreachable, or propose other members for the next sum.
     on_rival: called while another process uses the id of this peer. on_broadcast: called after each frame of the broadcast."""
 
@@ -151,6 +153,7 @@ class ControlLinks:
             )
         self.stepping: Stepping | None = None
         self.calling: Calling | None = None
+        self.means: MeanModel | None = None
         self.coordination = Coordination(
             self.peer,
             schedule,
@@ -275,7 +278,7 @@ class ControlLinks:
         self.state_changed.set()
 
     def on_link_down(self, peer: int, reason: str) -> None:
-        for protocol in (self.stepping, self.broadcast_links, self.calling):
+        for protocol in (self.stepping, self.broadcast_links, self.calling, self.means):
             if protocol is not None:
                 protocol.link_down(peer)
         if not self._is_leaving:
@@ -293,6 +296,8 @@ class ControlLinks:
     def on_message(self, peer: int, data: bytes) -> str:
         if self.calling is not None and data.startswith(PREFIX):
             return self.calling.receive(peer, data)
+        if self.means is not None and data.startswith(OF_MEAN):
+            return self.means.receive(peer, data)
         if self.stepping is not None:
             return self.stepping.receive(peer, data)
         if self.broadcast_links is None:

@@ -17,7 +17,7 @@ from grapevine.daemon.control_links import ControlLinks
 from grapevine.daemon.peer_parts import Parts
 from grapevine.daemon.snapshots import Snapshots
 from grapevine.members.records import MAX_CHECKPOINTS, Checkpoint, Member, State, choose_start
-from grapevine.options.config import Config
+from grapevine.options.config import SCRIPT, Config
 from grapevine.state.snapshot import BadSnapshot, Snapshot
 from grapevine.system.exit_codes import ExitCode, Fatal, SlotTaken
 from grapevine.system.logs import event
@@ -48,12 +48,14 @@ class Joining:
     """Lets one peer join the run, from its start until its training begins. It copies no model; `JoiningWithState` does.
 
     begins: whether the peer may start a new run together with others. resumed: a text with the round and the model with which the peer
-    continues; "" for a new run. is_late: whether the other peers already trained when this peer joined."""
+    continues; "" for a new run. is_late: whether the other peers already trained when this peer joined.
+    first_model: a checksum of the first weights, if peers can have different ones. All then copy those of the peer with the lowest id."""
 
     def __init__(self, config: Config, control: ControlLinks, *, begins: bool) -> None:
         self.resumed = ""
         self.is_late = False
         self.begins = begins
+        self.first_model = 0
         self._config = config
         self._control = control
         self._coordination = control.coordination
@@ -307,13 +309,18 @@ class JoiningWithState(Joining):
         it, at most `--start-timeout`."""
         coordination = self._coordination
         own, present = coordination.members.own, self._present()
-        if self._checkpoints.are_used and self._loop.time() < self._deadline and len(present) < self._config.peers:
+        expected = (self._config.task == SCRIPT and self._config.min_peers) or self._config.peers
+        if self._checkpoints.are_used and self._loop.time() < self._deadline and len(present) < expected:
             return
         records = {j: coordination.members.get(j) for j in present}
         offers = {j: record.checkpoints for j, record in records.items() if record is not None}
         is_exact = self._algorithm.has_rounds and self._config.closing == "barrier"
         start = choose_start(offers, common=is_exact, parameter_server=parameter_server_of(self._config))
-        if own.state is State.READY and own.start_clock == start.samples_clock:
+        first = records[present[0]] or own
+        start_clock = start.samples_clock or (first.start_clock if self.first_model else 0)
+        if own.state is State.READY and own.start_clock == start_clock:
+            return
+        if not start.samples_clock and start_clock != self.first_model and not await self._copy_first_model(first):
             return
         if start[:2] != self._own_state:
             has_own = self._algorithm.has_rounds and Checkpoint(*start[:2]) in self._checkpoints.found
@@ -333,7 +340,22 @@ class JoiningWithState(Joining):
                 self.resumed += f"; {before} has trained it, and {self._config.algorithm} continues"
             log.info("peer %d continues in %s", self._peer, self.resumed, extra=event("resumed", round=start.round))
         offer = tuple(dict.fromkeys((*self._checkpoints.found, self._own_state))) if self.resumed else ()
-        self._control.announce(State.READY, start_clock=start.samples_clock, checkpoints=offer[-MAX_CHECKPOINTS:])
+        self._control.announce(State.READY, start_clock=start_clock, checkpoints=offer[-MAX_CHECKPOINTS:])
+
+    async def _copy_first_model(self, first: Member) -> bool:
+        """Copy the first weights of a peer, from any neighbour that is ready with them. Return whether that succeeded."""
+        for j in sorted(self._transport.linked()):
+            record = self._coordination.members.get(j)
+            if record is None or (record.state, record.start_clock) != (State.READY, first.start_clock):
+                continue
+            try:
+                if (snapshot := await self._receive(j)) is not None:
+                    await self._snapshots.restore(snapshot)
+                    self.first_model = first.start_clock
+                    return True
+            except BadSnapshot as error:
+                self._refusal = f"the state of peer {j} {error}"
+        return False
 
     async def _receive(self, peer: int) -> Snapshot | None:
         """Copy the training state of another peer and return it. Return None if it sends none. Raises BadSnapshot if it is invalid."""

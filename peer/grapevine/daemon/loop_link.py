@@ -101,13 +101,15 @@ class LoopLink:
             case channel.Ready(after, whole_seconds, digest, num_elements):
                 self.stepping.begin(after, None if digest is None else Origin(0, digest), whole_seconds, num_elements)
             case channel.Memory(number, path, num_elements):
-                self._vectors[number] = _take(Path(path), num_elements, torch.float32)
+                self._vectors[number] = channel.take_vector(Path(path), num_elements, torch.float32)
             case channel.Step():
                 self._add(message)
             case channel.Saved(path):
-                self.stepping.saved(_take(Path(path), Path(path).stat().st_size, torch.uint8))
+                self.stepping.saved(channel.take_vector(Path(path), Path(path).stat().st_size, torch.uint8))
             case channel.Exported(path):
-                self._exported(_take(Path(path), Path(path).stat().st_size, torch.uint8) if path else None)
+                self._exported(
+                    channel.take_vector(Path(path), Path(path).stat().st_size, torch.uint8) if path else None
+                )
             case channel.Advanced():
                 self.on_advanced(message)
             case channel.Interrupt():
@@ -194,10 +196,3 @@ class LoopLink:
     async def _copy(self, vector: Tensor, waiting: Tensor, message: channel.Message) -> None:
         await asyncio.to_thread(waiting.copy_, vector)
         self.send(message)
-
-
-def _take(path: Path, num_elements: int, dtype: torch.dtype) -> Tensor:
-    """Return the vector in a file of the loop, and delete the file."""
-    vector = channel.map_vector(path, num_elements, dtype)
-    channel.remove(path)
-    return vector

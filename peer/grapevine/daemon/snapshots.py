@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, cast
@@ -43,13 +43,15 @@ class Snapshots:
     """The snapshots of one peer. Methods that load one raise BadSnapshot if it does not fit, and leave the state unchanged.
 
     seconds: returns how long this process has trained. seconds_before: the duration of the training before this process started.
-    max_bytes: the maximum size of a snapshot that this peer accepts. With Adam, a normal one is 3 times as large as the model."""
+    max_bytes: the maximum size of a snapshot that this peer accepts. With Adam, a normal one is 3 times as large as the model.
+    optimizer_state: for a script, returns what a snapshot contains of its optimizers. The argument: whether it stays on this machine."""
 
     def __init__(
         self, config: Config, parts: Parts, control: ControlLinks, runner: RoundRunner, seconds: Callable[[], float]
     ) -> None:
         self.seconds_before = 0.0
         self.max_bytes = 16 * runner.master.params.nbytes + (64 << 20)
+        self.optimizer_state: Callable[[bool], Awaitable[dict[str, Any]]] | None = None
         self._config = config
         self._peer = control.peer
         self._parts = parts
@@ -113,6 +115,7 @@ class Snapshots:
 
         with_edges: whether to include the state of the links, which only a later process of the same peer can use."""
         algorithm = self._parts.algorithm
+        of_script = None if self.optimizer_state is None else await self.optimizer_state(with_edges)
 
         def pack() -> Tensor:
             with self._runner.master.lock:
@@ -129,7 +132,7 @@ class Snapshots:
                     position=self._parts.trainer.position,
                     model=model,
                     integers=self._parts.integers,
-                    optimizer=self._optimizer.state_dict(),
+                    optimizer=of_script or self._optimizer.state_dict(),
                     algorithm={name: getattr(algorithm, name) for name in algorithm.saved_attributes},
                     edges=algorithm.edges() if with_edges else {},
                 ).pack()
@@ -219,7 +222,7 @@ class Snapshots:
                 self._parts.algorithm.restore_edges(snapshot.edges)
             except Exception as error:  # a damaged file can cause any exception
                 raise BadSnapshot(f"can't be used: the state of its edges is invalid ({error})") from None
-        if same_task and same_data:
+        if same_task and (same_data or self._parts.task is None):  # all scripts count the same steps
             self._parts.trainer.seek(snapshot.position)
         elif not self._parts.algorithm.has_rounds:  # the position of a peer with average speed
             self._parts.trainer.seek(snapshot.samples_clock // self._config.peers)

@@ -51,6 +51,7 @@ class PeerState:
     samples_clock: docs/contributing/architecture.md explains how each algorithm counts it.
     different_data: whether the peers train on different data, as with --partition shards.
     weighting, wire, consensus_step: the options --weighting, --wire-dtype and --consensus-step. options: those of this algorithm only.
+    steps_locally: whether the trainer makes the steps and returns a displacement, even if `local_steps` is 1.
     num_params: how many elements of `params` are parameters. None: all.
     num_elements: the size of the model in a simulation without gradients, where `params` is empty. None: the size of `params`.
     learning_rate_factor: returns the factor of the learning-rate schedule for a sample clock."""
@@ -67,6 +68,7 @@ class PeerState:
     wire: WireFormat = FP32
     consensus_step: float = 1.0
     options: Options = NO_OPTIONS
+    steps_locally: bool = False
     num_params: int | None = None
     num_elements: int | None = None
     learning_rate_factor: Callable[[int], float] = lambda samples_clock: 1.0
@@ -247,6 +249,14 @@ class Algorithm(ABC):
     def waits_whole_round_for(self, peer: int) -> bool:
         """Return whether the vector of that peer has time until the time-out of the round, and not only until an adaptive deadline."""
         return self.delivery is Delivery.EVERY_MESSAGE
+
+    def apply(self, done: Accumulated) -> None:
+        """Change the model by the displacement of this peer, or by a step with its gradient."""
+        state = self.state
+        if done.displacement is not None:
+            state.params.add_(done.displacement)
+        elif done.num_samples:
+            state.optimizer.step(done.grad_sum, state.samples_clock, self.contribution_scale(done))
 
     def contribution_scale(self, done: Accumulated) -> float:
         """Return the factor for the gradient sum of this peer. With weighting `samples`, an unfinished batch gives a smaller step."""

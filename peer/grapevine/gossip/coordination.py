@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from grapevine.gossip.closing import LEFT_BEHIND, ClosedRounds, CloseReason, ClosingPolicy
 from grapevine.members.deadlines import Suspects
 from grapevine.members.digest import Digest
+from grapevine.members.loop_progress import LoopProgress
 from grapevine.members.records import MAX_BROKEN_LINKS, SLOT_KEPT_SECONDS, Member, Members, NewRecord, Proposal, State
 from grapevine_topology import RandomGraphSchedule, Schedule
 
@@ -230,6 +231,9 @@ class Coordination:
 
     def publish_digest(self, digest: Digest, now: float) -> None:
         self._publish(self.members.own._replace(digest=digest), now)
+
+    def publish_loop(self, loop: LoopProgress, now: float) -> None:
+        self._publish(self.members.own._replace(loop=loop), now)
 
     def propose(self, proposal: Proposal, now: float) -> None:
         self._without_link.update(self.schedule.links(self.round, self.peer))

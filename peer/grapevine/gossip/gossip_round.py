@@ -137,12 +137,8 @@ def adapt_then_combine(algorithm: GossipAlgorithm, plan: RoundPlan) -> RoundGene
 
 def local_step(algorithm: Algorithm, plan: RoundPlan, done: Accumulated) -> None:
     """Apply the gradient or the displacement of this peer to its model, and advance the sample clock."""
-    state = algorithm.state
-    state.end_round(plan.round)
-    if done.displacement is not None:
-        state.params.add_(done.displacement)
-    elif done.num_samples:
-        state.optimizer.step(done.grad_sum, state.samples_clock, algorithm.contribution_scale(done))
+    algorithm.state.end_round(plan.round)
+    algorithm.apply(done)
 
 
 def mix_with_neighbors(algorithm: GossipAlgorithm, plan: RoundPlan, done: Accumulated) -> RoundGenerator:

@@ -70,7 +70,7 @@ async def _run(slot: Slot, end: socket.socket) -> ExitCode:
     """Run the peer until it stops, and send its summary to the launcher. Return the exit code."""
     channel, code = await Channel.open(end), ExitCode.OK
     try:
-        async with open_peer(slot) as host:
+        async with open_peer(slot, Peer) as host:
             addresses: asyncio.Future[Sequence[str]] = asyncio.get_running_loop().create_future()
             reading = asyncio.create_task(_obey(host, channel, addresses), name="launcher")
 

@@ -123,9 +123,9 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
             lambda first: events.call_later(0 if first.result() else LINGER_SECONDS, stop, "SIGTERM")
         )
         # The scripts load torch at the same time as this process.
-        from grapevine.launch.loop_daemon import Session
+        from grapevine.launch.loop_daemon import make_session
 
-        session = Session(request, stopped)
+        session = make_session(request, stopped)
         connections = [asyncio.create_task(session.connect(i, door)) for i in range(request.num_loops)]
 
         def forget(number: int, _: object) -> None:

@@ -6,18 +6,18 @@ import asyncio
 import errno
 import os
 import signal
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
-from typing import Final
+from typing import Final, TypeVar
 
 import torch
 
 from grapevine.assembly.parts import BAD_INPUT
 from grapevine.daemon.base_peer import BasePeer, BoundPorts
 from grapevine.daemon.loop_link import LoopLink
-from grapevine.daemon.peer import MakeParts, Peer
-from grapevine.daemon.peer_parts import assemble, warm_up
+from grapevine.daemon.peer import Peer
+from grapevine.daemon.peer_parts import warm_up
 from grapevine.daemon.sharing_peer import SharingPeer
 from grapevine.launch.start import Slot
 from grapevine.members.deadlines import PRESETS
@@ -35,6 +35,8 @@ try:
     import resource
 except ImportError:  # on Windows
     resource = None  # type: ignore[assignment]
+
+P = TypeVar("P", bound=Peer)
 
 #: How many files and sockets a peer allows its process to open. A link needs up to five. So with the usual limit of 1024, a peer could have
 #: only about 190 neighbours on one machine.
@@ -70,10 +72,10 @@ def check_open_files(links: int, children: int = 0) -> None:
 
 
 @asynccontextmanager
-async def open_peer(slot: Slot, make_parts: MakeParts = assemble) -> AsyncIterator[Peer]:
+async def open_peer(slot: Slot, make_peer: Callable[..., P]) -> AsyncIterator[P]:
     """Build a peer and its network, and serve its web page and its metrics inside a `with` block. The block calls `Peer.run`.
 
-    All errors are raised as Fatal."""
+    make_peer: gets the arguments of `Peer`. All errors are raised as Fatal."""
     config, peer = slot.config, slot.number
 
     def make_transport(host: Peer) -> GrpcTransport:
@@ -82,14 +84,14 @@ async def open_peer(slot: Slot, make_parts: MakeParts = assemble) -> AsyncIterat
     _prepare_process(config)
     async with AsyncExitStack() as opened:
         try:
-            host = Peer(config, peer, make_transport, make_parts, begins=slot.begins)
+            host = make_peer(config, peer, make_transport, begins=slot.begins)
             opened.push_async_callback(host.close)
             check_open_files(len(host.parts.schedule.links(0, peer)))
             warm_up(config, host.parts)
         except BAD_INPUT as error:
             raise Fatal(ExitCode.CONFIG, str(error)) from None
-        if host.parts.trainer_kind == "process" and config.algorithm != "shared-batch":
-            lower_priority()  # with shared-batch, the trainers wait for this process
+        if host.parts.trainer_kind == "process" and config.algorithm != "shared-batch" and host.parts.task is not None:
+            lower_priority()  # with shared-batch or a script, the trainers wait for this process
         kill = getattr(signal, "SIGKILL", signal.SIGTERM)  # on Windows, SIGTERM has the same effect
         for crash in host.parts.scenario.crash:
             if crash.peer == peer:

@@ -11,6 +11,7 @@ import os
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
 
 from grapevine.launch.addresses import (
@@ -26,9 +27,10 @@ from grapevine.launch.addresses import (
 from grapevine.launch.former_slots import former_slots
 from grapevine.launch.known_peers import recall
 from grapevine.members.records import SLOT_KEPT_SECONDS
-from grapevine.options.config import SCRIPT, Config, options_of_run, validated
+from grapevine.options.config import SCRIPT, Config, flag, is_alike, options_of_run, validated
 from grapevine.security.certificates import names_in, peer_name
 from grapevine.security.keyring import Keyring, find_keyring, keyring_for, keyrings_for
+from grapevine.state.checkpoints import files_of
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal, SlotTaken
 from grapevine.transport.client import CONNECT_SECONDS, NotAdmitted, PeerUnreachable, connect
 from grapevine.wire.gossip_pb2 import STATE_DRAINING, Invitation, StatusReply
@@ -303,7 +305,8 @@ def take_slot(
 
     answer: what this peer has answered. tried: the slots that this machine has or could not get. own: the options that the user has set for
     this machine. place: only for a script. It takes the slot and the port of an earlier process of this machine, so of two processes that
-    restart together only one gets them. Otherwise it uses the port of the run if that is free, so one firewall rule is enough."""
+    restart together only one gets them. Otherwise it uses the port of the run if that is free, so one firewall rule is enough. After a restart of
+    all machines, it takes a slot for which it has checkpoints."""
     is_script = place is not None
     if is_script and answer.status.task != SCRIPT:
         what = f"train the task {answer.status.task!r}, not a script; to join them: grapevine join {address}"
@@ -314,7 +317,9 @@ def take_slot(
     addresses, former = list(answer.invitation.addresses), list[int]()
     if place is not None:
         former = former_slots(answer.invitation, place.first.rpartition(":")[2], place.listen and place.first)
-    number = _next_slot(address, answer, tried, former)
+    folder = own.get("checkpoint") if is_script else None
+    saved = [slot for slot in answer.invitation.empty_slots if folder and files_of(Path(str(folder)), slot)]
+    number = _next_slot(address, answer, tried, [*former, *saved])
     tried.add(number)
     others = {i: each for i, each in enumerate(addresses) if each and i != number}
     host, _, port = str(own.get("listen", ":0")).rpartition(":")
@@ -330,8 +335,19 @@ def take_slot(
     # Take only the options of the run from the other peer, and not those of its machine. It must not decide which files this process
     # writes.
     of_run = options_of_run(json.loads(answer.invitation.options))
+    if is_script:
+        _check_alike(address, validated(of_run), own)
     config = validated({"listen": listen, **of_run, **own, "addresses": addresses})
     return Slot(number, config, answer.keyring, others | {number: addresses[number]}, begins=not is_script)
+
+
+def _check_alike(address: str, run: Config, own: Mapping[str, object]) -> None:
+    """Raise Fatal if a script has another value for an option that must be equal on all peers."""
+    theirs = run.model_dump(mode="json")
+    for name in sorted(own.keys() & theirs.keys(), key=lambda name: name != "algorithm"):
+        if is_alike(name) and own[name] != theirs[name]:
+            what = f"has {flag(name)} {theirs[name]}, not {own[name]}; start all machines with the same options"
+            raise Fatal(ExitCode.REFUSED, f"the run at {address} {what}")
 
 
 def _next_slot(address: str, answer: InvitationAnswer, tried: set[int], former: Sequence[int]) -> int:

@@ -18,6 +18,7 @@ from operator import attrgetter
 from typing import Final, NamedTuple
 
 from grapevine.members.digest import MAX_AGE_SECONDS, MAX_COUNT, NO_DIGEST, Digest, invalid_field
+from grapevine.members.loop_progress import LoopProgress
 
 #: The maximum number of peers' records in one message.
 MAX_IN_MESSAGE: Final = 32
@@ -38,7 +39,10 @@ MAX_EPOCH_STEP: Final = 1 << 18
 SLOT_KEPT_SECONDS: Final = 30.0
 MAX_ADDRESS: Final = 255
 
-_urgent_fields = attrgetter("proposal", "state", "broken_links", "address", "checkpoints", "start_clock")
+_urgent_fields = attrgetter(
+    *("proposal", "state", "broken_links", "address", "checkpoints", "start_clock"),
+    *("loop.speed", "loop.is_skipping", "loop.num_ended", "loop.mean"),
+)
 
 
 class State(enum.IntEnum):
@@ -85,6 +89,7 @@ class Member(NamedTuple):
     start_clock: int = 0
     proposal: Proposal = Proposal()
     machine: str = ""
+    loop: LoopProgress = LoopProgress()
     digest: Digest = NO_DIGEST
     age_seconds: float = 0.0
 
@@ -139,6 +144,7 @@ def invalid_member_field(member: Member, num_slots: int) -> str | None:
         "checkpoints": len(member.checkpoints) <= MAX_CHECKPOINTS
         and all(0 <= number <= MAX_COUNT for checkpoint in member.checkpoints for number in checkpoint),
         "start_clock": 0 <= member.start_clock <= MAX_COUNT,
+        "loop": member.loop.is_valid,
         "age_seconds": 0 <= member.age_seconds <= MAX_AGE_SECONDS,
     }
     return next((field for field, valid in checks.items() if not valid), invalid_field(member.digest, num_slots))

@@ -247,8 +247,6 @@ def _gossip_conflicts(config: Config, given: Mapping[str, Any]) -> Iterator[str]
         yield f"--full-precision: {lossy} rounds the values; leave one of the two out"
     if config.partition == "own" and config.algorithm == "al-dsgd":
         yield "--algorithm: al-dsgd sends the loss to the neighbours, but --partition own keeps it private; use dpsgd"
-    if config.partition == "own" and given.get("whole_batches"):
-        yield "--whole-batches: with --partition own, each machine has its own batches anyway; leave it out"
 
 
 def _shared_conflicts(given: Mapping[str, Any], unchanged: set[str]) -> Iterator[str]:

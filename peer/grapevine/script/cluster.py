@@ -1,4 +1,4 @@
-"""A script as a part of a cluster. It shares the calls of its model (calls/), or splits its loader (split/)."""
+"""A script as a part of a cluster. It shares the calls of its model (calls/), splits its loader (split/), or uses gossip (gossip/)."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ from grapevine.script.calls.sources import Sources
 from grapevine.script.calls.state import random_state, restore_random, trained_parameters
 from grapevine.script.constants import forget_constants, record_constants
 from grapevine.script.daemon_connection import ClusterError, DaemonConnection, connect
-from grapevine.script.folders import common_order
+from grapevine.script.folders import common_order, sorted_order
+from grapevine.script.gossip.gossip_loop import GossipLoop
 from grapevine.script.optimizer_state import parameters_of
 from grapevine.script.patching import outside_compiler
 from grapevine.script.progress import ProgressReporter
@@ -81,11 +82,11 @@ class Cluster:
         self._connection = connect(variable, number + channel.FOR_CALLS)
         self._hooks = Hooks(self._connect, Group(folder, number, request.num_loops))
         self._exchanges: Exchanges | None = None
-        self._split: SplitLoop | None = None
+        self._split: SplitLoop | GossipLoop | None = None
         self._files = WithheldFiles(
             self._is_wrong, lambda: self._connect().fall_behind(), lambda: self._connect().position[0]
         )
-        self._sources = Sources(request.words) if request.checkpoint is not None and not number else None
+        self._sources = Sources(request.words) if request.words and not number else None
         self._patches, self._sharing = ExitStack(), ExitStack()
         self._builds_same_models = False  # on all machines, so that frozen weights need no copy
         self._pid, self._num_threads, self._news_at = os.getpid(), torch.get_num_threads(), 0.0
@@ -94,7 +95,10 @@ class Cluster:
         """Take part from now on."""
         global _active
         request, _active = self._request, self
-        seed = self._daemon.join().seed if request.seed is None else request.seed
+        if request.is_gossip:  # its peers have no link to each other before the first step
+            seed = int(request.options.get("seed", 0))
+        else:
+            seed = self._daemon.join().seed if request.seed is None else request.seed
         has_seed = torch.initial_seed() < 2**32  # torch's own first seed has 64 random bits
         self._builds_same_models = has_seed or self._optimizers is None
         self._patches.callback(forget_constants)
@@ -102,8 +106,15 @@ class Cluster:
         self._patches.callback(register_optimizer_step_post_hook(report).remove)
         if not has_seed:
             seed_generators(seed)
-        if request.seed is None or request.checkpoint is not None:  # other machines can have other file systems
-            self._patches.enter_context(common_order(self._agree))
+        if request.is_gossip and request.seed is None:
+            self._patches.enter_context(sorted_order())
+        elif not request.is_gossip and (request.seed is None or request.checkpoint is not None):
+            self._patches.enter_context(common_order(self._agree))  # other machines can have other file systems
+        if request.is_gossip:
+            self._split = loop = GossipLoop(self._daemon, request, seed)
+            loop.on_first_step = self._before_first_step
+            loop.activate(self._optimizers)
+            return
         if request.splits_loader:
             self.split_loader()
             return
@@ -129,7 +140,7 @@ class Cluster:
         self._sharing.close()
         request = self._request
         self._split = split = SplitLoop(
-            self._daemon, request.min_peers, request.local_steps, whole_batches=request.whole_batches, seed=request.seed
+            self._daemon, request.min_peers, whole_batches=request.whole_batches, seed=request.seed
         )
         split.num_cores, split.on_first_step = self.num_cores, self._before_first_step
         split.gradients.is_whole_process = self._optimizers is None
@@ -227,7 +238,7 @@ class Cluster:
 
     def lend(self) -> tuple[str, list[int]]:
         """As `DaemonConnection.lend`."""
-        return self._daemon.lend(self._connection)
+        return self._daemon.lend(self._connection, joins=not self._request.is_gossip)
 
     def reached(self) -> channel.Reached:
         return channel.Reached(self.steps, self._files.originals())
@@ -273,7 +284,9 @@ class Cluster:
         return self._split.gain if self._split is not None else self._connect().gain.gain
 
     def load_cluster_model(self) -> None:
-        """Do nothing, because the model of the loop always is that of the cluster. Programs for earlier versions call this method."""
+        """With gossip, wait for the other loops, and load the mean of all models. Otherwise the loop always has the model of all."""
+        if isinstance(self._split, GossipLoop):
+            self._split.end_loop()
 
     # the end
 

@@ -50,14 +50,17 @@ class DaemonConnection:
         self._has_rested = self._has_rounded = False
         self._is_far_behind = False  # it rests behind a slow link, and has not got a state since
         self._joined: Joined | ClusterError | None = None
-        if variable.startswith(LENT):
-            self._joined = Joined(*json.loads(variable.removeprefix(LENT))[1])
+        if variable.startswith(LENT) and (joined := json.loads(variable.removeprefix(LENT))[1]):
+            self._joined = Joined(*joined)
             self.num_others = self._joined.num_others
 
-    def lend(self, for_calls: Connection) -> tuple[str, list[int]]:
-        """Return the variable with which a child process uses both connections, and the descriptors that it must inherit."""
-        joined, descriptors = self.join(), [self._connection.fileno(), for_calls.fileno()]
-        return LENT + json.dumps([descriptors, joined._replace(num_others=self.num_others)]), descriptors
+    def lend(self, for_calls: Connection, *, joins: bool) -> tuple[str, list[int]]:
+        """Return the variable with which a child process uses both connections, and the descriptors that it must inherit.
+
+        joins: whether the daemon joins the cluster before the first step."""
+        joined = self.join()._replace(num_others=self.num_others) if joins else None
+        descriptors = [self._connection.fileno(), for_calls.fileno()]
+        return LENT + json.dumps([descriptors, joined]), descriptors
 
     def join(self) -> Joined:
         """Wait until the daemon has joined the cluster. Raises ClusterError."""
@@ -97,7 +100,6 @@ class DaemonConnection:
         with suppress(EOFError, OSError, ValueError):
             while not isinstance(message := channel.receive(self._connection), channel.Left):
                 if isinstance(message, channel.Save):
-                    print_notice("the training is complete; another machine gets the final model from this one")
                     save()
 
     def allocate(self, num_elements: int) -> Tensor:
@@ -120,6 +122,10 @@ class DaemonConnection:
     def send_state(self, packed: Tensor) -> None:
         if path := _write(packed, "another machine can't join yet"):
             self.send(channel.Saved(path))
+
+    def send_optimizers(self, packed: Tensor | None, steps: int) -> None:
+        """Send the state of the optimizers after so many steps, for a snapshot of a gossip algorithm."""
+        self.send(channel.Saved("" if packed is None else _write(packed, "the optimizers are not saved"), steps))
 
     def export(self, trained: Iterable[Tensor], steps: int) -> None:
         """Send the weights of the models with these parameters."""

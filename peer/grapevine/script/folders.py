@@ -60,6 +60,11 @@ def common_order(agree: Callable[[int, bytes], bytes]) -> AbstractContextManager
     return _reordered(ordered)
 
 
+def sorted_order() -> AbstractContextManager[None]:
+    """List folders in the order of the names inside a `with` block, for machines that must not or can't compare their folders."""
+    return common_order(lambda _, ranks: array("I", range(len(ranks) // array("I").itemsize)).tobytes())
+
+
 def original_order() -> AbstractContextManager[None]:
     """List a private copy of a folder in the order of its original, inside a `with` block."""
     listdir = os.listdir

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import json
+import math
 import mmap
 import os
 import shutil
@@ -121,9 +122,12 @@ class Step(NamedTuple):
 
 
 class Saved(NamedTuple):
-    """The loop has written its state to a file, because another machine needs it."""
+    """The loop has written its state to a file, because another machine needs it. With gossip, the path is empty if that has failed.
+
+    steps: with gossip, how many steps the state contains."""
 
     path: str
+    steps: int = 0
 
 
 class Exported(NamedTuple):
@@ -229,6 +233,70 @@ class DaemonFailed(NamedTuple):
     is_refusal: bool = False
 
 
+# between the daemon and a loop that is the trainer of a gossip algorithm
+
+
+class Model(NamedTuple):
+    """The loop is at its first step, and has written its model [num_elements] to a file that both use from now on. It waits for `Joined`.
+
+    num_params, fingerprint: as in `Layout`. names: JSON with (the first element, the shape, the type) of each weight; null: not there."""
+
+    path: str
+    num_elements: int
+    num_params: int
+    fingerprint: str
+    names: str
+
+
+class Gain(NamedTuple):
+    """As in `Pace`."""
+
+    gain: float = 1.0
+    limit: str = ""
+    reason: str = ""
+
+
+class Moved(NamedTuple):
+    """The loop reports what it has done since its last report, and waits for `Mixed`.
+
+    steps: all that it has made or skipped. opened: as in the last `Mixed`. has_moved: whether it has written its changed model to the
+    vector. is_full: it makes no more steps with this model. leaves: it has left its training loop, and needs the mean of all models.
+    fraction: of the batches that its samples are. batch_size, min_samples: as in `divide`."""
+
+    steps: int = 0
+    opened: int = 0
+    has_moved: bool = False
+    is_full: bool = False
+    leaves: bool = False
+    num_steps: int = 0
+    samples: int = 0
+    fraction: float = 1.0
+    seconds: float = 0.0
+    loss: float = math.nan
+    batch_size: int = 0
+    min_samples: int = 1
+    gain: Gain = Gain()
+
+
+class Mixed(NamedTuple):
+    """opened: identifies the round of the loop's model. has_model: whether the vector has a new one.
+
+    position: the loop skips its steps before this one; after `leaves`, the most steps of any loop. is_over: it skips all steps of this
+    training loop. state: a file with the state of the optimizers after `state_steps` steps, or empty."""
+
+    opened: int = 0
+    has_model: bool = False
+    share: Share = Share()
+    position: int = 0
+    is_over: bool = False
+    state: str = ""
+    state_steps: int = 0
+
+
+class Opened(NamedTuple):
+    """The daemon needs a report after the present step, for instance because a round has opened."""
+
+
 # between the daemon and a process that computes gradients
 
 
@@ -252,7 +320,7 @@ class Computed(NamedTuple):
 
 _FromLoop: TypeAlias = Enter | Ready | Memory | Step | Saved | Exported | Advanced | Finish | Interrupt
 _ToLoop: TypeAlias = Joined | Others | Start | Summed | Restore | Resting | Save | TrainingEnded | Left | DaemonFailed
-Message: TypeAlias = _FromLoop | _ToLoop | Export | Compute | Computed
+Message: TypeAlias = _FromLoop | _ToLoop | Export | Model | Moved | Mixed | Opened | Compute | Computed
 _ENCODING: Final = Encoding[Message](Message)
 
 
@@ -325,6 +393,13 @@ def map_vector(path: Path | None, num_elements: int, dtype: torch.dtype | None =
         return torch.frombuffer(mmap.mmap(-1, num_bytes), dtype=dtype)
     with path.open("r+b") as file:
         return torch.frombuffer(mmap.mmap(file.fileno(), num_bytes), dtype=dtype)
+
+
+def take_vector(path: Path, num_elements: int, dtype: torch.dtype | None = None) -> Tensor:
+    """Return the vector in a file of the other process, and delete the file."""
+    vector = map_vector(path, num_elements, dtype)
+    remove(path)
+    return vector
 
 
 def remove(path: Path) -> None:

@@ -3,7 +3,7 @@ gradient of the whole batch."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from grapevine.sharing.encoding import Amount, Bits, Number
 
@@ -58,6 +58,10 @@ class Sum(NamedTuple):
     present: Bits
     is_finite: bool
     settings: str
+
+
+#: The result of a step that a loop must not make.
+SKIPPED: Final = Sum(0.0, 0, True, "")
 
 
 class Adder(Protocol):

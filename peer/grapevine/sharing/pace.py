@@ -28,6 +28,7 @@ NEWS_SECONDS: Final = 10.0
 SHORT_SECONDS: Final = 0.1
 #: A larger gradient needs a fast link.
 LARGE_BYTES: Final = 1 << 20
+FOR_LARGE: Final = "a faster link, larger batches, or --algorithm diloco --local-steps 32"
 
 
 class _Step(NamedTuple):
@@ -47,7 +48,9 @@ class Pace:
     num_missing: how many samples of the batches were left out. is_whole: whether each machine computes whole batches.
     whole_seconds: how long this machine has needed for whole batches. has_copied: whether it has loaded the state of another machine."""
 
-    def __init__(self, *, is_whole: bool = False) -> None:
+    def __init__(self, *, is_whole: bool = False, cure: str = FOR_LARGE) -> None:
+        """cure: what the user can do if the exchanges take too long."""
+        self._cure = cure
         self.num_steps = self.num_gone = 0
         self.num_machines = self.num_making_steps = 1
         self.num_missing = 0.0
@@ -183,7 +186,7 @@ class Pace:
             size = f"{self._num_bytes / 1e6:.0f} MB"
             return (
                 "gradients",
-                f"the exchange of {size} takes {waiting:.2f} s of each step; use a faster link, or larger batches",
+                f"the exchange of {size} takes {waiting:.2f} s of each step; use {self._cure}",
             )
         num_idle = self.num_machines - self.num_making_steps
         if num_idle and computing > SHORT_SECONDS:
@@ -198,6 +201,4 @@ class Pace:
 
 def too_slow(link_seconds: float) -> str:
     """Return the reason why a machine rests whose link needs so long for a gradient."""
-    return (
-        f"a link needs {link_seconds:.1f} s for a gradient, longer than a step; use a faster link, or --local-steps 16"
-    )
+    return f"a link needs {link_seconds:.1f} s for a gradient, longer than a step; use {FOR_LARGE}"

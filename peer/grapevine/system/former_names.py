@@ -52,7 +52,7 @@ MOVED: Final = MappingProxyType(
         "grapevine.session.door": "grapevine.launch.door",
         "grapevine.session.gradient_vector": "grapevine.script.split.gradient_vector",
         "grapevine.session.gradients": "grapevine.script.split.gradients",
-        "grapevine.session.local_steps": "grapevine.script.split.local_steps",
+        "grapevine.session.local_steps": "grapevine.script.gossip.gossip_loop",
         "grapevine.session.loop_daemon": "grapevine.launch.loop_daemon",
         "grapevine.session.losses": "grapevine.script.split.losses",
         "grapevine.session.model_buffers": "grapevine.script.split.model_buffers",

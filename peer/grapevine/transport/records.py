@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from grapevine.members.digest import NUMBERS, Digest
+from grapevine.members.loop_progress import LoopProgress
 from grapevine.members.records import MAX_IN_MESSAGE, Checkpoint, Member, Proposal, State, invalid_member_field
 from grapevine.members.script_status import ScriptStatus
 from grapevine.wire import gossip_pb2 as wire
@@ -36,6 +37,7 @@ def _encode(member: Member) -> wire.Member:
         broken_links=member.broken_links,
         checkpoints=[wire.Checkpoint(round=round, samples_clock=clock) for round, clock in member.checkpoints],
         proposal=wire.Proposal(**member.proposal._asdict()),
+        loop=None if member.loop == LoopProgress() else wire.LoopProgress(**member.loop._asdict()),
         digest=_encode_digest(member.digest),
     )
 
@@ -60,6 +62,7 @@ def _decode(member: wire.Member) -> Member:
         broken_links=tuple(member.broken_links),
         checkpoints=tuple(Checkpoint(own.round, own.samples_clock) for own in member.checkpoints),
         proposal=Proposal(**{name: getattr(member.proposal, name) for name in Proposal._fields}),
+        loop=LoopProgress(*(getattr(member.loop, name) for name in LoopProgress._fields)),
         digest=_decode_digest(member.digest),
     )
 

@@ -717,6 +717,7 @@ class Member(_message.Message):
     PROPOSAL_FIELD_NUMBER: _builtins.int
     AGE_SECONDS_FIELD_NUMBER: _builtins.int
     MACHINE_FIELD_NUMBER: _builtins.int
+    LOOP_FIELD_NUMBER: _builtins.int
     slot: _builtins.int
     """The slot of the member, 0 <= slot < num_peers."""
     incarnation: _builtins.int
@@ -732,7 +733,7 @@ class Member(_message.Message):
     round: _builtins.int
     """The current round of the member. If it has left, the first round in which it does not take part."""
     start_clock: _builtins.int
-    """The sample clock of the state with which the run began."""
+    """The sample clock of the state with which the run began. For the new model of a script, a checksum of its weights."""
     age_seconds: _builtins.float
     """Seconds since the member published this record. Each peer that forwards it adds its own delay, so that no clocks are compared."""
     machine: _builtins.str
@@ -753,6 +754,10 @@ class Member(_message.Message):
     def proposal(self) -> Global___Proposal:
         """The view that the member proposes. Only for algorithms that sum over all members."""
 
+    @_builtins.property
+    def loop(self) -> Global___LoopProgress:
+        """Only if a script is the trainer of a gossip algorithm."""
+
     def __init__(
         self,
         *,
@@ -770,14 +775,61 @@ class Member(_message.Message):
         proposal: Global___Proposal | None = ...,
         age_seconds: _builtins.float = ...,
         machine: _builtins.str = ...,
+        loop: Global___LoopProgress | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "proposal", b"proposal"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "loop", b"loop", "proposal", b"proposal"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "age_seconds", b"age_seconds", "broken_links", b"broken_links", "checkpoints", b"checkpoints", "digest", b"digest", "incarnation", b"incarnation", "machine", b"machine", "process", b"process", "proposal", b"proposal", "round", b"round", "slot", b"slot", "start_clock", b"start_clock", "state", b"state", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "age_seconds", b"age_seconds", "broken_links", b"broken_links", "checkpoints", b"checkpoints", "digest", b"digest", "incarnation", b"incarnation", "loop", b"loop", "machine", b"machine", "process", b"process", "proposal", b"proposal", "round", b"round", "slot", b"slot", "start_clock", b"start_clock", "state", b"state", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Member: _TypeAlias = Member  # noqa: Y015
+
+@_typing.final
+class LoopProgress(_message.Message):
+    """How far the training loop of a script is."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ROUND_FIELD_NUMBER: _builtins.int
+    STEPS_FIELD_NUMBER: _builtins.int
+    SPEED_FIELD_NUMBER: _builtins.int
+    IS_SKIPPING_FIELD_NUMBER: _builtins.int
+    NUM_ENDED_FIELD_NUMBER: _builtins.int
+    MEAN_FIELD_NUMBER: _builtins.int
+    CHECKSUM_FIELD_NUMBER: _builtins.int
+    round: _builtins.int
+    """The round of the member at this time; 0 without common rounds."""
+    steps: _builtins.int
+    """How many steps the script has made or skipped."""
+    speed: _builtins.float
+    """Whole batches per second, from which all members size their parts. Lower while the script is behind; 0: unknown."""
+    is_skipping: _builtins.bool
+    """Whether the script skips its steps, so that it takes no part of the batches."""
+    num_ended: _builtins.int
+    """How many training loops the script has ended whose steps are all in the model of the member."""
+    mean: _builtins.int
+    """The number of the last training loop for which the member has the mean of all models."""
+    checksum: _builtins.int
+    """The CRC-32 of this mean."""
+    def __init__(
+        self,
+        *,
+        round: _builtins.int = ...,
+        steps: _builtins.int = ...,
+        speed: _builtins.float = ...,
+        is_skipping: _builtins.bool = ...,
+        num_ended: _builtins.int = ...,
+        mean: _builtins.int = ...,
+        checksum: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checksum", b"checksum", "is_skipping", b"is_skipping", "mean", b"mean", "num_ended", b"num_ended", "round", b"round", "speed", b"speed", "steps", b"steps"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LoopProgress: _TypeAlias = LoopProgress  # noqa: Y015
 
 @_typing.final
 class Members(_message.Message):

@@ -94,8 +94,7 @@ class ADPSGD(Algorithm):
         if done.num_samples:
             self._gradients[state.peer].add_(1).clamp_(max=MAX_FLOAT32_INTEGER)
         state.samples_clock = max(state.samples_clock, int(self._gradients.double().sum()) * state.batch_size)
-        if done.num_samples:
-            state.optimizer.step(done.grad_sum, state.samples_clock, self.contribution_scale(done))
+        self.apply(done)
         done = done._replace(staleness=(self._averagings - averagings_at_start,) * done.num_chunks)
         return Update(done, lost, num_received, self.outliers.distance())
 

@@ -113,15 +113,17 @@ class RelaySGD(Algorithm):
     def round(self, plan: RoundPlan) -> RoundGenerator:
         state, x = self.state, self.state.params
         done: Accumulated = yield Accumulate()
-        if not done.num_samples:
-            return Update(done)
-        self._before.copy_(x)
-        state.optimizer.step(done.grad_sum, state.samples_clock, 1 / done.num_samples)
-        arrived = self.take_arrived()
-        message = self.relay.step(x, self._before, done.num_samples, arrived, done.closed_at)
+        arrived, message = self.take_arrived(), None
+        if done.num_samples:
+            self._before.copy_(x)
+            self.apply(done)
+            message = self.relay.step(x, self._before, done.num_samples, arrived, done.closed_at)
+        else:
+            self.relay.add_early(x, arrived)
         if self._early_changes is not None:
             x.add_(self._early_changes)
             self._early_changes = None
         state.samples_clock = self.relay.samples_clock
-        yield Publish(message)
+        if message is not None:
+            yield Publish(message)
         return Update(done, num_received=len(arrived))

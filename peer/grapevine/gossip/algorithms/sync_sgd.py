@@ -69,6 +69,7 @@ class SyncSGD(ParameterServerAlgorithm):
         self._server = self.options.head
         self._num_gradients = state.num_peers - (not self.options.head_computes) - self.options.backup_workers
         self._model_round: int | None = None  # state.params is x(k) of this round k; None before the first round
+        self._has_displacements = state.local_steps > 1 or state.steps_locally
         d = state.params.numel()
         self._sizes = d + 1, d + 2 + state.num_peers
         self._message = zeros(self._sizes[state.peer == self._server])
@@ -142,7 +143,7 @@ class SyncSGD(ParameterServerAlgorithm):
         state = self.state
         if state.weighting == "peers":
             return float(used.sum()) or 1.0
-        return self._num_gradients if state.local_steps > 1 else num_samples / state.batch_size or 1.0
+        return self._num_gradients if self._has_displacements else num_samples / state.batch_size or 1.0
 
     def _gather(
         self, expected: Mapping[int, int], done: Accumulated, lost: dict[int, str]
@@ -179,7 +180,7 @@ class SyncSGD(ParameterServerAlgorithm):
         state, d = self.state, self.state.params.numel()
         total, metadata = self._message[:d], self._message[d:].zero_()
         total.zero_()
-        by_samples, has_displacements = state.weighting == "samples", state.local_steps > 1
+        by_samples, has_displacements = state.weighting == "samples", self._has_displacements
         for j, (vector, count) in selected.items():
             total.add_(vector, alpha=1.0 if by_samples or has_displacements else 1.0 / count)
             metadata[2 + j] = 1.0

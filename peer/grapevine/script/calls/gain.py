@@ -45,7 +45,7 @@ CURES: Final = {
     ),
     "gradients": (
         "the gradients are too large for the link ({gradients:.0f} MB); use a faster link, larger batches, accumulation, "
-        "or --local-steps 16"
+        "or --algorithm diloco --local-steps 32"
     ),
     "rows": "the batches of {label} are too small to divide; use larger ones",
     "norm": "BatchNorm needs {min_rows} samples on each machine; use larger batches, or lower --min-batch-norm",

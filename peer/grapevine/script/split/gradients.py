@@ -192,12 +192,6 @@ class Gradients:
         state = read_state(self.optimizers, list(self._scalers), self._buffers, is_whole=self.is_whole_process)
         return {**state, "is_trained": self._are_trained()}
 
-    def float_tensors(self) -> list[Tensor]:
-        """Return all parameters that are trained, and the float buffers of their modules."""
-        found = {id(p): p for optimizer in self.optimizers for p in _trainable(optimizer)}
-        buffers = [buffer.tensor for buffer in self._buffers.of(found.values(), found.values())]
-        return [*found.values(), *(b for b in buffers if b is not None and b.is_floating_point())]
-
     def restore(self, state: TrainingState) -> None:
         """Load the state of another machine into the objects of the script. Raises StateError if the models or optimizers differ."""
         restore_state(state, self.optimizers, list(self._scalers), self._buffers)

@@ -29,7 +29,6 @@ from grapevine.script.optimizer_state import StateError, parameters_of
 from grapevine.script.split.agreement import Agreement
 from grapevine.script.split.batches import Batches, TrainingComplete
 from grapevine.script.split.gradients import Gradients
-from grapevine.script.split.local_steps import Averaging
 from grapevine.sharing import channel
 from grapevine.sharing.channel import (
     Alone,
@@ -38,7 +37,7 @@ from grapevine.sharing.channel import (
     Summed,
     TrainingEnded,
 )
-from grapevine.sharing.contribution import Contribution, Sum, optimizer_of
+from grapevine.sharing.contribution import SKIPPED, Contribution, Sum, optimizer_of
 from grapevine.sharing.pace import Pace
 from grapevine.sharing.parts import Share
 from grapevine.state.snapshot import BadSnapshot, digest_tree, pack_tree, unpack_tree
@@ -51,8 +50,6 @@ PATIENT_SECONDS: Final = 1.0
 #: After the end of the training, frameworks still use the batches that they have received in advance. A loop that makes more steps than
 #: this does not end with its data.
 MAX_LATE: Final = 5
-#: The result of a step that this loop must not make.
-SKIPPED: Final = Sum(0.0, 0, True, "")
 #: A loop that does not use a DataLoader joins at this step of an optimizer, or after so many steps of different ones. One with
 #: a DataLoader does so a step later, if the loader has not joined before.
 JOINS_AT_STEP: Final = 3
@@ -74,14 +71,12 @@ class SplitLoop:
         self,
         daemon: DaemonConnection,
         min_peers: int = 1,
-        local_steps: int = 1,
         *,
         whole_batches: bool = False,
         seed: int | None = None,
     ) -> None:
-        """local_steps: how many steps each machine makes before it exchanges its model. With 1, machines
-        exchange gradients. whole_batches: this machine computes whole batches. seed: that of the cluster. If it is unknown, this waits
-        until the daemon has joined the cluster; otherwise the first step does. Raises ClusterError."""
+        """whole_batches: this machine computes whole batches. seed: that of the cluster. If it is unknown, this waits until the daemon has
+        joined the cluster; otherwise the first step does. Raises ClusterError."""
         self._num_steps = 0
         self.pace = Pace(is_whole=whole_batches)
         self.num_cores = 0
@@ -89,7 +84,7 @@ class SplitLoop:
         self._pid = os.getpid()
         self._patches = ExitStack()
         self.on_first_step: Callable[[], object] = lambda: None
-        self._has_begun = self._takes_part = self._has_ended = self._must_save = False
+        self._has_begun = self._has_ended = self._must_save = False
         self._num_sums = self._num_small = 0
         # Before the loop joins: the kind of the last gradient, the size of the largest one, and the steps of each optimizer.
         self._kind, self._num_elements, self._first_steps = "", 0, Counter[str]()
@@ -111,8 +106,6 @@ class SplitLoop:
         self.batches.random.accelerators = self.gradients.accelerators
         self.gradients.on_step = self._after_step
         self.gradients.agreement = Agreement(self._batch_mark, print_warning)
-        self._local_steps = local_steps
-        self._local = Averaging(local_steps, self.gradients, self.allocate, self._average) if local_steps > 1 else None
         self.gradients.is_alone = self._add_alone
         self.gradients.num_whole = lambda: self.batches.num_whole
         self.gradients.on_refusal = self._refuse
@@ -182,13 +175,13 @@ class SplitLoop:
         self._patches.close()
         if not self.is_connected:
             return
-        if is_complete and self._local is not None and self._local.count and self.pace.num_machines > 1:
-            print_notice(
-                f"the last {self._local.count} steps came after the last exchange, so each machine has a slightly different model"
-            )
         if is_complete and not self._has_ended:
-            self._daemon.finish(self._save)
+            self._daemon.finish(self._save_final)
         self._daemon.close()
+
+    def _save_final(self) -> None:
+        print_notice("the training is complete; another machine gets the final model from this one")
+        self._save()
 
     def has_run_out(self, error: BaseException | None) -> bool:
         """Return whether the loop has failed only because the training is complete. If so, inform the user."""
@@ -217,20 +210,6 @@ class SplitLoop:
         self.pace.num_missing += max(self.batches.num_whole - total, 0.0)
         self._report_pace()
 
-    def _average(self, vector: Tensor, contribution: Contribution, num_whole: float) -> Sum | None:
-        """Like `_exchange`, for the change of the model in several local steps. num_whole: the samples of these steps on all machines."""
-        now = time.monotonic()
-        began = max(now - self.gradients.copy_time.take(), self._computes_since)
-        if now < self._alone_until:
-            self._count_alone(contribution.weight, now)
-            return None
-        total = self._exchange(vector, contribution, began - self._computes_since)
-        if total is not None and total.weight:
-            self.pace.add_wait(time.monotonic() - began, self._local_steps, vector.nbytes)
-            self.pace.num_missing += max(num_whole - total.weight, 0.0)
-            self._report_pace()
-        return total
-
     def _report_pace(self) -> None:
         self.pace.num_gone = max(self.pace.num_machines - 1 - self.num_others, 0)
         for sentence in self.pace.news():
@@ -258,7 +237,7 @@ class SplitLoop:
                 print_notice("another machine has completed the training, so this loop ends here, with the final model")
                 raise TrainingComplete
             return SKIPPED
-        if not self._has_begun or not self.is_connected or self._local is not None:
+        if not self._has_begun or not self.is_connected:
             return own
         total = self._exchange(vector, contribution, computed) or own
         self._skips = total is SKIPPED and bool(contribution.last_kind)
@@ -295,24 +274,17 @@ class SplitLoop:
         self._daemon.send(channel.Step(memory, contribution, computed, samples, self.batches.num_ahead, alone, loss))
         total = self._wait_for_sum()
         self._computes_since = time.monotonic()
-        self.gradients.losses.is_idle = self._alone_until > 0 and self._local is None
+        self.gradients.losses.is_idle = self._alone_until > 0
         return total
 
     def _add_alone(self, weight: float, kind: Callable[[], str], is_last: bool) -> bool:
         """Return whether the gradient of this step stays on this machine. If so, count this step."""
-        if self._local is None:
-            is_alone = self._alone_until > 0 and self._step_alone(weight, kind if is_last else None)
-        else:
-            if self._must_save:
-                self._save()
-            is_alone = self._takes_part and not self._has_ended and weight > 0  # otherwise the step is skipped
-            if is_alone and not self.gradients.is_in_step:
-                self._local.add(weight, self.batches.num_whole)
+        is_alone = self._alone_until > 0 and self._step_alone(weight, kind if is_last else None)
         self._num_sums += is_alone
         if is_alone and not self.gradients.is_in_step:
-            if self._local is None:  # a machine that has left can have parts of batches that were fetched in advance
-                self.pace.num_missing += max(self.batches.num_whole - weight, 0.0)
-            self.pace.add(0.0, weight, weight if self._local is None else max(weight, self.batches.num_whole))
+            # A machine that has left can have parts of batches that were fetched in advance.
+            self.pace.num_missing += max(self.batches.num_whole - weight, 0.0)
+            self.pace.add(0.0, weight, weight)
         return is_alone
 
     def _step_alone(self, weight: float, kind: Callable[[], str] | None) -> bool:
@@ -373,8 +345,6 @@ class SplitLoop:
         if not has_model:
             self.gradients.whole_loss = ()
             raise TrainingComplete
-        if self._local is not None:
-            self._local.go_back()
         self.batches.end()
 
     def _take_result(self, result: Summed) -> Sum:
@@ -415,8 +385,6 @@ class SplitLoop:
     # the state
 
     def _after_step(self, optimizer: Optimizer) -> None:
-        if self._local is not None and self._has_begun:
-            self._local.step(optimizer, is_alone=self.pace.num_making_steps == 1)
         if self._must_save and self.gradients.is_between_steps:
             self._save()
         if self._daemon.must_export and self.gradients.is_between_steps:
@@ -470,10 +438,6 @@ class SplitLoop:
         self.pace.has_copied |= self._num_skipped > 0
         self._is_stale = True
         self._computes_since = time.monotonic()
-        # With local steps, the loop would learn of the end only after it has made more of them.
-        if is_final and self._local is not None:
-            self._local.begin()
-            self._exchange(self._nothing, Contribution("", 0.0, 0, True, ""), 0.0)
 
     # joining
 
@@ -484,8 +448,7 @@ class SplitLoop:
         self._has_begun = True
         self._daemon.join()
         size = self._num_elements if self.batches.problem is None else 0  # whole batches of its own always help
-        after = self._kind if self._local is None else ""
-        self._daemon.send(channel.Ready(after, self._local_steps * self._whole_seconds, self._digest(), size))
+        self._daemon.send(channel.Ready(self._kind, self._whole_seconds, self._digest(), size))
         if self.num_others + 1 < self._min_peers and not self._daemon.has_message(PATIENT_SECONDS):
             print_notice(f"waiting until {self._min_peers} machines are connected, at most two minutes")
         while (message := self._daemon.receive()) is not None:
@@ -501,9 +464,7 @@ class SplitLoop:
                 case TrainingEnded(has_model):
                     self._end(has_model)
                     break
-        self._takes_part = self._daemon.can_go_on = True
-        if self._local is not None:
-            self._local.begin()
+        self._daemon.can_go_on = True
         self._computes_since = time.monotonic()
 
     def _continue_alone(self, reason: str) -> None:

@@ -1,0 +1,243 @@
+"""Connects a script (grapevine/script/gossip) with the rounds of its peer.
+
+The script sends `Moved`, and waits for `Mixed`. It gets this reply at once, unless it has made all steps of the round or has left its
+training loop. `Opened` makes it report after its present step."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+from torch import Tensor
+
+from grapevine.daemon.control_links import Change
+from grapevine.daemon.peer import Peer
+from grapevine.daemon.script_connection import ScriptConnection
+from grapevine.daemon.script_end import ScriptEnd, other_loops
+from grapevine.daemon.script_trainer import ScriptTrainer
+from grapevine.gossip.ring import RingAlgorithm
+from grapevine.members.digest import publish_every
+from grapevine.members.loop_progress import LoopProgress
+from grapevine.sharing import channel
+from grapevine.sharing.channel import Mixed, Moved
+from grapevine.sharing.pacing import Pacing
+from grapevine.sharing.parts import Part, Share
+
+#: The peer updates its `LoopProgress` so many times between two periodic records.
+UPDATES: Final = 5
+#: A snapshot waits so many seconds for the state of a script that computes, and of one that waits. Then it uses the last state.
+STATE_SECONDS, WAITING_STATE_SECONDS = 1.0, 60.0
+#: Without common rounds, a peer whose script makes no steps ends a round after so many seconds, so that its model follows the others.
+IDLE_SECONDS: Final = 0.1
+
+
+class ScriptLink:
+    """is_stopped: returns whether the user has stopped the script.
+
+    last: its last report. share: its part of the batches."""
+
+    def __init__(
+        self, script: ScriptConnection, host: Peer, trainer: ScriptTrainer, is_stopped: Callable[[], bool]
+    ) -> None:
+        config, algorithm = host.config, host.parts.algorithm
+        self.last, self.share = Moved(), Share()
+        self._script, self._host, self._trainer, self._is_stopped = script, host, trainer, is_stopped
+        self._pacing = Pacing(host.peer, config.local_steps, has_own_data=config.partition == "own")
+        self._changed, self._saved = Change(), asyncio.Event()
+        self._num_left = 0  # how many training loops the script has left
+        self._is_between_loops = self._is_notified = self._is_saving = False
+        has_one_model = isinstance(algorithm, RingAlgorithm)
+        self.end = ScriptEnd(config, host.control, host.runner, self._publish, has_one_model=has_one_model)
+        trainer.is_idle = self._is_idle
+        trainer.on_change = partial(asyncio.get_running_loop().call_soon_threadsafe, self._on_round)
+        script.on_saved = self._on_saved
+
+    @property
+    def progress(self) -> LoopProgress:
+        return self._host.control.coordination.members.own.loop
+
+    @property
+    def is_skipping(self) -> bool:
+        """Whether the script is before the position at which this peer has joined, or the others have ended its loop."""
+        return self.last.steps < self._trainer.steps or self._is_over
+
+    @property
+    def has_ended(self) -> bool:
+        return self._is_between_loops
+
+    @property
+    def _is_over(self) -> bool:
+        return self.progress.mean > self._num_left
+
+    async def serve(self) -> bool:
+        """Reply to the script until it ends. Return whether it has ended normally."""
+        while isinstance(moved := await self._script.request(), Moved):
+            self._trainer.is_computing = self._is_notified = False
+            self._script.send(await self._reply(moved))
+            self._trainer.is_computing = not moved.leaves
+        return isinstance(moved, channel.Finish)
+
+    async def _reply(self, moved: Moved) -> Mixed:
+        trainer, runner = self._trainer, self._host.runner
+        self.last, self._is_between_loops = moved, False
+        is_valid = moved.has_moved and not self._is_over and await self._add(moved)
+        trainer.steps, trainer.in_flight = max(trainer.steps, moved.steps), False
+        self._host.control.state_changed.set()
+        if moved.leaves:
+            return await self._end_loop()
+        opened = 0
+        if self._is_over:
+            self._publish()
+        elif not is_valid or moved.opened != trainer.opened:
+            opened = await runner.off_loop(trainer.give)
+        if not opened and not self._is_over and (moved.is_full or not is_valid):
+            opened = await self._wait_for_round(moved.opened if is_valid else 0)
+        if self._is_over:
+            await runner.off_loop(partial(trainer.give, self.end.means.mean))
+        reply = Mixed(
+            opened or moved.opened, bool(opened) or self._is_over, self._share(), trainer.steps, self._is_over
+        )
+        return reply if moved.steps or moved.has_moved else self._with_state(reply)
+
+    async def _add(self, moved: Moved) -> bool:
+        config, trainer = self._host.config, self._trainer
+        self._pacing.measure(moved.fraction, moved.seconds / max(moved.num_steps, 1))
+        weight = 1.0
+        if config.weighting == "samples" and moved.fraction < 1:
+            weight = moved.fraction * (1 if config.partition == "own" else 1 + len(other_loops(self._host.control)))
+            # A mean over all peers can take any weights. A peer that applies its own displacement would get a larger learning rate.
+            weight = weight if self._host.parts.algorithm.sums_gradients else min(weight, 1.0)
+
+        def add() -> bool:
+            is_full = moved.is_full and trainer.is_open and moved.opened == trainer.opened
+            return trainer.add(moved, weight, is_last=is_full or moved.leaves)
+
+        return await self._host.runner.off_loop(add)
+
+    async def _wait_for_round(self, before: int) -> int:
+        """Give the script the model of a round after this one. Return its number as in `ScriptTrainer.give`; 0: the loop is over."""
+        trainer = self._trainer
+
+        def give() -> int:
+            opened = trainer.give() if trainer.opened != before else 0
+            trainer.wants_model = not opened
+            return opened
+
+        if opened := await self._host.runner.off_loop(give):
+            return opened
+        while trainer.wants_model and not self._is_over:
+            await self._changed.next()
+        return await self._host.runner.off_loop(self._stop_waiting)
+
+    def _stop_waiting(self) -> int:
+        was_waiting, self._trainer.wants_model = self._trainer.wants_model, False
+        return 0 if was_waiting else self._trainer.opened
+
+    async def _end_loop(self) -> Mixed:
+        """Wait for the mean model, and give it to the script."""
+        if self._is_stopped():
+            return Mixed()
+        self._num_left, self._is_between_loops = self._num_left + 1, True
+        self._publish()
+        while self.progress.mean < self._num_left:
+            await self._changed.next()
+        await self._host.runner.off_loop(partial(self._trainer.give, self.end.means.mean))
+        front = max((each.steps for each in other_loops(self._host.control).values()), default=0)
+        return Mixed(0, True, self.share, max(front, self._trainer.steps))
+
+    def _with_state(self, reply: Mixed) -> Mixed:
+        """Add the state of the optimizers that has come with a snapshot."""
+        saved = self._trainer.local_optimizer
+        if saved.state is None or not reply.position:
+            return reply
+        path = channel.make_file()
+        path.write_bytes(saved.state.numpy().data)
+        return reply._replace(state=str(path), state_steps=min(saved.steps, self._trainer.steps))
+
+    def _share(self) -> Share:
+        moved, others = self.last, other_loops(self._host.control)
+        if not self._pacing.speed:
+            self._publish()
+        speeds, peer = self._pacing.speeds(others), self._host.peer
+        part = self._pacing.part(speeds, moved.steps, moved.batch_size, moved.min_samples)
+        if not moved.batch_size and self._host.config.partition != "own":  # where it begins to read whole batches
+            part = Part([*speeds].index(peer) / len(speeds), 1.0)
+        fastest = max(speeds.values())
+        lacking = len(speeds) - sum(speeds.values()) / fastest
+        self.share = Share(part, 0, speeds[peer] / fastest, len(speeds), (), lacking)
+        return self.share
+
+    # the rounds
+
+    def _is_idle(self) -> bool:
+        """Return whether the script makes no steps, and the round should end. It must not end the rounds of the others."""
+        host = self._host
+        if not (self._is_between_loops or self._is_over or (self.is_skipping and host.config.closing != "barrier")):
+            return False
+        if host.parts.algorithm.has_rounds:
+            return host.control.coordination.ahead >= 0
+        is_needed = any(
+            each.num_ended < self._num_left or self.is_skipping for each in other_loops(host.control).values()
+        )
+        return is_needed and time.monotonic() > host.runner.host.began + IDLE_SECONDS
+
+    def _on_round(self) -> None:
+        trainer = self._trainer
+        if self._host.parts.algorithm.has_rounds:
+            self._pacing.reach(self._host.control.round, trainer.steps)
+        if trainer.is_computing and not self._is_notified and (trainer.in_flight or self.last.opened != trainer.opened):
+            self._is_notified = True
+            self._script.send(channel.Opened())
+        if self._num_left > self.progress.num_ended:
+            self._publish()
+        self._changed.set()
+
+    async def keep_publishing(self) -> None:
+        """Update the record of this peer regularly. Never returns."""
+        while True:
+            self._publish()
+            self._host.control.state_changed.set()
+            await asyncio.sleep(publish_every(self._host.num_ready()) / UPDATES)
+
+    def _publish(self, **changes: Any) -> None:
+        control, trainer, before = self._host.control, self._trainer, self.progress
+        self._pacing.update_speed(trainer.steps, other_loops(control))
+        now = before._replace(
+            round=control.round if self._host.parts.algorithm.has_rounds else 0,
+            steps=trainer.steps,
+            speed=self._pacing.speed,
+            is_skipping=self.is_skipping,
+            num_ended=before.num_ended if trainer.has_steps else self._num_left,
+            **changes,
+        )
+        if now != before:
+            control.coordination.publish_loop(now, asyncio.get_running_loop().time())
+        self._changed.set()
+
+    # the state of the optimizers
+
+    async def optimizer_state(self, is_own: bool) -> dict[str, Any]:
+        """Return what a snapshot contains of the script. is_own: whether it stays on this machine."""
+        saved = self._trainer.local_optimizer
+        if not is_own and self._host.config.partition == "own":  # the moments are statistics of the data
+            return saved.state_dict() | {"state": None}
+        if self.last.steps and not self.is_skipping and not self._script.is_closed:
+            if not self._is_saving:
+                self._is_saving = True
+                self._saved.clear()
+                self._script.send(channel.Save())
+            with suppress(TimeoutError):
+                seconds = STATE_SECONDS if self._trainer.is_computing else WAITING_STATE_SECONDS
+                await asyncio.wait_for(self._saved.wait(), seconds)
+        return saved.state_dict()
+
+    def _on_saved(self, packed: Tensor | None, steps: int) -> None:
+        saved = self._trainer.local_optimizer
+        if packed is not None:
+            saved.state, saved.steps = packed, steps
+        self._is_saving = False
+        self._saved.set()

@@ -1,0 +1,325 @@
+"""A training loop with local steps: it trains its own model with its part of each batch, and the daemon mixes this model with others.
+
+The loop reports its model after the steps of a round, when a new round has opened, and otherwise as often as this costs almost no time. So
+a round that closes early has most of its steps. A late or resumed loop skips steps, with almost empty batches, until it has the position of
+the run. The daemon's end is grapevine/daemon/script_link.py."""
+
+from __future__ import annotations
+
+import math
+import os
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from grapevine.options.request import ClusterRequest
+from grapevine.script.daemon_connection import ClusterError, DaemonConnection
+from grapevine.script.gossip.loop_end import LoopEnd
+from grapevine.script.gossip.model_vector import ModelVector
+from grapevine.script.optimizer_state import StateError
+from grapevine.script.split.batches import Batches
+from grapevine.script.split.gradients import Gradients
+from grapevine.sharing import channel
+from grapevine.sharing.channel import Mixed, Moved
+from grapevine.sharing.contribution import SKIPPED, Contribution, Sum
+from grapevine.sharing.pace import Pace
+from grapevine.sharing.parts import EMPTY, WHOLE, Share
+from grapevine.state.snapshot import BadSnapshot, pack_tree, unpack_tree
+from grapevine.system.own_process import print_notice, print_warning
+
+#: Reports within a round take at most this fraction of the time.
+REPORTING: Final = 0.04
+#: A loop that skips steps reports so often, and any loop reports its gain so often, in seconds.
+REPORT_SECONDS: Final = 1.0
+#: With its own data, a loop that has made less than this fraction of the steps of another one gets a warning.
+FEWER: Final = 0.8
+CURE: Final = "a faster link, more --local-steps, or --wire-dtype int8"
+OTHER_MODEL: Final = "the script now trains other parameters than in its first step, which gossip can't mix"
+UNNOTICED: Final = (
+    "the script has ended inside its training loop, or a debugger has hidden the end of this loop; so it has kept the model of this "
+    "machine, not the mean of all"
+)
+
+
+@dataclass(slots=True)
+class _Unreported:
+    """The steps since the last report. samples, whole: of this machine, and of their batches."""
+
+    has_moved: bool = False
+    num_steps: int = 0
+    samples: float = 0.0
+    whole: float = 0.0
+    seconds: float = 0.0
+
+
+class GossipLoop:
+    """The steps of a training loop with its daemon. If the connection is lost, the loop continues alone.
+
+    seed: the same on all machines. steps: how many the loop has made or skipped. on_first_step: called before the first one."""
+
+    def __init__(self, daemon: DaemonConnection, request: ClusterRequest, seed: int) -> None:
+        has_own_data, whole_batches = request.has_own_data, request.whole_batches
+        self.steps, self._local_steps = 0, request.local_steps
+        self.on_first_step: Callable[[], object] = lambda: None
+        self.pace = Pace(is_whole=whole_batches or has_own_data, cure=CURE)
+        self.batches = Batches(seed, self._divide, are_whole=whole_batches)
+        self.gradients = gradients = Gradients(self, self.batches.samples_of_step, print_warning)
+        self.batches.random.accelerators = gradients.accelerators
+        gradients.is_alone, gradients.on_step, gradients.on_refusal = self._before_step, self._after_step, daemon.lose
+        gradients.losses.is_idle = True
+        self._daemon, daemon.on_lost = daemon, self._continue_alone
+        self._has_own_data, self._whole_batches = has_own_data, whole_batches
+        self._pid, self._patches, self._end = os.getpid(), ExitStack(), LoopEnd(self.end_loop)
+        self._model: ModelVector | None = None
+        self._mixed = Mixed()  # the last reply
+        self._state: tuple[int, bytes] | None = None  # to be restored after so many steps
+        self._new, self._in_round = _Unreported(), 0
+        self._divides = self._has_mean = self._must_report = self._must_save = self._is_silent = False
+        self._stepped_at = self._report_at = self._gain_at = self._report_seconds = 0.0
+        self._weight, self._gain = 0.0, channel.Gain()
+        self._loss: float | None = None  # if the loop reports it
+
+    def activate(self, optimizers: list[Optimizer] | None) -> None:
+        """Take part from now on. optimizers: those of `grapevine.join`; None: the whole process is the script."""
+        self.gradients.is_whole_process = optimizers is None
+        self._patches.enter_context(self.batches.active(has_seed=torch.initial_seed() < 2**32))
+        self._patches.enter_context(self.gradients.active())
+        if optimizers is None:
+            self._patches.enter_context(self._end.active())
+            return
+        for optimizer in optimizers:
+            self.gradients.register(optimizer)
+        self._begin()
+
+    # for the cluster
+
+    @property
+    def has_trained(self) -> bool:
+        return self._model is not None
+
+    def step(self, samples: int, loss: float | None) -> None:
+        """As `Cluster.step`. The samples of a step are counted here."""
+        self._loss = None if loss is None else float(loss)
+
+    def has_run_out(self, error: BaseException | None) -> bool:
+        """Return False, because a loop gets all its batches."""
+        return False
+
+    @property
+    def gain(self) -> float:
+        return self.pace.gain
+
+    def summary(self) -> list[str]:
+        sentences = list(self.pace.summary()) if self.pace.num_steps else []
+        if self._has_mean and self.pace.num_machines > 1:
+            sentences.append(
+                "the final model is the mean of all machines; figures printed during the training are those of this one"
+            )
+        return sentences
+
+    def end_loop(self) -> None:
+        """Wait until the other loops have ended too, and continue with the mean of all models."""
+        if self._model is None or self._has_mean or not self._daemon.is_open or os.getpid() != self._pid:
+            return
+        self._report(leaves=True)
+        self._has_mean, front = self._mixed.has_model, self._mixed.position
+        self._mixed = self._mixed._replace(position=0)
+        if self._has_own_data and self.steps < FEWER * front:
+            print_warning(
+                f"this machine has ended after {self.steps} steps, and another one after {front}, so the model may have forgotten the data "
+                "of this one; give all the same number of steps, for instance with RandomSampler(data, num_samples=N)"
+            )
+
+    def close(self, *, is_complete: bool = True) -> None:
+        """Leave the cluster. is_complete: whether the script has ended normally."""
+        if os.getpid() != self._pid:
+            return
+        if is_complete and not self.gradients.is_whole_process:
+            self.end_loop()
+        if is_complete and self._daemon.is_open:
+            if self.has_trained and not self._has_mean and self._daemon.num_others:
+                print_warning(UNNOTICED)
+            self._daemon.finish(self._save)
+        self._patches.close()
+        self._daemon.close()
+
+    # `Adder`, for the gradients of skipped steps
+
+    def allocate(self, num_elements: int) -> Tensor:
+        return torch.empty(num_elements, dtype=torch.float32, device="cpu")
+
+    def add_up(self, vector: Tensor, contribution: Contribution) -> Sum:
+        return SKIPPED
+
+    # steps
+
+    @property
+    def _skips(self) -> bool:
+        return self._mixed.is_over or self.steps < self._mixed.position
+
+    def _before_step(self, weight: float, *_: object) -> bool:
+        """Return whether the optimizer makes its step. weight: the samples of its gradient."""
+        if self._model is None and self._daemon.is_open:
+            self._begin()
+        self._weight = 0.0 if self._skips else weight
+        return self._weight > 0
+
+    def _after_step(self, optimizer: Optimizer) -> None:
+        if self._model is None or not self._daemon.is_open:
+            return
+        if self.gradients.is_whole_process:
+            self._end.watch()
+        if not (self._model.has(optimizer) and self._model.fits):
+            if self._model.fits:
+                self.end_loop()
+                self._daemon.finish(self._save)
+            self._daemon.lose(OTHER_MODEL)
+            return
+        self._has_mean, was_skipping = False, self._skips
+        self._new.has_moved |= self._weight > 0
+        if optimizer is self.gradients.optimizers[0] or len(self.gradients.optimizers) == 1:
+            self._count_step()
+        if not self.gradients.is_between_steps:
+            return
+        if self._state is not None and self.steps >= self._state[0]:
+            self._restore(self._state[1])
+        while (message := self._daemon.receive(waits=False)) is not None:
+            self._must_report |= isinstance(message, channel.Opened) and not was_skipping
+            self._must_save |= isinstance(message, channel.Save)
+        is_full = self._in_round >= self._local_steps or was_skipping != self._skips
+        if is_full or self._must_report or time.monotonic() >= self._report_at:
+            self._report(is_full=is_full)
+        if self._must_save:
+            self._save()
+        self._use_part()
+
+    def _count_step(self) -> None:
+        now, new, weight = time.monotonic(), self._new, self._weight
+        self.steps += 1
+        if weight:
+            whole = max(self.batches.num_whole, weight)
+            self._in_round += 1
+            new.num_steps, new.samples, new.whole = new.num_steps + 1, new.samples + weight, new.whole + whole
+            new.seconds += now - self._stepped_at if self.pace.num_steps else 0.0
+            self.pace.add(0.0, weight, whole * (self.pace.num_making_steps if self.pace.is_whole else 1))
+        self._stepped_at = now
+
+    def _begin(self) -> None:
+        """Join the cluster, and continue with its model. Raises ClusterError."""
+        self.on_first_step()
+        try:
+            self._model = ModelVector(self.gradients.optimizers)
+        except OSError as error:
+            raise ClusterError(f"can't share the model with the daemon: {error.strerror}") from None
+        self._daemon.send(self._model.message)
+        self._daemon.join()
+        self._report()
+        self._daemon.can_go_on = True
+        if self._mixed.state:
+            self._state = self._mixed.state_steps, Path(self._mixed.state).read_bytes()
+            channel.remove(Path(self._mixed.state))
+        if self._mixed.position:
+            print_notice(
+                f"the run is at step {self._mixed.position}; the script skips the steps before it, so its figures for them are wrong"
+            )
+
+    def _report(self, *, is_full: bool = False, leaves: bool = False) -> None:
+        """Send the steps since the last report to the daemon, and continue with the model that it returns."""
+        assert self._model is not None
+        new, self._new, self._must_report, began = self._new, _Unreported(), False, time.monotonic()
+        if new.has_moved:
+            self._model.read()
+        if began >= self._gain_at:
+            self._gain_at, self._gain = began + REPORT_SECONDS, channel.Gain(self.pace.gain, *self.pace.limit())
+        losses = self.gradients.whole_loss if self._loss is None else [self._loss]
+        moved = Moved(
+            *(
+                self.steps,
+                self._mixed.opened,
+                new.has_moved,
+                is_full,
+                leaves,
+                new.num_steps,
+                max(round(new.samples), 1),
+            ),
+            fraction=new.samples / new.whole if new.whole else 1.0,
+            seconds=new.seconds,
+            loss=sum(map(float, losses)) if losses and new.has_moved and not self._has_own_data else math.nan,
+            batch_size=self.batches.batch_size,
+            min_samples=self.batches.min_samples,
+            gain=self._gain,
+        )
+        self._daemon.send(moved)
+        while not isinstance(message := self._daemon.receive(), Mixed):
+            if message is None:
+                return
+            if isinstance(message, channel.Save):
+                self._save()
+        was_over, self._mixed = self._mixed.is_over, message
+        if message.has_model:
+            self._model.write()
+        if message.is_over and not was_over:
+            print_notice(
+                f"the others have ended their training, so this machine skips its steps after step {self.steps}"
+            )
+        self._use(message.share, time.monotonic() - began, has_copied=new.has_moved)
+
+    def _use(self, share: Share, seconds: float, *, has_copied: bool) -> None:
+        """Handle the end of a report that has taken so many seconds."""
+        assert self._model is not None
+        self._stepped_at += seconds
+        if has_copied:
+            self._report_seconds = min(self._report_seconds or seconds, seconds)
+        self._report_at = time.monotonic() + (REPORT_SECONDS if self._skips else self._report_seconds / REPORTING)
+        self.pace.use(share)
+        self.pace.add_wait(seconds, max(self._in_round, 1), self._model.vector.nbytes)
+        self._in_round *= not self._mixed.has_model
+        for sentence in self.pace.news():
+            print_notice(sentence)
+        is_needed = share.num_machines > 1 and not (self._is_silent or self.pace.is_whole)
+        if is_needed and (problem := self.batches.problem) is not None:
+            self._is_silent = True
+            print_notice(f"{problem}. Now each machine computes whole batches, so the steps get no shorter")
+
+    # parts
+
+    def _divide(self) -> None:
+        self._divides = True
+        self._use_part()
+
+    def _use_part(self) -> None:
+        if not self._daemon.is_open or not (self._divides or self.batches.problem is not None):
+            return
+        # A loader requests batches in advance, and the first one after the skipped steps must have its samples.
+        is_far = self._mixed.is_over or self.steps + self.batches.num_ahead + 2 < self._mixed.position
+        part = WHOLE if self._has_own_data and self._whole_batches else self._mixed.share.part
+        self.batches.use_part(EMPTY if is_far and not self._whole_batches else part, 0, self._daemon.join().peer)
+
+    def _continue_alone(self, reason: str) -> None:
+        self._mixed = Mixed()
+        self.batches.use_part(WHOLE, 0)
+        print_warning(f"{reason}; the loop continues without the cluster, with whole batches")
+
+    # the state of the optimizers
+
+    def _save(self) -> None:
+        self._must_save = False
+        try:
+            packed = pack_tree(self.gradients.state())
+        except (StateError, BadSnapshot):  # the other machine or a later process begins with new optimizers
+            packed = None
+        self._daemon.send_optimizers(packed, self.steps)
+
+    def _restore(self, packed: bytes) -> None:
+        self._state = None
+        try:
+            self.gradients.restore(unpack_tree(packed))
+        except (StateError, BadSnapshot, LookupError, TypeError) as error:
+            print_warning(f"the optimizers begin without their saved state: {error}")

@@ -1,0 +1,129 @@
+"""Notices the first line after the training loop of an unchanged script, before that line can read or save the model.
+
+The training loop is the outermost call that can reach the step of the optimizer again, according to its bytecode. A trace function sees the
+lines of this one call. Tracing slows down all Python code, so it pauses in modules, loaders and optimizers."""
+
+from __future__ import annotations
+
+import dis
+import sys
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import lru_cache, wraps
+from itertools import pairwise
+from types import CodeType, FrameType
+from typing import Any, Final
+
+import torch
+from torch import nn
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+from torch.utils.data.dataloader import _BaseDataLoaderIter
+
+from grapevine.script.patching import Method, outside_compiler, patched
+from grapevine.script.split.passes import OWN_FOLDER
+
+#: After these instructions, the next one does not follow.
+_JUMPS: Final = ("JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_BACKWARD_NO_INTERRUPT")
+_RETURNS: Final = ("RETURN_VALUE", "RETURN_CONST")
+_ENDS: Final = (*_JUMPS, *_RETURNS, "RAISE_VARARGS", "RERAISE")
+
+
+@lru_cache(maxsize=256)
+def loop_around(code: CodeType, offset: int) -> frozenset[int]:
+    """Return the offsets of all instructions from which the one at this offset can be reached. Empty if it is in no loop."""
+    bytecode = dis.Bytecode(code)
+    instructions, before = list(bytecode), defaultdict[int, set[int]](set)
+    for each, following in pairwise(instructions):
+        if each.opname not in _ENDS:
+            before[following.offset].add(each.offset)
+    for each in instructions:
+        if each.opcode in dis.hasjrel:
+            before[each.argval].add(each.offset)
+    for handler in bytecode.exception_entries:  # type: ignore[attr-defined]
+        before[handler.target].update(range(handler.start, handler.end, 2))
+    start = max(each.offset for each in instructions if each.offset <= offset)
+    found, new = set[int](), before[start]
+    while new:
+        found |= new
+        new = {earlier for each in new for earlier in before[each]} - found
+    return frozenset(found if start in found else ())
+
+
+class LoopEnd:
+    """on_end: called in the thread of the loop when it has ended. After an exception, this happens when a handler has dealt with it."""
+
+    def __init__(self, on_end: Callable[[], object]) -> None:
+        self._on_end = on_end
+        self._frame: FrameType | None = None
+        self._inside: frozenset[int] = frozenset()
+        self._handled: BaseException | None = None
+        self._ignore: Any = lambda frame, event, argument: None  # the trace function for all other calls
+
+    @contextmanager
+    def active(self) -> Iterator[None]:
+        with (
+            patched(nn.Module, "__call__", self._untraced),
+            patched(_BaseDataLoaderIter, "__next__", self._untraced),
+            register_optimizer_step_pre_hook(outside_compiler(self._pause)),
+        ):
+            try:
+                yield
+            finally:
+                self._stop()
+
+    def watch(self) -> None:
+        """Call this after each step. It has no effect while a debugger traces the script."""
+        if sys.gettrace() not in (None, self._ignore):
+            return
+        if self._frame is None:
+            frame: FrameType | None = sys._getframe()
+            while frame is not None and frame.f_globals.get("__name__") != "runpy":
+                if not frame.f_code.co_filename.startswith(OWN_FOLDER):
+                    if inside := loop_around(frame.f_code, frame.f_lasti):
+                        self._frame, self._inside = frame, inside
+                elif frame.f_code.co_name == "run":  # it has started the script
+                    break
+                frame = frame.f_back
+            self._handled = sys.exception()
+        if self._frame is not None:
+            self._frame.f_trace = self._see
+            sys.settrace(self._ignore)
+
+    def _see(self, frame: FrameType, event: str, argument: object) -> Any:
+        if frame is not self._frame:
+            return None
+        if event == "exception" or (event == "line" and frame.f_lasti in self._inside):
+            return self._see
+        operation = dis.opname[frame.f_code.co_code[frame.f_lasti]]
+        if operation in ("PUSH_EXC_INFO", "YIELD_VALUE") or (event == "line" and sys.exception() is not self._handled):
+            return self._see
+        if event == "return" and operation not in _RETURNS:  # an exception leaves this call
+            self._frame, self._inside = frame.f_back, frozenset()
+            if self._frame is not None and not self._frame.f_code.co_filename.startswith(OWN_FOLDER):
+                self._frame.f_trace = self._see
+            return None
+        self._stop()
+        self._on_end()
+        return None
+
+    def _stop(self) -> None:
+        self._pause()
+        self._frame = None
+
+    def _pause(self, *_: object) -> None:
+        if sys.gettrace() is self._ignore:
+            sys.settrace(None)
+
+    def _untraced(self, method: Method) -> Method:
+        @wraps(method)
+        def new(*args: Any, **options: Any) -> Any:
+            if torch.compiler.is_compiling() or sys.gettrace() is not self._ignore:
+                return method(*args, **options)
+            sys.settrace(None)
+            try:
+                return method(*args, **options)
+            finally:
+                sys.settrace(self._ignore)
+
+        return new

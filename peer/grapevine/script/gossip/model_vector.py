@@ -1,0 +1,81 @@
+"""The trained parameters of a script and the float buffers of their modules, as one vector [d] that it shares with its daemon."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Sequence
+from itertools import accumulate
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from grapevine.script.optimizer_state import parameters_of
+from grapevine.script.split.model_buffers import ModelBuffers
+from grapevine.script.split.transfers import Pair, copy_from_host, copy_to_host, pairs_of
+from grapevine.script.weights import named_weights
+from grapevine.sharing import channel
+
+
+def mixed_parameters(optimizer: Optimizer) -> list[Tensor]:
+    """Return the parameters that travel. Frozen ones do too, because the script may train them later, unless they are the larger part.
+
+    A GAN freezes all parameters of one optimizer during the step of the other one."""
+    everything = [each for each in parameters_of(optimizer) if each.is_floating_point() or each.is_complex()]
+    trained = [each for each in everything if each.requires_grad]
+    return trained if 0 < 2 * sum(map(Tensor.numel, trained)) < sum(map(Tensor.numel, everything)) else everything
+
+
+class ModelVector:
+    """message: describes the vector to the daemon. Raises OSError if there is no room for its file."""
+
+    def __init__(self, optimizers: Sequence[Optimizer]) -> None:
+        found = {id(each): each for optimizer in optimizers for each in mixed_parameters(optimizer)}
+        self._ids, self._parameters = found.keys(), [*found.values()]
+        buffers = ModelBuffers().of(self._parameters, self._parameters)
+        self._buffers = [each for each in buffers if each.tensor is not None and each.tensor.is_floating_point()]
+        self._modules = [each.module() for each in self._buffers]  # so that they exist as long as the parameters
+        tensors = self._tensors()
+        self._shapes = [each.shape for each in tensors]
+        starts = [*accumulate((_real(each).numel() for each in tensors), initial=0)]
+        places = {
+            id(each): [start, [*each.shape], str(each.dtype)] for each, start in zip(tensors, starts, strict=False)
+        }
+        names = {name: places.get(id(each)) for name, each in named_weights(self._parameters).items()}
+        fingerprint = hashlib.sha256(repr([self._shapes, len(found)]).encode()).hexdigest()
+        path = channel.make_file(4 * starts[-1])
+        self.vector = channel.map_vector(path, starts[-1])
+        self.message = channel.Model(str(path), starts[-1], starts[len(found)], fingerprint, json.dumps(names))
+        self.read()
+
+    def has(self, optimizer: Optimizer) -> bool:
+        """Return whether the vector has all parameters that this optimizer changes."""
+        return all(id(each) in self._ids for each in parameters_of(optimizer) if each.grad is not None)
+
+    @property
+    def fits(self) -> bool:
+        """Whether all tensors still have their shapes."""
+        return [each.shape for each in self._tensors()] == self._shapes
+
+    def read(self) -> None:
+        """Copy the model into the vector."""
+        copy_to_host(self._pairs())
+
+    def write(self) -> None:
+        """Copy the vector into the model. A mixed and displaced variance of BatchNorm can be below 0."""
+        pairs = self._pairs()
+        for buffer, pair in zip(self._buffers, pairs[len(self._parameters) :], strict=True):
+            if buffer.name == "running_var":
+                pair.on_host.abs_()
+        copy_from_host(pairs)
+
+    def _tensors(self) -> list[Tensor]:
+        return [*self._parameters, *(each.tensor for each in self._buffers if each.tensor is not None)]
+
+    def _pairs(self) -> list[Pair]:
+        return pairs_of(self.vector, [*map(_real, self._tensors())])
+
+
+def _real(tensor: Tensor) -> Tensor:
+    return torch.view_as_real(tensor.detach()) if tensor.is_complex() else tensor

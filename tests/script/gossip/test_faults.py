@@ -1,0 +1,115 @@
+"""Tests scripts with gossip whose machines are lost, late, paused or restarted."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import time
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from grapevine.state.checkpoints import files_of
+from grapevine.system.exit_codes import ExitCode
+from tests.conftest import Grapevine
+from tests.ports import free_address
+from tests.script.gossip.runs import QUIET, TRAIN, check_same_model, printed, run_local, samples
+from tests.script.machines import PATIENCE_SECONDS, Machine, Start
+
+pytestmark = pytest.mark.processes
+RARE = pytest.mark.scripts
+STEP = "^step "
+
+
+def start_site(machine: Start, home: Path, site: int, words: list[str], arguments: str = "epochs=100000") -> Machine:
+    (folder := home / f"site-{site}").mkdir(exist_ok=True)
+    return machine(
+        "run", *QUIET, *words, TRAIN, f"site={site}", *arguments.split(), folder=folder, END=str(home / "end")
+    )
+
+
+def start_three(machine: Start, home: Path, options: str) -> tuple[list[str], list[Machine]]:
+    words = ["--join", free_address(), "--peers", "3", *options.split()]
+    sites = [start_site(machine, home, site, words) for site in range(3)]
+    for each in sites:
+        each.wait_for(STEP, count=20)
+    return words, sites
+
+
+def finish(sites: list[Machine], home: Path) -> list[str]:
+    (home / "end").touch()
+    return [each.finish() for each in sites]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        "--algorithm dpsgd",
+        *(
+            pytest.param(each, marks=RARE)
+            for each in ("--algorithm ring-all-reduce", "--algorithm relay", "--partition own")
+        ),
+    ],
+)
+def test_the_first_machine_is_killed_and_comes_back(options: str, machine: Start, tmp_path: Path) -> None:
+    words, sites = start_three(machine, tmp_path, options)
+    first = next(number for number, each in enumerate(sites) if "as peer 0" in each.output)
+    sites[first].kill()
+    sites[first - 1].wait_for_more(STEP, 20)
+    sites[first] = again = start_site(machine, tmp_path, first, words)
+    position = int(again.wait_for(r"(?<=the run is at step )\d+"))
+    assert position >= 20
+    again.wait_for(STEP, count=position + 20)
+    check_same_model(finish(sites, tmp_path), error=0.5)
+    assert "as peer 0" in again.output
+    assert set(samples(again.output)[3 : position - 3]) == {2}
+
+
+@RARE
+def test_the_others_do_not_wait_for_a_paused_machine(machine: Start, tmp_path: Path) -> None:
+    _, sites = start_three(machine, tmp_path, "--algorithm dpsgd")
+    os.killpg(sites[1].pid, signal.SIGSTOP)
+    sites[0].wait_for_more(STEP, 50)
+    os.killpg(sites[1].pid, signal.SIGCONT)
+    sites[1].wait_for_more(STEP, 50)
+    check_same_model(finish(sites, tmp_path), error=0.5)
+
+
+@RARE
+def test_a_machine_with_other_options_is_refused(machine: Start, tmp_path: Path) -> None:
+    address = free_address()
+    start_site(machine, tmp_path, 0, ["--join", address, "--peers", "2", "--partition", "own"]).wait_for(
+        "waiting until 2"
+    )
+    for words, sentence in (
+        (["--peers", "2", "--algorithm", "dpsgd"], "has --partition own, not iid"),
+        ([], "has --algorithm dpsgd, not shared-batch"),
+    ):
+        assert sentence in start_site(machine, tmp_path, 1, ["--join", address, *words]).finish(code=ExitCode.REFUSED)
+
+
+def test_a_run_continues_from_its_checkpoints_as_without_the_interruption(
+    machine: Start, grapevine: Grapevine, tmp_path: Path
+) -> None:
+    options, arguments = "--partition own --closing barrier --whole-batches", "epochs=6 sample=0.001 more=0.001"
+    expected = run_local(machine, tmp_path, 2, options, arguments)
+    options += " --checkpoint saved --checkpoint-every 0.01"
+    words = ["run", *QUIET, "--local", "2", *options.split(), TRAIN, "site={peer}", *arguments.split(), "sample=0.005"]
+    killed, until = machine(*words), time.monotonic() + PATIENCE_SECONDS
+    killed.wait_for(STEP, count=13)
+    while not (files_of(tmp_path / "saved", 0) and files_of(tmp_path / "saved", 1)) and time.monotonic() < until:
+        time.sleep(0.02)
+    killed.kill()
+
+    outputs = run_local(machine, tmp_path, 2, options, arguments)
+    position = re.search(r"the run is at step (\d+)", outputs[0])
+    assert position, outputs[0]
+    assert int(position[1]) < 60
+    assert printed("weights", outputs[0]) == printed("weights", outputs[1]) == printed("weights", expected[0])
+
+    result = grapevine("export", str(tmp_path / "saved"), "--save", str(tmp_path / "mean.safetensors"))
+    assert result.code == 0, result
+    torch.testing.assert_close(load_file(tmp_path / "mean.safetensors"), torch.load(tmp_path / "model-0.pt"))

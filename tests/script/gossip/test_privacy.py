@@ -1,0 +1,108 @@
+"""Tests that with `--partition own` nothing but the model tells another machine about the data."""
+
+from __future__ import annotations
+
+import struct
+from pathlib import Path
+
+import pytest
+
+from grapevine.transport.handshake import parse_control
+from tests.ports import free_address
+from tests.script.gossip.runs import QUIET
+from tests.script.machines import Start
+
+#: Runs the command, and records all that its daemon writes to other machines, before TLS: control messages, vectors and snapshots.
+RECORDING = """
+import os
+import runpy
+import sys
+
+from grapevine.daemon.snapshots import Snapshots
+from grapevine.transport.control import ControlSender
+from grapevine.transport.grpc import GrpcTransport
+
+def record(kind, data):
+    with open(os.environ["RECORD"], "a") as file:
+        print(kind, bytes(data).hex(), file=file)
+
+put, exchange, snapshot = ControlSender.put, GrpcTransport.exchange, Snapshots.for_other_peer
+
+def recording_put(sender, message):
+    record("control", message.SerializeToString())
+    put(sender, message)
+
+def recording_exchange(transport, peer, key, vector, *rest, **options):
+    record("vector", vector.numpy().tobytes())
+    return exchange(transport, peer, key, vector, *rest, **options)
+
+async def recording_snapshot(snapshots):
+    if (packed := await snapshot(snapshots)) is not None:
+        record("snapshot", packed.numpy().tobytes())
+    return packed
+
+ControlSender.put, GrpcTransport.exchange, Snapshots.for_other_peer = recording_put, recording_exchange, recording_snapshot
+runpy.run_module("grapevine", run_name="__main__")
+"""
+#: Its learning rate is 0, so the model says nothing about the data. All samples, results, losses, gradients and momenta are one number.
+SECRET = 1234.5
+SCRIPT = f"""
+import os
+import time
+
+import torch
+from torch.utils.data import DataLoader
+
+model = torch.nn.Linear(1, 1, bias=False)
+torch.nn.init.ones_(model.weight)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.0, momentum=1e-30)
+os.listdir(".")
+while not os.path.exists(os.environ["END"]):
+    for batch in DataLoader(torch.full((32, 1), {SECRET}), 8):
+        time.sleep(0.02)
+        optimizer.zero_grad()
+        model(batch).mean().backward()
+        optimizer.step()
+        print("step", flush=True)
+"""
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("partition", ["own", pytest.param("iid", marks=pytest.mark.scripts)])
+def test_only_the_model_leaves_a_machine(partition: str, machine: Start, tmp_path: Path) -> None:
+    """With `iid`, the loss and the momentum do leave the machine. That shows that the test can find them."""
+    (tmp_path / "recording.py").write_text(RECORDING)
+    words = ["run", *QUIET, "--join", free_address(), "--peers", "2", "--min-peers", "1", "--partition", partition]
+    variables = {"RECORD": str(tmp_path / "sent"), "END": str(tmp_path / "end")}
+    sites = []
+    for name in ("first", "late"):
+        (folder := tmp_path / name).mkdir()
+        (folder / "train.py").write_text(SCRIPT)
+        sites.append(
+            machine(
+                str(tmp_path / "recording.py"), *words, "--algorithm", "dpsgd", "train.py", folder=folder, **variables
+            )
+        )
+        sites[-1].wait_for("^step", count=5)
+    sites[0].wait_for_more("^step", 60)  # so that periodic records contain rounds
+    (tmp_path / "end").touch()
+    for each in sites:
+        each.finish()
+
+    sent: dict[str, list[bytes]] = {"control": [], "vector": [], "snapshot": []}
+    for line in (tmp_path / "sent").read_text().splitlines():
+        kind, _, data = line.partition(" ")
+        sent[kind].append(bytes.fromhex(data))
+    messages = [each for each in map(parse_control, sent["control"]) if each is not None]
+    losses = [member.digest.train_loss for each in messages for member in each.members.members]
+    has_loss = any(loss == pytest.approx(SECRET) for loss in losses)
+    has_momentum = any(struct.pack("<f", SECRET) in each for each in sent["snapshot"])
+    assert len(losses) > 0 < len(sent["snapshot"])
+    assert has_loss == has_momentum == (partition == "iid")
+    model = struct.pack("<f", 1.0)
+    assert set(sent["vector"]) == {model}
+    # Calls, logs and fingerprints would travel as parts. Only the pieces of the final mean do.
+    assert {each.part.data.partition(b"\n")[2] for each in messages if each.HasField("part")} == {b"", model}
+    assert not any(
+        struct.pack(kind, SECRET) in each for kind in ("<f", "<d") for each in sent["control"] if partition == "own"
+    )
