@@ -83,6 +83,14 @@ def join(
     optimizer: Optimizer | Sequence[Optimizer],
     address: str | Sequence[str],
     *,
+    min_peers: int | None = None,
+    secret_file: str | Path | None = None,
+    certificates: str | Path | None = None,
+    metrics_port: int | None = None,
+    preset: str | None = None,
+    listen: str | None = None,
+    whole_batches: bool | None = None,
+    local_steps: int | None = None,
     config: str | Path | None = None,
     **options: Any,
 ) -> Cluster:
@@ -92,8 +100,10 @@ def join(
     model. All others load this model when they join. The machines need a common secret (docs/guides/several-machines.md), unless all
     processes run on one machine.
 
-    options: those of `grapevine run` (docs/reference/options.md), by their Python names. For instance, `min_peers=2` waits for a second
-    machine, and `algorithm="dpsgd", topology="ring", peers=4` selects gossip. config: a file with further options. Raises ClusterError."""
+    config: a file with options. All other keywords are the options of `grapevine run` (docs/reference/options.md), by their Python names.
+    For instance, `min_peers=2` waits for a second machine, and `algorithm="dpsgd", peers=4` selects gossip. Raises ClusterError."""
+    options.update(min_peers=min_peers, secret_file=secret_file, certificates=certificates, metrics_port=metrics_port)
+    options.update(preset=preset, listen=listen, whole_batches=whole_batches, local_steps=local_steps)
     optimizers = [*map(_without_wrapper, [optimizer] if hasattr(optimizer, "step") else optimizer)]
     request = _request([address] if isinstance(address, str) else list(address), config, options)
     if not any(p.requires_grad for one in optimizers for group in one.param_groups for p in group["params"]):
