@@ -6,7 +6,7 @@
     python bench/gossip_scripts.py --table                    # only print the tables of the result file
     python bench/gossip_scripts.py --insert                   # the same, and write them into docs/reference/results.md
 
-A run that has failed or whose options have changed counts as missing. This machine should do nothing else. The benchmark needs root, and the
+A run that has failed or whose options have changed counts as missing. This machine should do nothing else. The benchmark needs root and the
 Debian packages iproute2, prometheus and dataset-fashion-mnist.
 
 A target loss counts as reached when the first machine's own model has it after a step, or else when the final mean model has it.
@@ -156,6 +156,7 @@ def links_table(part: Part, results: Sequence[Sequence[Result]]) -> str:
     alone, ddp, *others = results
     complete = [alone, list(map(extrapolated, ddp, alone)), *others]
     rows = [timed_row(part, run.name, found, alone) for run, found in zip(part.runs, complete, strict=True)]
+    del rows[1][max(len(rows[1]) - 1, 1) :]  # the final loss of DDP was not measured
     return table(timed_head(part), rows)
 
 
