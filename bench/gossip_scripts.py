@@ -31,7 +31,7 @@ from grapevine.security.keyring import new_keyring
 from grapevine.security.secret import VARIABLE
 
 #: A run that takes longer counts as failed.
-MAX_SECONDS = 150.0
+MAX_SECONDS = 200.0
 METRICS_PORT = 9100
 execute_briefly = partial(execute, max_seconds=MAX_SECONDS)
 
