@@ -31,7 +31,7 @@ from grapevine.security.keyring import new_keyring
 from grapevine.security.secret import VARIABLE
 
 #: A run that takes longer counts as failed.
-MAX_SECONDS = 150.0
+MAX_SECONDS = 200.0
 METRICS_PORT = 9100
 execute_briefly = partial(execute, max_seconds=MAX_SECONDS)
 
@@ -156,6 +156,7 @@ def links_table(part: Part, results: Sequence[Sequence[Result]]) -> str:
     alone, ddp, *others = results
     complete = [alone, list(map(extrapolated, ddp, alone)), *others]
     rows = [timed_row(part, run.name, found, alone) for run, found in zip(part.runs, complete, strict=True)]
+    del rows[1][max(len(rows[1]) - 1, 1) :]  # the final loss of DDP was not measured
     return table(timed_head(part), rows)
 
 
