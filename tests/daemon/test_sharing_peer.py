@@ -54,7 +54,7 @@ async def test_the_figures_contain_all_steps_up_to_the_stop() -> None:
     peer.request_stop("the test is over")
     summary = await running
     assert (summary.chunks, summary.samples, summary.seconds_computing) == (5, 40, 0.75)
-    assert summary.seconds_idle == pytest.approx(summary.seconds - 0.75)
+    assert summary.seconds_idle == pytest.approx(0.5), "the idle time never falls"
     assert scrape(peer.metrics)["grapevine_round_seconds_count"][()] == 2
 
 
@@ -74,10 +74,10 @@ async def test_a_restarted_peer_joins_without_an_error_and_free_slots_are_no_nei
     assert [link.peer for link in first.status().neighbors] == [1]
     peers = scrape(first.metrics)["grapevine_peers"]
     assert (peers["alive",], peers["absent",]) == (2, 0)
-    assert not [record.message for record in caplog.records if record.levelno >= logging.ERROR]
     for peer in (first, new):
         peer.request_stop("the test is over")
     await asyncio.gather(first_runs, running)
+    assert not [record.message for record in caplog.records if record.levelno >= logging.ERROR]
 
 
 async def test_a_request_for_the_model_is_refused() -> None:
