@@ -85,7 +85,7 @@ async def test_a_request_for_the_model_is_refused() -> None:
     try:
         async with peer.transport.donor(peer.bound.address) as client:
             with pytest.raises(PeerUnreachable, match="its model is in a script"):
-                await client.snapshot(torch.empty(0))  # type: ignore[attr-defined]
+                await client.snapshot(torch.empty(0))
     finally:
         peer.request_stop("the test is over")
         await running
