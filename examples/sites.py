@@ -2,7 +2,7 @@
 
 apt install dataset-fashion-mnist        # 70,000 pictures, 30 MB
 python examples/sites.py --site 0        # one site alone learns only its own kinds
-grapevine run --local 4 --algorithm dpsgd --partition own examples/sites.py --site {peer}
+grapevine run --local 4 --partition own examples/sites.py --site {peer}
 """
 
 import argparse

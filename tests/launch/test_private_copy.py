@@ -85,7 +85,7 @@ def test_a_copy_has_the_folder_as_it_was_and_the_paths_of_the_arguments(home: Pa
 
 def test_a_copy_sees_a_later_file_for_which_it_waits(home: Path) -> None:
     with inside(make_copy()):
-        assert not any(os.path.exists(name) for name in ("stop", "stop", "inbox", "inbox"))
+        assert not any(os.path.exists(name) for name in ("stop", "stop", "inbox", "inbox", "", "", "", ""))
         os.system(f"echo -n now >{home}/stop; touch {home}/result; mkdir {home}/inbox")
         assert (Path("stop").read_text(), os.path.isdir("inbox"), os.path.exists("result")) == ("now", True, False)
         os.remove("stop")

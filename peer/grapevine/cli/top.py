@@ -97,7 +97,7 @@ def _header(crawl: Crawl) -> Text:
     how = " share each batch" if shares_batches(first) else f", {algorithm} {on_topology(topology)}"
     if first.task == SCRIPT:
         num_hosts = len({script.host for row in crawl.rows.values() if (script := row.script) is not None})
-        how = f" on {num_hosts} hosts" if num_hosts > 1 else " on one host"
+        how = (f" on {num_hosts} hosts" if num_hosts > 1 else " on one host") + ("" if shares_batches(first) else how)
     text = Text(f"run {run!r}: {_num_peers(crawl)} peers{how}, {what}\n", style="dim")
     text.append_text(_totals(crawl))
     for line in _about_scripts(crawl):

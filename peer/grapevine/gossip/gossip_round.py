@@ -110,7 +110,12 @@ class GossipAlgorithm(Algorithm):
 
 
 def gossip_round(algorithm: GossipAlgorithm, plan: RoundPlan) -> RoundGenerator:
-    """Compute a gradient, and meanwhile exchange models with the neighbours. Then average the models, and apply the gradient."""
+    """Compute a gradient, and meanwhile exchange models with the neighbours. Then average the models, and apply the gradient.
+
+    Many local steps can remove the whole difference between two models. Mixing the models from before these steps removes it again, so it
+    changes its sign and can grow. With local steps, W is therefore replaced by (I + W) / 2, which has no negative eigenvalues."""
+    if algorithm.state.local_steps > 1:
+        plan = plan._replace(weights=tuple(each / 2 for each in plan.weights), self_weight=(1 + plan.self_weight) / 2)
     exchange = algorithm.mixing.exchange(plan) if plan.neighbors else None
     done, inbox = yield from accumulate_during(exchange)
     update = algorithm.mixing.mix_(plan, inbox, done)

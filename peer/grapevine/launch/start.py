@@ -305,8 +305,8 @@ def take_slot(
 
     answer: what this peer has answered. tried: the slots that this machine has or could not get. own: the options that the user has set for
     this machine. place: only for a script. It takes the slot and the port of an earlier process of this machine, so of two processes that
-    restart together only one gets them. Otherwise it uses the port of the run if that is free, so one firewall rule is enough. After a restart of
-    all machines, it takes a slot for which it has checkpoints."""
+    restart together only one gets them. Otherwise it uses the port of the run if that is free, so one firewall rule is enough.
+    After a restart of all machines, it takes a slot for which it has checkpoints."""
     is_script = place is not None
     if is_script and answer.status.task != SCRIPT:
         what = f"train the task {answer.status.task!r}, not a script; to join them: grapevine join {address}"
@@ -344,7 +344,7 @@ def take_slot(
 def _check_alike(address: str, run: Config, own: Mapping[str, object]) -> None:
     """Raise Fatal if a script has another value for an option that must be equal on all peers."""
     theirs = run.model_dump(mode="json")
-    for name in sorted(own.keys() & theirs.keys(), key=lambda name: name != "algorithm"):
+    for name in sorted(own.keys() & theirs.keys(), key=lambda name: (name != "algorithm", name != "partition", name)):
         if is_alike(name) and own[name] != theirs[name]:
             what = f"has {flag(name)} {theirs[name]}, not {own[name]}; start all machines with the same options"
             raise Fatal(ExitCode.REFUSED, f"the run at {address} {what}")

@@ -137,7 +137,7 @@ class ScriptOptions:
             raise ConfigError(f"--peers: without --join, all peers run on this machine; write --local {peers}")
         if (size := peers or total or 0) > 1:
             return {"peers": size}
-        if algorithm in OPEN_SIZE:
+        if algorithm in OPEN_SIZE and self.given.get("partition") != "own":  # no site should begin alone
             return {"peers": max(SLOTS, self.given.get("min_peers", 1)), "min_peers": 1}
         if size:
             raise ConfigError(
@@ -145,7 +145,8 @@ class ScriptOptions:
             )
         if self.given.get("min_peers", 1) > 1:
             return {"peers": self.given["min_peers"]}
-        raise ConfigError(f"--peers: {algorithm} needs the number of all processes for its graph; add --peers N")
+        who = "--partition own" if algorithm in OPEN_SIZE else f"the graph of {algorithm}"
+        raise ConfigError(f"--peers: {who} needs the number of all processes; add --peers N")
 
 
 def read_options(typed: Mapping[str, Any], file: Path | None = None, *, counts_peers: bool = False) -> ScriptOptions:
@@ -207,7 +208,9 @@ def _implied(given: Mapping[str, Any]) -> dict[str, Any]:
     implied: dict[str, Any]
     if "algorithm" in given:
         implied = {"algorithm": given["algorithm"]}
-    elif "topology" in given or has_own_data or default_algorithm(without_steps) != SHARED_BATCH:
+    elif has_own_data and not given.keys() & {"topology", "random_graph_every", "consensus_step"}:
+        implied = {"algorithm": "ring-all-reduce"}  # it is closest to one machine if the data differ
+    elif "topology" in given or default_algorithm(without_steps) != SHARED_BATCH:
         implied = {"algorithm": "dpsgd"}
     else:
         implied = {**LOCAL_STEPS} if str(given.get("local_steps", 1)) != "1" else {"algorithm": SHARED_BATCH}

@@ -255,7 +255,7 @@ class OwnFiles:
 
     def _is_in_copy(self, path: Any) -> bool:
         """Return whether a file is in a folder that only this process uses."""
-        return is_path(path) and is_private(place_of(path))
+        return is_path(path) and bool(os.fspath(path)) and is_private(place_of(path))
 
     def _is_result(self, path: Any) -> bool:
         """Return whether a file belongs to the results of the training. Hidden, cached and temporary files do not."""

@@ -48,9 +48,9 @@ class Pace:
     num_missing: how many samples of the batches were left out. is_whole: whether each machine computes whole batches.
     whole_seconds: how long this machine has needed for whole batches. has_copied: whether it has loaded the state of another machine."""
 
-    def __init__(self, *, is_whole: bool = False, cure: str = FOR_LARGE) -> None:
-        """cure: what the user can do if the exchanges take too long."""
-        self._cure = cure
+    def __init__(self, *, is_whole: bool = False, cure: str = FOR_LARGE, counts_samples: bool = False) -> None:
+        """cure: what the user can do if the exchanges take too long. counts_samples: more machines give more samples, not shorter steps."""
+        self._cure, self._counts_samples = cure, counts_samples
         self.num_steps = self.num_gone = 0
         self.num_machines = self.num_making_steps = 1
         self.num_missing = 0.0
@@ -158,7 +158,7 @@ class Pace:
 
     def _sentences(self, gain: float) -> Iterator[str]:
         if self.num_machines > 1 and len(self._steps) >= MIN_STEPS:
-            unit = "times as many samples as" if self.is_whole else "times as fast as"
+            unit = "times as many samples as" if self.is_whole or self._counts_samples else "times as fast as"
             yield f"{self.num_machines} machines: {gain:.1f} {unit} the fastest one alone"
             if reason := self.reason():
                 yield f"it is not more because {reason}"

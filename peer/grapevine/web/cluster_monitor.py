@@ -285,7 +285,7 @@ def _shown(monitor: ClusterMonitor, edges: Sequence[tuple[int, int]]) -> dict[in
     """Choose the peers that the state contains, at most MAX_PEERS. Return their ids in ascending order, as the keys of a dict.
 
     Any number of machines can join a run of scripts, so it has no missing peers."""
-    if monitor.about["task"] == SCRIPT:
+    if monitor.about["task"] == SCRIPT and len(monitor.held) <= MAX_PEERS:
         return dict.fromkeys(sorted(monitor.held))
     if monitor.num_peers <= MAX_PEERS:
         return dict.fromkeys(range(monitor.num_peers))

@@ -98,7 +98,7 @@ def test_each_algorithm_trains_a_script(options: str, machine: Start, tmp_path: 
 
 
 def test_sites_with_other_sizes_and_seeds_end_with_the_same_model(machine: Start, tmp_path: Path) -> None:
-    outputs = run_local(machine, tmp_path, 3, "--partition own", "more=5 seeds=1")
+    outputs = run_local(machine, tmp_path, 3, "--algorithm dpsgd --partition own", "more=5 seeds=1")
     check_same_model(outputs)
     assert [len(samples(each)) for each in outputs] == [30, 45, 60]
     assert ["may have forgotten the data" in each for each in outputs] == [True, True, False]

@@ -85,8 +85,8 @@ def test_a_machine_with_other_options_is_refused(machine: Start, tmp_path: Path)
         "waiting until 2"
     )
     for words, sentence in (
-        (["--peers", "2", "--algorithm", "dpsgd"], "has --partition own, not iid"),
-        ([], "has --algorithm dpsgd, not shared-batch"),
+        (["--peers", "2", "--algorithm", "ring-all-reduce"], "has --partition own, not iid"),
+        ([], "has --algorithm ring-all-reduce, not shared-batch"),
     ):
         assert sentence in start_site(machine, tmp_path, 1, ["--join", address, *words]).finish(code=ExitCode.REFUSED)
 
@@ -94,7 +94,10 @@ def test_a_machine_with_other_options_is_refused(machine: Start, tmp_path: Path)
 def test_a_run_continues_from_its_checkpoints_as_without_the_interruption(
     machine: Start, grapevine: Grapevine, tmp_path: Path
 ) -> None:
-    options, arguments = "--partition own --closing barrier --whole-batches", "epochs=6 sample=0.001 more=0.001"
+    options, arguments = (
+        "--algorithm dpsgd --partition own --closing barrier --whole-batches",
+        "epochs=6 sample=0.001 more=0.001",
+    )
     expected = run_local(machine, tmp_path, 2, options, arguments)
     options += " --checkpoint saved --checkpoint-every 0.01"
     words = ["run", *QUIET, "--local", "2", *options.split(), TRAIN, "site={peer}", *arguments.split(), "sample=0.005"]

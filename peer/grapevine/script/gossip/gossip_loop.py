@@ -30,7 +30,7 @@ from grapevine.sharing import channel
 from grapevine.sharing.channel import Mixed, Moved
 from grapevine.sharing.contribution import SKIPPED, Contribution, Sum
 from grapevine.sharing.pace import Pace
-from grapevine.sharing.parts import EMPTY, WHOLE, Share
+from grapevine.sharing.parts import EMPTY, WHOLE, Part, Share
 from grapevine.state.snapshot import BadSnapshot, pack_tree, unpack_tree
 from grapevine.system.own_process import print_notice, print_warning
 
@@ -68,7 +68,7 @@ class GossipLoop:
         has_own_data, whole_batches = request.has_own_data, request.whole_batches
         self.steps, self._local_steps = 0, request.local_steps
         self.on_first_step: Callable[[], object] = lambda: None
-        self.pace = Pace(is_whole=whole_batches or has_own_data, cure=CURE)
+        self.pace = Pace(cure=CURE, counts_samples=whole_batches or has_own_data)
         self.batches = Batches(seed, self._divide, are_whole=whole_batches)
         self.gradients = gradients = Gradients(self, self.batches.samples_of_step, print_warning)
         self.batches.random.accelerators = gradients.accelerators
@@ -208,8 +208,16 @@ class GossipLoop:
             self._in_round += 1
             new.num_steps, new.samples, new.whole = new.num_steps + 1, new.samples + weight, new.whole + whole
             new.seconds += now - self._stepped_at if self.pace.num_steps else 0.0
-            self.pace.add(0.0, weight, whole * (self.pace.num_making_steps if self.pace.is_whole else 1))
+            self._measure(weight, whole)
         self._stepped_at = now
+
+    def _measure(self, own: float, whole: float) -> None:
+        """Record a step for the summary. If the machines have different batches, all of them together count as one batch."""
+        share = self._mixed.share
+        if self._has_own_data or self._whole_batches:
+            whole = own * (share.num_machines - share.lacking) / share.speed
+        self.pace.use(share._replace(part=Part(0.0, min(own / whole, 1.0))))
+        self.pace.add(0.0, own, whole)
 
     def _begin(self) -> None:
         """Join the cluster, and continue with its model. Raises ClusterError."""
@@ -278,12 +286,11 @@ class GossipLoop:
         if has_copied:
             self._report_seconds = min(self._report_seconds or seconds, seconds)
         self._report_at = time.monotonic() + (REPORT_SECONDS if self._skips else self._report_seconds / REPORTING)
-        self.pace.use(share)
         self.pace.add_wait(seconds, max(self._in_round, 1), self._model.vector.nbytes)
         self._in_round *= not self._mixed.has_model
         for sentence in self.pace.news():
             print_notice(sentence)
-        is_needed = share.num_machines > 1 and not (self._is_silent or self.pace.is_whole)
+        is_needed = share.num_machines > 1 and not (self._is_silent or self._has_own_data or self._whole_batches)
         if is_needed and (problem := self.batches.problem) is not None:
             self._is_silent = True
             print_notice(f"{problem}. Now each machine computes whole batches, so the steps get no shorter")
