@@ -28,8 +28,8 @@ _PANELS: Final = {
 #: The options that have another meaning or default than for a task.
 _TEXTS: Final = {
     "algorithm": f"{SHARED_BATCH} gives the result of one machine. With gossip, each machine makes its own steps, and mixes its model "
-    f"with others: {', '.join(_GOSSIP_ALGORITHMS)} (default: {SHARED_BATCH}; dpsgd with --topology, --partition own or options of "
-    "rounds, such as --closing)",
+    f"with others: {', '.join(_GOSSIP_ALGORITHMS)} (default: {SHARED_BATCH}; ring-all-reduce with --partition own; dpsgd with "
+    "--topology, or with options of rounds such as --closing)",
     "peers": "With --join, the number of processes on all machines (default: all that --local, --hosts or Slurm start; else "
     f"--min-peers, or up to {SLOTS} for {joined(OPEN_SIZE)})",
     "seed": "Seed of random graphs and of the choice of neighbours (default: 0)",

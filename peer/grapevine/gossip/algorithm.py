@@ -250,14 +250,6 @@ class Algorithm(ABC):
         """Return whether the vector of that peer has time until the time-out of the round, and not only until an adaptive deadline."""
         return self.delivery is Delivery.EVERY_MESSAGE
 
-    def apply(self, done: Accumulated) -> None:
-        """Change the model by the displacement of this peer, or by a step with its gradient."""
-        state = self.state
-        if done.displacement is not None:
-            state.params.add_(done.displacement)
-        elif done.num_samples:
-            state.optimizer.step(done.grad_sum, state.samples_clock, self.contribution_scale(done))
-
     def contribution_scale(self, done: Accumulated) -> float:
         """Return the factor for the gradient sum of this peer. With weighting `samples`, an unfinished batch gives a smaller step."""
         if done.num_samples == 0:
@@ -289,6 +281,15 @@ class ParameterServerAlgorithm(Algorithm):
 
     @abstractmethod
     def _worker_round(self, plan: RoundPlan) -> RoundGenerator: ...
+
+
+def apply_own(algorithm: Algorithm, done: Accumulated) -> None:
+    """Change the model by the displacement of this peer, or by a step with its gradient."""
+    state = algorithm.state
+    if done.displacement is not None:
+        state.params.add_(done.displacement)
+    elif done.num_samples:
+        state.optimizer.step(done.grad_sum, state.samples_clock, algorithm.contribution_scale(done))
 
 
 def mixing_weights(plan: RoundPlan, received: Mapping[int, object]) -> tuple[float, dict[int, float]]:

@@ -14,7 +14,7 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
-from grapevine.gossip.algorithm import Algorithm, PeerState, RoundGenerator, Update, mix_, mixing_weights
+from grapevine.gossip.algorithm import Algorithm, PeerState, RoundGenerator, Update, apply_own, mix_, mixing_weights
 from grapevine.gossip.effects import (
     Accumulate,
     Accumulated,
@@ -143,7 +143,7 @@ def adapt_then_combine(algorithm: GossipAlgorithm, plan: RoundPlan) -> RoundGene
 def local_step(algorithm: Algorithm, plan: RoundPlan, done: Accumulated) -> None:
     """Apply the gradient or the displacement of this peer to its model, and advance the sample clock."""
     algorithm.state.end_round(plan.round)
-    algorithm.apply(done)
+    apply_own(algorithm, done)
 
 
 def mix_with_neighbors(algorithm: GossipAlgorithm, plan: RoundPlan, done: Accumulated) -> RoundGenerator:

@@ -30,7 +30,6 @@ from grapevine.members.records import SLOT_KEPT_SECONDS
 from grapevine.options.config import SCRIPT, Config, flag, is_alike, options_of_run, validated
 from grapevine.security.certificates import names_in, peer_name
 from grapevine.security.keyring import Keyring, find_keyring, keyring_for, keyrings_for
-from grapevine.state.checkpoints import files_of
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal, SlotTaken
 from grapevine.transport.client import CONNECT_SECONDS, NotAdmitted, PeerUnreachable, connect
 from grapevine.wire.gossip_pb2 import STATE_DRAINING, Invitation, StatusReply
@@ -318,7 +317,9 @@ def take_slot(
     if place is not None:
         former = former_slots(answer.invitation, place.first.rpartition(":")[2], place.listen and place.first)
     folder = own.get("checkpoint") if is_script else None
-    saved = [slot for slot in answer.invitation.empty_slots if folder and files_of(Path(str(folder)), slot)]
+    saved = [
+        slot for slot in answer.invitation.empty_slots if folder and any(Path(str(folder), f"peer-{slot}").glob("*"))
+    ]
     number = _next_slot(address, answer, tried, [*former, *saved])
     tried.add(number)
     others = {i: each for i, each in enumerate(addresses) if each and i != number}
@@ -344,7 +345,9 @@ def take_slot(
 def _check_alike(address: str, run: Config, own: Mapping[str, object]) -> None:
     """Raise Fatal if a script has another value for an option that must be equal on all peers."""
     theirs = run.model_dump(mode="json")
-    for name in sorted(own.keys() & theirs.keys(), key=lambda name: (name != "algorithm", name != "partition", name)):
+    for name in sorted(
+        own.keys() & theirs.keys() - {"task"}, key=lambda name: (name != "algorithm", name != "partition", name)
+    ):
         if is_alike(name) and own[name] != theirs[name]:
             what = f"has {flag(name)} {theirs[name]}, not {own[name]}; start all machines with the same options"
             raise Fatal(ExitCode.REFUSED, f"the run at {address} {what}")

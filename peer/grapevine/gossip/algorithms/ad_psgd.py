@@ -42,6 +42,7 @@ from grapevine.gossip.algorithm import (
     RoundGenerator,
     ScheduleOptions,
     Update,
+    apply_own,
     zeros,
 )
 from grapevine.gossip.effects import Accumulated, Either, Exchange, Gather, Inbox, Reply
@@ -94,7 +95,7 @@ class ADPSGD(Algorithm):
         if done.num_samples:
             self._gradients[state.peer].add_(1).clamp_(max=MAX_FLOAT32_INTEGER)
         state.samples_clock = max(state.samples_clock, int(self._gradients.double().sum()) * state.batch_size)
-        self.apply(done)
+        apply_own(self, done)
         done = done._replace(staleness=(self._averagings - averagings_at_start,) * done.num_chunks)
         return Update(done, lost, num_received, self.outliers.distance())
 

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from grapevine.gossip import relay_message
-from grapevine.gossip.algorithm import Algorithm, PeerState, RoundGenerator, Update
+from grapevine.gossip.algorithm import Algorithm, PeerState, RoundGenerator, Update, apply_own
 from grapevine.gossip.broadcast import ORIGIN_BYTES, Broadcast, Data
 from grapevine.gossip.effects import Accumulate, Accumulated, Publish
 from grapevine.gossip.relay_message import ModelChange
@@ -116,7 +116,7 @@ class RelaySGD(Algorithm):
         arrived, message = self.take_arrived(), None
         if done.num_samples:
             self._before.copy_(x)
-            self.apply(done)
+            apply_own(self, done)
             message = self.relay.step(x, self._before, done.num_samples, arrived, done.closed_at)
         else:
             self.relay.add_early(x, arrived)
