@@ -54,7 +54,7 @@ LINKS_OPTIONS = [
 ]
 
 #: An eighth of a batch takes 0.05 s without a delay, and 0.1 s on average.
-DELAYS = "loop.py --batch 256 --sample-ms 1.6 --delay 1 --machine {peer} --steps 80 --target-loss 0.5 0.48 0.46"
+DELAYS = "loop.py --batch 256 --sample-ms 1.6 --delay 1 --machine {peer} --steps 120 --target-loss 0.6 0.55 0.5"
 DELAYS_OPTIONS = ["--algorithm dpsgd", "--algorithm matcha"]
 
 SITES = "sites.py --steps 600 --batch 32 --site {peer} --sample-ms 0.5 --slowness 1 1 1 10"

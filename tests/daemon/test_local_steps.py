@@ -94,7 +94,7 @@ async def test_ring_all_reduce_is_the_mean_of_independently_trained_copies(optim
     "options", [{"algorithm": "dpsgd"}, {"algorithm": "matcha", "topology": "complete", "budget": 0.4}]
 )
 async def test_gossip_mixes_the_starting_points_and_adds_the_displacement(options: dict[str, object]) -> None:
-    """The test computes X(k+1) = W(k) X(k) + Delta(X(k)) and compares the models. X(k) contains the models of all peers at the beginning of
+    """The test computes X(k+1) = (I + W(k)) X(k) / 2 + Delta(X(k)) and compares the models. X(k) has the models at the beginning of
     round k, W(k) the weights for averaging them, and Delta(X(k)) their changes by the local steps."""
     settings = config(**options, closing="barrier", chunks=1, local_steps=3, max_rounds=4, optimizer="momentum")
     rig = Rig(settings)
@@ -106,9 +106,9 @@ async def test_gossip_mixes_the_starting_points_and_adds_the_displacement(option
         moved = copies.params - before
         for i in range(4):
             plan = schedule.plan(k, i)
-            moved[i] += plan.self_weight * before[i]
+            moved[i] += (1 + plan.self_weight) / 2 * before[i]
             for j, weight in zip(plan.neighbors, plan.weights, strict=True):
-                moved[i] += weight * before[j]
+                moved[i] += weight / 2 * before[j]
         copies.set(moved)
     torch.testing.assert_close(final_models(rig), copies.params, rtol=2e-5, atol=2e-6)
 
