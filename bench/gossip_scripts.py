@@ -43,14 +43,13 @@ LINKS = f"{LARGE} --steps 98 --target-loss 0.5 0.48 0.46"
 #: The options of each run over slow links. A round should take about as long as its exchange: 25 MB need 2 s for each neighbour.
 LINKS_OPTIONS = [
     "--local-steps 16",
+    "--local-steps 32",
     "--algorithm diloco --local-steps 16 --wire-dtype int8",
     "--algorithm ring-all-reduce --local-steps 24 --wire-dtype int8",
     "--algorithm dpsgd --topology ring --local-steps 32 --wire-dtype int8",
     "--algorithm dpsgd --topology base --local-steps 16 --wire-dtype int8",
     "--algorithm matcha --topology ring --local-steps 16 --wire-dtype int8",
-    "--algorithm ring-all-reduce --local-steps 8 --wire-dtype int8 --whole-batches",
     "--algorithm dpsgd --topology ring --local-steps 8 --wire-dtype int8 --whole-batches",
-    "--algorithm matcha --topology ring --local-steps 4 --wire-dtype int8 --whole-batches",
 ]
 
 #: An eighth of a batch takes 0.05 s without a delay, and 0.1 s on average.

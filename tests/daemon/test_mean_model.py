@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import Counter
+from functools import partial
 from typing import cast
 
 import pytest
@@ -23,10 +24,13 @@ class Network:
         self.links = [set(graph.neighbors(peer)) for peer in range(num_peers)]
         self.models = torch.randn(num_peers, SIZE, generator=torch.Generator().manual_seed(0))
         self.peers = [
-            MeanModel(peer, model, cast(Transport, Links(self, peer)), lambda _: asyncio.sleep(0), 60.0)
-            for peer, model in enumerate(self.models)
+            MeanModel(peer, SIZE, cast(Transport, Links(self, peer)), partial(self.read, peer), 60.0)
+            for peer in range(num_peers)
         ]
         self.num_bytes = Counter[tuple[int, int]]()
+
+    async def read(self, peer: int, place: slice, round: int) -> torch.Tensor:
+        return self.models[peer, place].clone()
 
     def deliver(self, sender: int, receiver: int, data: bytes) -> None:
         if receiver in self.links[sender]:
@@ -70,7 +74,9 @@ async def test_a_peer_that_is_lost_meanwhile_is_at_most_missing_in_the_mean(turn
     mean = await computing
     choices = network.models.mean(0), network.models[[0, 1, 3, 4]].mean(0)
     for start in range(0, SIZE, PIECE):
-        assert any(torch.allclose(mean[start : start + PIECE], each[start : start + PIECE], atol=1e-6) for each in choices)
+        assert any(
+            torch.allclose(mean[start : start + PIECE], each[start : start + PIECE], atol=1e-6) for each in choices
+        )
     assert all(network.peers[j].received is not None and mean.equal(network.peers[j].received) for j in (1, 3, 4))  # type: ignore[arg-type]
 
 

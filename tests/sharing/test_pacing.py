@@ -52,8 +52,13 @@ def test_a_site_whose_smaller_batches_are_no_faster_keeps_a_third_of_them() -> N
     assert settle([(1, 0), (1.3, 0)], has_own_data=True)[1].size > 1 / 3
 
 
+def test_machines_whose_parts_are_no_faster_than_whole_batches_keep_similar_parts() -> None:
+    assert min(part.size for part in settle([(1, 0), (1.1, 0), (1.2, 0)], has_own_data=False)) > 0.25
+
+
 def test_a_slow_site_reaches_all_rows_of_its_batches() -> None:
     pacing = Pacing(1, 1, has_own_data=True)
+    pacing.speed = 0.125
     parts = [pacing.part({0: 1.0, 1: 0.125}, step, BATCH, 1) for step in range(100)]
     assert {row for part in parts for row in range(BATCH)[part.of(BATCH)]} == {*range(BATCH)}
 

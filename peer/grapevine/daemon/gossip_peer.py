@@ -49,6 +49,7 @@ class GossipPeer(Peer):
         vector: Tensor,
         is_stopped: Callable[[], bool],
     ) -> None:
+        self.is_elastic = (config.min_peers or config.peers) < config.peers
         super().__init__(config, peer, make_transport, partial(self._make_parts, model, vector), begins=begins)
         self.is_complete = False
         self.before_leaving: Callable[[], Awaitable[object]] = partial(asyncio.sleep, 0)
@@ -57,11 +58,9 @@ class GossipPeer(Peer):
         self._advanced, self._time_left = channel.Advanced(), TimeLeft()
         self._has_started = asyncio.Event()
         self._joining.first_model = checksum(vector)
-        self.is_elastic = (config.min_peers or config.peers) < config.peers
         self.control.means, self.snapshots.optimizer_state = link.end.means, link.optimizer_state
         self.script_status, script.on_advanced = self._script_status, self._advance
         self.on_start.append(self._has_started.set)
-        self._export(self.runner.host.deadline_seconds, self._fates)
 
     def _make_parts(
         self, model: channel.Model, vector: Tensor, config: Config, peer: int, notify: Callable[[ChunkEvent], None]

@@ -330,6 +330,12 @@ class JoiningWithState(Joining):
                 if snapshot is None or (owner is not None and snapshot.round != start.round):
                     return  # the owner has not loaded it yet
                 await self._snapshots.restore(snapshot)
+                if (
+                    owner is not None
+                    and (self._config.task, self._config.partition) == (SCRIPT, "own")
+                    and self._checkpoints.found
+                ):
+                    self._snapshots.restore_script(await self._checkpoints.read(self._checkpoints.found[-1].round))
             except BadSnapshot as error:
                 message = f"peer {self._peer}: the checkpoint of round {start.round} {error}"
                 raise Fatal(ExitCode.CONFIG, message) from None

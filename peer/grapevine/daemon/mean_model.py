@@ -56,7 +56,7 @@ def checksum(vector: Tensor) -> int:
 
 
 class MeanModel:
-    """The mean for one peer. params [d]: its model. wait_for: waits until this peer has finished so many rounds, or gives up.
+    """The mean for one peer. size: d. read: returns a copy of a piece of its model, after so many rounds if possible.
     timeout: for a reply, in seconds.
 
     received: the memory for the pieces that `put` or `fetch` bring. mean: the last finished one."""
@@ -64,15 +64,15 @@ class MeanModel:
     def __init__(
         self,
         peer: int,
-        params: Tensor,
+        size: int,
         transport: Transport,
-        wait_for: Callable[[int], Awaitable[None]],
+        read: Callable[[slice, int], Awaitable[Tensor]],
         timeout: float,
     ) -> None:
         self.received: Tensor | None = None
         self.mean: Tensor | None = None
-        self._peer, self._params, self._transport = peer, params, transport
-        self._wait_for, self._timeout = wait_for, timeout
+        self._peer, self._num_elements, self._transport = peer, size, transport
+        self._read, self._timeout = read, timeout
         self._numbers = itertools.count()
         self._replies: dict[tuple[int, int], asyncio.Future[Result]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
@@ -105,11 +105,11 @@ class MeanModel:
 
     def _memory(self) -> Tensor:
         if self.received is None or self.received is self.mean:
-            self.received = zeros(len(self._params))
+            self.received = zeros(self._num_elements)
         return self.received
 
     async def _for_all_pieces(self, work: Callable[[int], Awaitable[None]]) -> None:
-        starts = iter(range(0, len(self._params), PIECE))
+        starts = iter(range(0, self._num_elements, PIECE))
 
         async def take_turns() -> None:
             for start in starts:
@@ -122,8 +122,7 @@ class MeanModel:
         if request.kind == "get":
             return ((), None) if self.mean is None else ((self._peer,), self.mean[place])
         if request.kind == "sum":
-            await self._wait_for(request.round)
-            total = self._params[place].clone()
+            total = await self._read(place, request.round)
         elif piece is not None:
             self._memory()[place] = piece
         reached, left = [self._peer], set(request.left) - {self._peer}
@@ -153,7 +152,7 @@ class MeanModel:
             del self._replies[key]
 
     def _size(self, request: Request) -> int:
-        return min(len(self._params) - request.start, PIECE)
+        return min(self._num_elements - request.start, PIECE)
 
     def _send(self, neighbor: int, message: Request | Reply, piece: Tensor | None) -> None:
         values = b"" if piece is None else piece.numpy().tobytes()

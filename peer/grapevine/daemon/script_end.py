@@ -23,6 +23,8 @@ from grapevine.options.config import Config
 CHECK_SECONDS: Final = 0.05
 #: A peer waits at most so many seconds, plus a typical round, until it has finished the last round of the others.
 ROUND_SECONDS: Final = 2.0
+#: A script that has ended waits at most so long for the next step of another one, which may evaluate its model meanwhile.
+STUCK_SECONDS: Final = 3600.0
 
 
 def other_loops(control: ControlLinks) -> dict[int, LoopProgress]:
@@ -49,8 +51,10 @@ class ScriptEnd:
         self._events = asyncio.get_running_loop()
         self._gives_up_at: dict[int, float] = {}
         waits_for_all = config.partition == "own" or config.closing == "barrier"
-        self._ending = Ending(config.round_timeout, waits_for_all=waits_for_all)
-        self.means = MeanModel(control.peer, runner.master.params, control.transport, self._reach, config.round_timeout)
+        self._ending = Ending(max(config.round_timeout, STUCK_SECONDS), waits_for_all=waits_for_all)
+        self.means = MeanModel(
+            control.peer, len(runner.master.params), control.transport, self._read, config.round_timeout
+        )
 
     @property
     def _own(self) -> LoopProgress:
@@ -88,6 +92,17 @@ class ScriptEnd:
                 return
         self._adopt(newest.mean, mean, newest.checksum)
 
+    async def _read(self, place: slice, round: int) -> Tensor:
+        """Rounds go on while a straggler makes steps, so a piece must not be read during the mixing."""
+        master = self._runner.master
+
+        def copy() -> Tensor:
+            with master.lock:
+                return master.params[place].clone()
+
+        await self._reach(round)
+        return await self._runner.off_loop(copy)
+
     async def _copy(self) -> Tensor:
         return (await self._runner.snapshot())[1]
 
@@ -97,7 +112,7 @@ class ScriptEnd:
         self._publish(mean=number, checksum=checksum)
 
     async def _reach(self, round: int) -> None:
-        """Wait until this peer has finished so many rounds, but only once for all pieces."""
+        """Wait until this peer has finished so many rounds. All calls for the same round have one deadline."""
         seconds = ROUND_SECONDS + self._runner.totals.typical_round_seconds
         self._gives_up_at = {round: self._gives_up_at.get(round, self._events.time() + seconds)}
         until = self._gives_up_at[round]

@@ -49,7 +49,7 @@ class ScriptLink:
         self._pacing = Pacing(host.peer, config.local_steps, has_own_data=config.partition == "own")
         self._changed, self._saved = Change(), asyncio.Event()
         self._num_left = 0  # how many training loops the script has left
-        self._is_between_loops = self._is_notified = self._is_saving = False
+        self._is_between_loops = self._is_notified = self._is_saving = self._is_waiting = False
         has_one_model = isinstance(algorithm, RingAlgorithm)
         self.end = ScriptEnd(config, host.control, host.runner, self._publish, has_one_model=has_one_model)
         trainer.is_idle = self._is_idle
@@ -76,9 +76,10 @@ class ScriptLink:
     async def serve(self) -> bool:
         """Reply to the script until it ends. Return whether it has ended normally."""
         while isinstance(moved := await self._script.request(), Moved):
-            self._trainer.is_computing = self._is_notified = False
+            self._trainer.is_computing, self._is_notified, self._is_waiting = False, False, True
             self._script.send(await self._reply(moved))
-            self._trainer.is_computing = not moved.leaves
+            self._trainer.is_computing, self._is_waiting = not moved.leaves, False
+        self._is_waiting = True
         return isinstance(moved, channel.Finish)
 
     async def _reply(self, moved: Moved) -> Mixed:
@@ -107,14 +108,17 @@ class ScriptLink:
         config, trainer = self._host.config, self._trainer
         self._pacing.measure(moved.fraction, moved.seconds / max(moved.num_steps, 1))
         weight = 1.0
-        if config.weighting == "samples" and moved.fraction < 1:
-            weight = moved.fraction * (1 if config.partition == "own" else 1 + len(other_loops(self._host.control)))
+        if config.weighting == "samples":
+            weight = moved.fraction
+            if config.partition != "own":  # the weights of all peers together must be their number
+                num_peers = 1 + len(other_loops(self._host.control))
+                weight = num_peers * (weight if weight < 1 else 1 / self.share.num_machines)
             # A mean over all peers can take any weights. A peer that applies its own displacement would get a larger learning rate.
             weight = weight if self._host.parts.algorithm.sums_gradients else min(weight, 1.0)
 
         def add() -> bool:
             is_full = moved.is_full and trainer.is_open and moved.opened == trainer.opened
-            return trainer.add(moved, weight, is_last=is_full or moved.leaves)
+            return trainer.add(moved, weight, is_last=is_full)
 
         return await self._host.runner.off_loop(add)
 
@@ -147,7 +151,7 @@ class ScriptLink:
             await self._changed.next()
         await self._host.runner.off_loop(partial(self._trainer.give, self.end.means.mean))
         front = max((each.steps for each in other_loops(self._host.control).values()), default=0)
-        return Mixed(0, True, self.share, max(front, self._trainer.steps))
+        return Mixed(0, True, self.share, self._trainer.steps, most_steps=front)
 
     def _with_state(self, reply: Mixed) -> Mixed:
         """Add the state of the optimizers that has come with a snapshot."""
@@ -174,8 +178,10 @@ class ScriptLink:
     # the rounds
 
     def _is_idle(self) -> bool:
-        """Return whether the script makes no steps, and the round should end. It must not end the rounds of the others."""
+        """Return whether the script makes no steps, and the round should end. Only its last steps may end the rounds of the others."""
         host = self._host
+        if self._is_between_loops and self._trainer.has_steps:
+            return True
         if not (self._is_between_loops or self._is_over or (self.is_skipping and host.config.closing != "barrier")):
             return False
         if host.parts.algorithm.has_rounds:
@@ -211,7 +217,7 @@ class ScriptLink:
             steps=trainer.steps,
             speed=self._pacing.speed,
             is_skipping=self.is_skipping,
-            num_ended=before.num_ended if trainer.has_steps else self._num_left,
+            num_ended=self._num_left if trainer.is_open and not trainer.has_steps else before.num_ended,
             **changes,
         )
         if now != before:
@@ -231,7 +237,7 @@ class ScriptLink:
                 self._saved.clear()
                 self._script.send(channel.Save())
             with suppress(TimeoutError):
-                seconds = STATE_SECONDS if self._trainer.is_computing else WAITING_STATE_SECONDS
+                seconds = WAITING_STATE_SECONDS if self._is_waiting else STATE_SECONDS
                 await asyncio.wait_for(self._saved.wait(), seconds)
         return saved.state_dict()
 

@@ -88,7 +88,7 @@ class ScriptTrainer:
     def add(self, moved: Moved, weight: float, *, is_last: bool) -> bool:
         """Add the change of the script's model, multiplied by a weight. Return False if it is not finite; the script then needs a model.
 
-        is_last: whether the script makes no further steps in this round."""
+        is_last: whether the script has made all steps of the open round."""
         change = torch.sub(self._vector, self._base, out=self._base)
         is_valid, num_steps = is_finite(change), max(moved.num_steps, 1)
         self._num_nonfinite = 0 if is_valid else self._num_nonfinite + num_steps
@@ -114,8 +114,8 @@ class ScriptTrainer:
 
     @property
     def has_steps(self) -> bool:
-        """Whether reported steps are not in the model of the algorithm yet."""
-        return bool(self._pending.staleness) or not self.is_open
+        """Whether the script has reported steps that `close` has not returned yet."""
+        return bool(self._pending.staleness)
 
     def give(self, model: Tensor | None = None) -> int:
         """Write a model [d] into the vector: by default that of the open round, with the pending steps. Return `opened`, or 0 if there is

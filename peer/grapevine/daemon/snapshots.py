@@ -229,6 +229,14 @@ class Snapshots:
         self.seconds_before = snapshot.seconds
         await self._runner.resume(snapshot.round, (snapshot.samples_clock, snapshot.model))
 
+    def restore_script(self, snapshot: Snapshot) -> None:
+        """Load only the position and the optimizers of a script. With its own data, those of another peer do not suit it."""
+        try:
+            self._optimizer.load_state_dict(dict(snapshot.optimizer))
+        except ValueError as error:
+            raise BadSnapshot(f"can't be used: {error}") from None
+        self._parts.trainer.seek(snapshot.position)
+
     def _load(
         self, snapshot: Snapshot, integers: Mapping[str, Tensor] | None, *, has_optimizer: bool, has_model: bool = False
     ) -> None:

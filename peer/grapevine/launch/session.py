@@ -53,7 +53,6 @@ class Session:
         self.joined: set[int] = set()
         self._request = request
         self._stopped = stopped or asyncio.Event()
-        self._sharing = Sharing(request)
         self._first_listens = asyncio.Event()
         self._is_complete = False
         self._other_runs: set[str] = set()
@@ -70,6 +69,10 @@ class Session:
         seed = next(each for each in (request.run_seed, request.seed, secrets.randbits(32)) if each is not None)
         new_run = {**NEW_RUN, "run": f"script-{seed:08x}"}
         return SlotSearch(request.addresses, chosen, print_notice, new_run=new_run, listen=request.listen)
+
+    @cached_property
+    def _sharing(self) -> Sharing:
+        return Sharing(self._request)
 
     def forget(self, number: int) -> None:
         """Handle the end of a loop's process. The first step no longer waits for it."""

@@ -190,7 +190,7 @@ def _checked(given: dict[str, Any], unchanged: set[str]) -> ScriptOptions:
     given = {name: parsed[name] if name in (*values, "whole_batches") else value for name, value in given.items()}
     if "checkpoint" in given:
         given["checkpoint"] = os.path.abspath(given["checkpoint"])
-    # `--topology ring --budget 0.5` must not run dpsgd without a word. One local step is true of every algorithm.
+    # `--topology ring --budget 0.5` is an error, because dpsgd has no budget. Every algorithm accepts --local-steps 1.
     misplaced = config.misplaced(
         given.keys() - unchanged - ({"local_steps"} if given.get("local_steps") == 1 else set())
     )

@@ -261,7 +261,7 @@ class Moved(NamedTuple):
 
     steps: all that it has made or skipped. opened: as in the last `Mixed`. has_moved: whether it has written its changed model to the
     vector. is_full: it makes no more steps with this model. leaves: it has left its training loop, and needs the mean of all models.
-    fraction: of the batches that its samples are. batch_size, min_samples: as in `divide`."""
+    fraction: its samples divided by those of the whole batches. batch_size, min_samples: as in `divide`."""
 
     steps: int = 0
     opened: int = 0
@@ -281,8 +281,8 @@ class Moved(NamedTuple):
 class Mixed(NamedTuple):
     """opened: identifies the round of the loop's model. has_model: whether the vector has a new one.
 
-    position: the loop skips its steps before this one; after `leaves`, the most steps of any loop. is_over: it skips all steps of this
-    training loop. state: a file with the state of the optimizers after `state_steps` steps, or empty."""
+    position: the loop skips its steps before this one. is_over: it skips all steps of this training loop. state: a file with the state of
+    the optimizers after `state_steps` steps, or empty. most_steps: after `leaves`, those of the loop that has made the most."""
 
     opened: int = 0
     has_model: bool = False
@@ -291,6 +291,7 @@ class Mixed(NamedTuple):
     is_over: bool = False
     state: str = ""
     state_steps: int = 0
+    most_steps: int = 0
 
 
 class Opened(NamedTuple):

@@ -28,7 +28,7 @@ NEWS_SECONDS: Final = 10.0
 SHORT_SECONDS: Final = 0.1
 #: A larger gradient needs a fast link.
 LARGE_BYTES: Final = 1 << 20
-FOR_LARGE: Final = "a faster link, larger batches, or --algorithm diloco --local-steps 32"
+FOR_LARGE: Final = "a faster link or larger batches, or try DiLoCo: --local-steps 16"
 
 
 class _Step(NamedTuple):

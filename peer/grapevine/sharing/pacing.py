@@ -42,6 +42,8 @@ class Pacing:
         """Record that a step with this fraction of a batch has taken so long."""
         if fraction > 0 and seconds > 0:
             self._recent.append((fraction, seconds))
+            if wholes := [seconds for fraction, seconds in self._recent if fraction == 1]:
+                self._whole_seconds = median(wholes)
 
     def reach(self, round: int, steps: int) -> None:
         """Record how many steps the script has made before this round."""
@@ -55,10 +57,8 @@ class Pacing:
             return
         speed = median(fraction / seconds for fraction, seconds in self._recent)
         step_seconds = median(seconds for _, seconds in self._recent)
-        if self._has_own_data:  # if smaller parts are no faster, the machine must not leave out ever more of its data
-            is_whole = median(fraction for fraction, _ in self._recent) == 1
-            self._whole_seconds = step_seconds if is_whole else max(self._whole_seconds, step_seconds)
-            speed = max(speed, 0.5 / self._whole_seconds)
+        if self._whole_seconds:  # if smaller parts are no faster, the machine must not get ever smaller ones
+            speed = max(speed, 0.5 / max(self._whole_seconds, step_seconds))
         lag = max((each.steps - self._steps_in.get(each.round, steps) for each in others.values()), default=0)
         speed /= min(1 + max(lag - 2 * self._local_steps, 0) * step_seconds / CATCH_UP_SECONDS, 2)
         if abs(speed - self.speed) > TOLERANCE * self.speed:
@@ -76,7 +76,7 @@ class Pacing:
             return WHOLE
         if self._has_own_data:
             fraction = speeds[self._peer] / max(speeds.values())
-            if fraction >= ALMOST:
+            if fraction >= ALMOST or not self.speed:
                 return WHOLE
             count = max(round(fraction * batch_size), min_samples)
             first = int(steps * GOLDEN % 1 * (batch_size - count + 1))

@@ -44,8 +44,8 @@ CURES: Final = {
         "the results of {label} are too large for the link ({results:.0f} MB); compute the loss inside the model, or use --split loader"
     ),
     "gradients": (
-        "the gradients are too large for the link ({gradients:.0f} MB); use a faster link, larger batches, accumulation, "
-        "or --algorithm diloco --local-steps 32"
+        "the gradients are too large for the link ({gradients:.0f} MB); use a faster link, larger batches or accumulation, "
+        "or try DiLoCo: --local-steps 16"
     ),
     "rows": "the batches of {label} are too small to divide; use larger ones",
     "norm": "BatchNorm needs {min_rows} samples on each machine; use larger batches, or lower --min-batch-norm",

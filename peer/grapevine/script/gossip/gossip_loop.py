@@ -38,6 +38,10 @@ from grapevine.system.own_process import print_notice, print_warning
 REPORTING: Final = 0.04
 #: A loop that skips steps reports so often, and any loop reports its gain so often, in seconds.
 REPORT_SECONDS: Final = 1.0
+#: So many first steps have whole batches. They are reported one by one, so that the daemon knows the time of such a step.
+WHOLE_STEPS: Final = 2
+#: If the mean of all models takes longer, a line says what the script waits for.
+PATIENT_SECONDS: Final = 10.0
 #: With its own data, a loop that has made less than this fraction of the steps of another one gets a warning.
 FEWER: Final = 0.8
 CURE: Final = "a faster link, more --local-steps, or --wire-dtype int8"
@@ -81,7 +85,9 @@ class GossipLoop:
         self._mixed = Mixed()  # the last reply
         self._state: tuple[int, bytes] | None = None  # to be restored after so many steps
         self._new, self._in_round = _Unreported(), 0
-        self._divides = self._has_mean = self._must_report = self._must_save = self._is_silent = False
+        self._stepped: set[int] = set()  # the ids of the optimizers that have made their part of the present step
+        self._is_stale = False  # whether the model is not that of the run, because the loop has skipped steps
+        self._divides = self._has_mean = self._is_silent = False
         self._stepped_at = self._report_at = self._gain_at = self._report_seconds = 0.0
         self._weight, self._gain = 0.0, channel.Gain()
         self._loss: float | None = None  # if the loop reports it
@@ -91,8 +97,8 @@ class GossipLoop:
         self.gradients.is_whole_process = optimizers is None
         self._patches.enter_context(self.batches.active(has_seed=torch.initial_seed() < 2**32))
         self._patches.enter_context(self.gradients.active())
+        self._patches.enter_context(self._end.active())
         if optimizers is None:
-            self._patches.enter_context(self._end.active())
             return
         for optimizer in optimizers:
             self.gradients.register(optimizer)
@@ -129,8 +135,7 @@ class GossipLoop:
         if self._model is None or self._has_mean or not self._daemon.is_open or os.getpid() != self._pid:
             return
         self._report(leaves=True)
-        self._has_mean, front = self._mixed.has_model, self._mixed.position
-        self._mixed = self._mixed._replace(position=0)
+        self._has_mean, front = self._mixed.has_model, self._mixed.most_steps
         if self._has_own_data and self.steps < FEWER * front:
             print_warning(
                 f"this machine has ended after {self.steps} steps, and another one after {front}, so the model may have forgotten the data "
@@ -174,30 +179,38 @@ class GossipLoop:
     def _after_step(self, optimizer: Optimizer) -> None:
         if self._model is None or not self._daemon.is_open:
             return
-        if self.gradients.is_whole_process:
-            self._end.watch()
+        self._end.watch()
         if not (self._model.has(optimizer) and self._model.fits):
             if self._model.fits:
                 self.end_loop()
                 self._daemon.finish(self._save)
             self._daemon.lose(OTHER_MODEL)
             return
-        self._has_mean, was_skipping = False, self._skips
+        self._has_mean = False
+        self._is_stale |= self._skips
         self._new.has_moved |= self._weight > 0
-        if optimizer is self.gradients.optimizers[0] or len(self.gradients.optimizers) == 1:
+        if not self._stepped or id(optimizer) in self._stepped:  # all optimizers of a GAN together make one step
+            self._stepped.clear()
             self._count_step()
-        if not self.gradients.is_between_steps:
-            return
+        self._stepped.add(id(optimizer))
+        if self.gradients.is_between_steps:
+            self._between_steps()
+
+    def _between_steps(self) -> None:
         if self._state is not None and self.steps >= self._state[0]:
             self._restore(self._state[1])
+        is_asked = False
         while (message := self._daemon.receive(waits=False)) is not None:
-            self._must_report |= isinstance(message, channel.Opened) and not was_skipping
-            self._must_save |= isinstance(message, channel.Save)
-        is_full = self._in_round >= self._local_steps or was_skipping != self._skips
-        if is_full or self._must_report or time.monotonic() >= self._report_at:
-            self._report(is_full=is_full)
-        if self._must_save:
-            self._save()
+            is_asked |= isinstance(message, channel.Opened)
+            if isinstance(message, channel.Save):
+                self._save()
+        if self._is_stale and not self._skips:
+            self._new, self._is_stale = _Unreported(), False
+            self._report(is_full=True)
+        elif self._in_round >= self._local_steps and not self._skips:
+            self._report(is_full=True)
+        elif ((is_asked or self.steps <= WHOLE_STEPS) and not self._skips) or time.monotonic() >= self._report_at:
+            self._report()
         self._use_part()
 
     def _count_step(self) -> None:
@@ -227,7 +240,10 @@ class GossipLoop:
         except OSError as error:
             raise ClusterError(f"can't share the model with the daemon: {error.strerror}") from None
         self._daemon.send(self._model.message)
-        self._daemon.join()
+        try:
+            self._daemon.join()
+        finally:
+            channel.remove(Path(self._model.message.path))
         self._report()
         self._daemon.can_go_on = True
         if self._mixed.state:
@@ -241,22 +257,20 @@ class GossipLoop:
     def _report(self, *, is_full: bool = False, leaves: bool = False) -> None:
         """Send the steps since the last report to the daemon, and continue with the model that it returns."""
         assert self._model is not None
-        new, self._new, self._must_report, began = self._new, _Unreported(), False, time.monotonic()
+        new, self._new, began = self._new, _Unreported(), time.monotonic()
         if new.has_moved:
             self._model.read()
         if began >= self._gain_at:
             self._gain_at, self._gain = began + REPORT_SECONDS, channel.Gain(self.pace.gain, *self.pace.limit())
         losses = self.gradients.whole_loss if self._loss is None else [self._loss]
         moved = Moved(
-            *(
-                self.steps,
-                self._mixed.opened,
-                new.has_moved,
-                is_full,
-                leaves,
-                new.num_steps,
-                max(round(new.samples), 1),
-            ),
+            self.steps,
+            self._mixed.opened,
+            has_moved=new.has_moved,
+            is_full=is_full,
+            leaves=leaves,
+            num_steps=new.num_steps,
+            samples=max(round(new.samples), 1),
             fraction=new.samples / new.whole if new.whole else 1.0,
             seconds=new.seconds,
             loss=sum(map(float, losses)) if losses and new.has_moved and not self._has_own_data else math.nan,
@@ -265,6 +279,8 @@ class GossipLoop:
             gain=self._gain,
         )
         self._daemon.send(moved)
+        if leaves and self._daemon.is_open and not self._daemon.has_message(PATIENT_SECONDS):
+            print_notice("the training loop has ended; waiting for the other machines, and for the mean of all models")
         while not isinstance(message := self._daemon.receive(), Mixed):
             if message is None:
                 return
@@ -317,7 +333,6 @@ class GossipLoop:
     # the state of the optimizers
 
     def _save(self) -> None:
-        self._must_save = False
         try:
             packed = pack_tree(self.gradients.state())
         except (StateError, BadSnapshot):  # the other machine or a later process begins with new optimizers

@@ -56,12 +56,20 @@ class LoopEnd:
     def __init__(self, on_end: Callable[[], object]) -> None:
         self._on_end = on_end
         self._frame: FrameType | None = None
+        self._outside: FrameType | None = None
         self._inside: frozenset[int] = frozenset()
         self._handled: BaseException | None = None
         self._ignore: Any = lambda frame, event, argument: None  # the trace function for all other calls
 
     @contextmanager
     def active(self) -> Iterator[None]:
+        """Notice the ends of loops inside a `with` block. Loops around the code that has started Grapevine do not count."""
+        frame: FrameType | None = sys._getframe()
+        while frame is not None and (
+            frame.f_code.co_filename.startswith(OWN_FOLDER) or frame.f_globals.get("__name__") == "contextlib"
+        ):
+            frame = frame.f_back
+        self._outside = frame and frame.f_back
         with (
             patched(nn.Module, "__call__", self._untraced),
             patched(_BaseDataLoaderIter, "__next__", self._untraced),
@@ -71,6 +79,7 @@ class LoopEnd:
                 yield
             finally:
                 self._stop()
+                self._outside = None
 
     def watch(self) -> None:
         """Call this after each step. It has no effect while a debugger traces the script."""
@@ -78,12 +87,10 @@ class LoopEnd:
             return
         if self._frame is None:
             frame: FrameType | None = sys._getframe()
-            while frame is not None and frame.f_globals.get("__name__") != "runpy":
-                if not frame.f_code.co_filename.startswith(OWN_FOLDER):
-                    if inside := loop_around(frame.f_code, frame.f_lasti):
-                        self._frame, self._inside = frame, inside
-                elif frame.f_code.co_name == "run":  # it has started the script
-                    break
+            while frame is not None and frame is not self._outside:
+                is_own = frame.f_code.co_filename.startswith(OWN_FOLDER)
+                if not is_own and (inside := loop_around(frame.f_code, frame.f_lasti)):
+                    self._frame, self._inside = frame, inside
                 frame = frame.f_back
             self._handled = sys.exception()
         if self._frame is not None:

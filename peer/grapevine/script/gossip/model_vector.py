@@ -6,6 +6,7 @@ import hashlib
 import json
 from collections.abc import Sequence
 from itertools import accumulate
+from typing import Final
 
 import torch
 from torch import Tensor
@@ -16,6 +17,9 @@ from grapevine.script.split.model_buffers import ModelBuffers
 from grapevine.script.split.transfers import Pair, copy_from_host, copy_to_host, pairs_of
 from grapevine.script.weights import named_weights
 from grapevine.sharing import channel
+
+#: A buffer with a value of this size stays on its machine.
+LARGEST: Final = 1e30
 
 
 def mixed_parameters(optimizer: Optimizer) -> list[Tensor]:
@@ -34,7 +38,7 @@ class ModelVector:
         found = {id(each): each for optimizer in optimizers for each in mixed_parameters(optimizer)}
         self._ids, self._parameters = found.keys(), [*found.values()]
         buffers = ModelBuffers().of(self._parameters, self._parameters)
-        self._buffers = [each for each in buffers if each.tensor is not None and each.tensor.is_floating_point()]
+        self._buffers = [each for each in buffers if each.tensor is not None and _can_be_mixed(each.tensor)]
         self._modules = [each.module() for each in self._buffers]  # so that they exist as long as the parameters
         tensors = self._tensors()
         self._shapes = [each.shape for each in tensors]
@@ -75,6 +79,11 @@ class ModelVector:
 
     def _pairs(self) -> list[Pair]:
         return pairs_of(self.vector, [*map(_real, self._tensors())])
+
+
+def _can_be_mixed(buffer: Tensor) -> bool:
+    """A mask can have infinite values, or the lowest one of its type."""
+    return buffer.is_floating_point() and bool((buffer.float().abs() < LARGEST).all())
 
 
 def _real(tensor: Tensor) -> Tensor:

@@ -1,0 +1,108 @@
+"""Tests gossip with what scripts do besides one loop with one optimizer."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.ports import free_address
+from tests.script.gossip.runs import check_same_model, printed, run_local
+from tests.script.machines import Start
+
+pytestmark = pytest.mark.processes
+RARE = pytest.mark.scripts
+
+BEGIN = """
+import sys
+import time
+import zlib
+
+import torch
+from torch import nn
+from torch.utils.data import DataLoader
+
+torch.manual_seed(0)
+x = torch.randn(320, 8)
+loader = DataLoader(x, 16, shuffle=True)
+model = nn.Sequential(nn.Linear(8, 8), nn.Linear(8, 1))
+model.register_buffer("mask", torch.full((2,), -torch.inf))
+
+def train(*optimizers):
+    for batch in loader:
+        time.sleep(0.001 * len(batch))
+        model.zero_grad()
+        (model(batch) - batch.sum(1, keepdim=True)).square().mean().backward()
+        nn.utils.clip_grad_norm_(model.parameters(), 10.0)
+        for optimizer in optimizers:
+            optimizer.step()
+
+def show(name="weights"):
+    print(name, zlib.crc32(repr([each.tolist() for each in model.parameters()]).encode()))
+"""
+END = """
+show()
+print("error", (model(x) - x.sum(1, keepdim=True)).square().mean().item() / 8)
+"""
+
+
+def run(machine: Start, folder: Path, lines: str, options: str = "--algorithm dpsgd") -> list[str]:
+    (folder / "habit.py").write_text(BEGIN + lines + END)
+    outputs = run_local(machine, folder, 2, options, script="habit.py")
+    check_same_model(outputs)
+    return outputs
+
+
+def test_two_training_loops_with_other_optimizers(machine: Start, tmp_path: Path) -> None:
+    lines = """
+adam = torch.optim.Adam(model.parameters(), 0.001)
+train(adam)
+show("first")
+train(*(torch.optim.SGD(layer.parameters(), 0.03) for layer in model))
+"""
+    one, other = run(machine, tmp_path, lines, "--algorithm dpsgd --closing barrier")
+    assert printed("first", one) == printed("first", other) != printed("weights", one)
+    assert "39 steps" in one  # the first step of the new optimizers is no repetition yet
+
+
+@RARE
+def test_a_script_that_trains_a_new_model_continues_alone(machine: Start, tmp_path: Path) -> None:
+    lines = """
+train(torch.optim.SGD(model.parameters(), 0.03))
+model = nn.Linear(8, 1)
+train(torch.optim.SGD(model.parameters(), 0.1))
+"""
+    (tmp_path / "habit.py").write_text(BEGIN + lines + END)
+    for output in run_local(machine, tmp_path, 2, "--algorithm dpsgd", script="habit.py"):
+        assert "now trains other parameters" in output
+        assert printed("error", output) < 0.01
+
+
+@RARE
+def test_a_compiled_model_and_loaders_with_workers(machine: Start, tmp_path: Path) -> None:
+    lines = """
+loader, model = DataLoader(x, 16, shuffle=True, num_workers=1, multiprocessing_context="fork"), torch.compile(model, backend="eager")
+train(torch.optim.SGD(model.parameters(), 0.03))
+"""
+    run(machine, tmp_path, lines)
+
+
+def test_loops_of_programs_join_with_a_config_file_and_other_weights(machine: Start, tmp_path: Path) -> None:
+    lines = """
+import grapevine
+
+torch.manual_seed(int(sys.argv[2]))
+nn.init.normal_(model[0].weight, std=0.3)
+optimizer = torch.optim.SGD(model.parameters(), 0.03)
+with grapevine.join(model, optimizer, sys.argv[1], config="run.toml", budget=1.0, metrics_port=-1):
+    show("first")
+    train(optimizer)
+    show("inside")
+"""
+    (tmp_path / "habit.py").write_text(BEGIN + lines + END)
+    (tmp_path / "run.toml").write_text('algorithm = "matcha"\npeers = 2\n')
+    address = free_address()
+    one, other = outputs = [each.finish() for each in [machine("habit.py", address, seed) for seed in "12"]]
+    check_same_model(outputs)
+    assert printed("first", one) == printed("first", other)
+    assert printed("inside", one) == printed("inside", other) == printed("weights", one)
