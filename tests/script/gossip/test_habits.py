@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -81,10 +83,10 @@ train(torch.optim.SGD(model.parameters(), 0.1))
 @RARE
 def test_a_compiled_model_and_loaders_with_workers(machine: Start, tmp_path: Path) -> None:
     lines = """
-loader, model = DataLoader(x, 16, shuffle=True, num_workers=1, multiprocessing_context="fork"), torch.compile(model, backend="eager")
+loader, model = DataLoader(x, 16, shuffle=True, num_workers=1), torch.compile(model, backend="eager")
 train(torch.optim.SGD(model.parameters(), 0.03))
 """
-    run(machine, tmp_path, lines)
+    run(partial(machine, sys.executable, "-m", "grapevine"), tmp_path, lines)  # a forked machine can't start workers
 
 
 def test_loops_of_programs_join_with_a_config_file_and_other_weights(machine: Start, tmp_path: Path) -> None:

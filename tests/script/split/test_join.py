@@ -132,6 +132,7 @@ with join(model, optimizer, sys.argv[1], min_peers=2, metrics_port=-1, whole_bat
         model(batch).mean().backward()
         optimizer.step()
         print("weights", len(batch), model.weight.item())
+print("weights", len(batch), model.weight.item())
 """
 
 
@@ -141,8 +142,8 @@ def test_a_loop_can_make_local_steps_with_whole_batches(start: Start, tmp_path: 
     (tmp_path / "loop.py").write_text(JOIN + OPTIONS)
     address = free_address()
     outputs = [re.findall("weights .*", loop.finish()) for loop in [start(address, i, 0) for i in (0, 1)]]
-    assert [line.split()[1] for lines in outputs for line in lines] == ["8"] * 16
-    assert [step for step, (one, other) in enumerate(zip(*outputs, strict=True), 1) if one == other] == [5, 8]
+    assert [line.split()[1] for lines in outputs for line in lines] == ["8"] * 18
+    assert [step for step, (one, other) in enumerate(zip(*outputs, strict=True), 1) if one == other] == [3, 6, 9]
 
 
 #: Starts the hooks in the middle of a step and of an epoch, and does not name its optimizer. It must reach the model of one machine.

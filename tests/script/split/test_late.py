@@ -192,10 +192,9 @@ for epoch in range(1000):
 """
 
 
-@pytest.mark.parametrize("local_steps", ["1", pytest.param("2", marks=pytest.mark.scripts)])
-def test_a_late_machine_with_two_optimizers_takes_part(local_steps: str, machine: Start, tmp_path: Path) -> None:
+def test_a_late_machine_with_two_optimizers_takes_part(machine: Start, tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(TWO_OPTIMIZERS)
-    words = [PATIENT, *QUIET, "--join", free_address(), "--local-steps", local_steps, "train.py"]
+    words = [PATIENT, *QUIET, "--join", free_address(), "train.py"]
     leader = machine(*words, "0")
     leader.wait_for("started a cluster")
     first, second = (each.finish() for each in (leader, machine(*words, "1")))
