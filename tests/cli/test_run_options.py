@@ -11,13 +11,14 @@ import torch
 
 from grapevine.assembly.parts import check_method
 from grapevine.cli.template import template
+from grapevine.launch.loop_daemon import request_of_join
 from grapevine.options.config import validated
 from grapevine.options.methods import METHODS
 from grapevine.options.request import ClusterRequest
 from grapevine.options.scripts import REFUSED, read_options
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.own_loop import join
-from grapevine.system.exit_codes import ConfigError
+from grapevine.system.exit_codes import ConfigError, ExitCode
 from tests.conftest import Grapevine
 
 Requested = Callable[[str], ClusterRequest]
@@ -177,11 +178,17 @@ def test_options_that_contradict_each_other_cause_one_line(words: str, sentence:
         ({"local_steps": 0}, "equal to 1, not 0"),
         ({"topolgy": "ring"}, "unknown option 'topolgy'.*topology"),
         ({"checkpoint": "saved"}, "only `grapevine run`"),
-        ({"config": "absent.toml"}, "absent.toml: No such file"),
         ({"min_batch_norm": 0}, "use at least 1, not 0"),
     ],
 )
-def test_a_program_with_invalid_options_does_not_join(options: dict[str, Any], sentence: str) -> None:
+def test_invalid_options_of_a_program_are_refused(options: dict[str, Any], sentence: str) -> None:
+    with pytest.raises(ConfigError, match=sentence):
+        request_of_join(["127.0.0.1:7000"], None, options)
+
+
+@pytest.mark.processes
+def test_a_program_with_invalid_options_does_not_join() -> None:
     model = torch.nn.Linear(1, 1)
-    with pytest.raises(ClusterError, match=sentence):
-        join(model, torch.optim.SGD(model.parameters()), "127.0.0.1:7000", **options)
+    with pytest.raises(ClusterError, match=r"absent\.toml: No such file") as raised:
+        join(model, torch.optim.SGD(model.parameters()), "127.0.0.1:7000", config=Path("absent.toml"))
+    assert raised.value.code == ExitCode.CONFIG

@@ -8,10 +8,11 @@ torch.save(model.state_dict(), "model.pt")
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -19,11 +20,9 @@ from torch import nn
 from torch.optim import Optimizer
 
 from grapevine.options.request import ClusterRequest
-from grapevine.options.scripts import read_options
 from grapevine.script.cluster import Cluster
 from grapevine.script.daemon_connection import ClusterError
-from grapevine.state.script_checkpoints import check_writable
-from grapevine.system.exit_codes import ConfigError, ExitCode
+from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import command
 
 #: The time, in seconds, that the daemon has to leave the cluster. After that, it is killed.
@@ -59,23 +58,14 @@ def _without_wrapper(optimizer: Any) -> Optimizer:
     return inner
 
 
-def _request(addresses: list[str], file: str | Path | None, typed: Mapping[str, Any]) -> ClusterRequest:
-    """Return the request for these arguments of `join`. Raises ClusterError."""
-    for each in [*addresses, *filter(None, [typed.get("listen")])]:
-        host, _, port = each.rpartition(":")
-        if not host or not port.isdecimal() or int(port) >= 1 << 16:
-            raise ClusterError(f"{each!r} is not an address; write HOST:PORT")
-    try:
-        request = read_options(typed, None if file is None else Path(file)).request(addresses)
-        if request.checkpoint is not None:
-            if not request.is_gossip:
-                raise ConfigError(
-                    "--checkpoint: with shared-batch, only `grapevine run` can save and continue a script"
-                )
-            check_writable(Path(request.checkpoint))
-    except ConfigError as error:
-        raise ClusterError(str(error), ExitCode.CONFIG) from None
-    return request
+def _read_answer(line: str) -> tuple[str, ClusterRequest]:
+    """Return the address of the daemon and the checked options from the line that it prints. Raises ClusterError."""
+    if not line:
+        raise ClusterError("the daemon has ended at its start")
+    answer = json.loads(line)
+    if "error" in answer:
+        raise ClusterError(answer["error"], ExitCode.CONFIG)
+    return answer["door"], ClusterRequest(**answer["request"])
 
 
 def join(
@@ -105,11 +95,11 @@ def join(
     options.update(min_peers=min_peers, secret_file=secret_file, certificates=certificates, metrics_port=metrics_port)
     options.update(preset=preset, listen=listen, whole_batches=whole_batches, local_steps=local_steps)
     optimizers = [*map(_without_wrapper, [optimizer] if hasattr(optimizer, "step") else optimizer)]
-    request = _request([address] if isinstance(address, str) else list(address), config, options)
+    arguments = [[address] if isinstance(address, str) else list(address), config, options]
     if not any(p.requires_grad for one in optimizers for group in one.param_groups for p in group["params"]):
         raise ClusterError("the optimizer has no parameter that requires a gradient, so there is nothing to train")
     daemon = subprocess.Popen(
-        command("grapevine.launch.loop_daemon", request.to_json()),
+        command("grapevine.launch.loop_daemon", json.dumps(arguments, default=str)),
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL if sys.stderr is None else None,  # None: it was closed at the start
@@ -121,7 +111,8 @@ def join(
     cluster = None
     try:
         with daemon.stdout:
-            cluster = JoinedCluster(daemon.stdout.readline().strip(), 0, request, optimizers)
+            door, request = _read_answer(daemon.stdout.readline())
+        cluster = JoinedCluster(door, 0, request, optimizers)
         cluster.daemon = daemon
         cluster.activate()
     except BaseException:
