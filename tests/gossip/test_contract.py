@@ -182,14 +182,26 @@ def test_peers_find_the_minimum_of_quadratics(algorithm: type[Algorithm], n: int
         return 4 * (x - targets[i]), 4
 
     start = (targets.mean(0) + 0.1).expand(n, D)
-    host = LockstepHost(algorithm, schedule_of(algorithm, n), start, lr=0.1, with_displacements=with_displacements)
-    for k in range(60):
+    # With local steps, these two mix with half the weights. Half the learning rate then gives the same fixed point.
+    lr, rounds = (0.05, 120) if with_displacements and algorithm.name in ("dpsgd", "matcha") else (0.1, 60)
+    host = LockstepHost(algorithm, schedule_of(algorithm, n), start, lr=lr, with_displacements=with_displacements)
+    for k in range(rounds):
         host.run_round(k, gradient)
     if algorithm.keeps_mean or algorithm.has_parameter_server:
         assert torch.allclose(host.params.mean(0), targets.mean(0), atol=1e-2)
     else:
         assert is_in_hull(host.params, targets)
     assert (host.params - host.params.mean(0)).norm(dim=1).max() < 0.5
+
+
+@pytest.mark.parametrize("name", ["dpsgd", "matcha"])
+def test_models_do_not_oscillate_if_local_steps_almost_reach_the_minimum(name: str) -> None:
+    """The mixing matrix of this ring has the eigenvalue -1/3. With the full weights, each round would multiply a difference by -1.23."""
+    algorithm = ALGORITHMS[name]
+    host = LockstepHost(algorithm, schedule_of(algorithm, 4, "ring"), params(n=4), lr=0.9, with_displacements=True)
+    for k in range(30):
+        host.run_round(k, lambda k, i, x: (4 * x, 4))
+    assert host.params.norm() < 1e-3
 
 
 @every_algorithm
