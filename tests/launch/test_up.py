@@ -29,7 +29,6 @@ from tests.ports import free_block, free_ports
 
 pytestmark = pytest.mark.processes
 DONE_WITHIN = 50
-STOPPED_SECONDS = 5.0
 MODEL_BYTES = 4 * (64 * 256 + 256 + 256 * 128 + 128 + 128 * 10 + 10)
 
 
@@ -410,38 +409,38 @@ def scraped(port: int) -> tuple[float, dict[str, float]]:
 
 
 @pytest.mark.slow
-def test_a_suspended_peer_exchanges_again_after_it_continues(tmp_path: Path) -> None:
-    """A peer is suspended for five seconds, like a laptop that sleeps. The others must continue without it. After it has woken up, it must
-    reach their round, and its two neighbours in the ring must send it data again."""
+@pytest.mark.parametrize(("algorithm", "num_senders"), [("dpsgd", 2), ("relay", 1)])
+def test_a_suspended_peer_exchanges_again_after_it_continues(algorithm: str, num_senders: int, tmp_path: Path) -> None:
+    """A peer is suspended until its links break, like a laptop that sleeps. The others must continue without it. Afterwards, it must
+    reach their round, and both of its links must work again. Relay sends along a tree, so one link may carry only announcements."""
     port = free_block(4)
     report = tmp_path / "report.json"
     words = ["up", "--peers", "4", "--topology", "ring", "--chunk-seconds", "0.003", "--metrics-port", str(port)]
-    with start_command(*words, "--report", str(report)) as process:
+    with start_command(*words, "--algorithm", algorithm, "--report", str(report)) as process:
         wait_for(process, "loss")
         victim = pids_of_peers(process.pid)[3]
         # In the first rounds, the peers have not yet measured how long a neighbour takes, and would wait longer.
         wait_until(process, lambda: scraped(port + 3)[0] > 20 and set(scraped(port + 3)[1]) == {"0", "2"})
-        rounds_before, before = scraped(port + 3)
+        rounds_before = scraped(port + 3)[0]
         os.kill(victim, signal.SIGSTOP)
-        time.sleep(STOPPED_SECONDS)
+        assert any(re.search("peer [02] lost its link to peer 3", line) for line in process.stderr)
         others = scraped(port + 1)[0]
         assert others > rounds_before + 10, "the others must not wait for the suspended peer"
         os.kill(victim, signal.SIGCONT)
+        wait_until(process, lambda: scraped(port + 3)[0] > others)
+        before = scraped(port + 3)[1]  # with the bytes that had waited in the old connections
 
-        def has_caught_up() -> bool:
-            rounds, received = scraped(port + 3)
-            return rounds > others and all(received[j] > before[j] + MODEL_BYTES / 4 for j in before)
+        def receives() -> bool:
+            new = sorted(count - before[j] for j, count in scraped(port + 3)[1].items())
+            return new[0] > 0 and new[-num_senders] > MODEL_BYTES
 
-        wait_until(process, has_caught_up)
+        wait_until(process, receives)
         process.send_signal(signal.SIGINT)
         out, err = process.communicate(timeout=DONE_WITHIN)
         assert process.returncode == 0, out + err
         assert_no_orphans(process.pid)
     result = json.loads(report.read_text())
     assert [peer["pid"] for peer in result["peers"]][3] == victim
-    assert re.search(r"peer [02] lost its link to peer 3", err), (
-        "the neighbours must notice that the peer does not respond"
-    )
 
 
 @pytest.mark.slow

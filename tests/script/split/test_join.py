@@ -75,6 +75,7 @@ def test_the_first_machine_is_killed_and_finds_the_cluster_again(start: Start) -
     second = start(addresses, 1, 100_000)
     second.wait_for("step 60")
     first.kill()
+    second.wait_for("connected to no other peer now")
     found = weights(start(addresses, 0, 120))
     assert found[:2] == pytest.approx([2, -3], abs=0.1)
     second.wait_for("(?s)(connected to no other peer now.*){2}")  # after the kill, and after the end
