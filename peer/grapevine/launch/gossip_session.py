@@ -51,7 +51,8 @@ class GossipSession(Session):
             if isinstance(model := await script.request(), channel.Model):
                 vector = channel.take_vector(Path(model.path), model.num_elements)
                 await self._wait_for_turn(number)
-                await self.search.run(options, partial(self._train, number, script, model, vector))
+                if fatal := await self.search.run(options, partial(self._train, number, script, model, vector)):
+                    raise fatal
         except Exception as error:
             script.send(self._failure(ConfigError(str(error)) if isinstance(error, BAD_INPUT) else error))
         finally:
@@ -71,8 +72,8 @@ class GossipSession(Session):
 
     async def _train(
         self, number: int, script: ScriptConnection, model: channel.Model, vector: Tensor, slot: Slot
-    ) -> None:
-        """Run the peer until its loop has ended."""
+    ) -> Fatal | None:
+        """Run the peer until its loop has ended, and return its error. Raises one after which the search should try again."""
         self._has_slot[number].set()
         make = partial(GossipPeer, script=script, model=model, vector=vector, is_stopped=self._stopped.is_set)
         async with open_peer(slot._replace(begins=True), make) as host:
@@ -88,10 +89,10 @@ class GossipSession(Session):
             try:
                 await self._run(number, slot, host)
             except Fatal as fatal:
-                if number in self.joined or script.is_closed:  # the search must not try another slot
-                    raise Fatal(ExitCode.LOST, fatal.sentence) from None
-                raise
+                is_early = not (number in self.joined or script.is_closed)
+                if is_early and (host.stop_reason or fatal.code is not ExitCode.ABSENT):
+                    raise
+                return fatal
             finally:
                 self._is_complete |= host.is_complete and not number
-        if not host.is_complete:
-            raise Fatal(ExitCode.LOST, host.stop_reason)
+        return None if host.is_complete else Fatal(ExitCode.LOST, host.stop_reason)

@@ -16,6 +16,7 @@ import pytest
 import slow_links
 
 from tests.launch.ssh.lab import NAMES, Expected, Lab, guide_commands, laboratory, wait_until
+from tests.script.gossip.runs import TRAIN, check_same_model, printed
 
 pytestmark = [
     pytest.mark.scripts,
@@ -53,6 +54,22 @@ def test_the_ssh_command_of_the_guide_has_the_result_of_python(lab: Lab, expecte
     assert "carol (1 process, copy)" in done.err
     assert not lab.leftovers()
     assert sorted(os.listdir(lab.project)) == ["out", "train.py"]
+
+
+def test_hosts_with_gossip_end_with_the_same_model_also_after_a_restart(lab: Lab) -> None:
+    lab.start_sshd()
+    shutil.copy(TRAIN, lab.project / "train.py")
+    options = f"--algorithm dpsgd --topology ring --log-dir ../logs --env END={lab.folder}/end"
+    run = lab.start(f"{RUN} {options} train.py epochs=100000")
+    wait_for_step(lab, 30, *NAMES[:3])
+    lab.kill("bob", "script_process")
+    logs = [lab.project.parent / "logs" / f"{name}.log" for name in NAMES[:3]]
+    wait_until(lambda: "the run is at step" in logs[1].read_text())
+    (lab.folder / "end").touch()
+    run.finish()
+    check_same_model([each.read_text() for each in logs], error=0.5)
+    assert (lab.project / "model-0.pt").exists()
+    assert not lab.leftovers()
 
 
 def test_the_hostfile_of_the_guide_works_in_a_shared_folder(lab: Lab, expected: Expected) -> None:
@@ -211,3 +228,12 @@ def test_a_script_that_fails_at_once_frees_its_nodes(lab: Lab) -> None:
     done = lab.start("srun --nodes 2 grapevine run train.py --needs rare").finish(1)
     assert "No module named 'rare'" in done.err
     assert "asyncio" not in done.err
+
+
+@needs_slurm
+def test_slurm_tasks_with_gossip(lab: Lab) -> None:
+    lab.start_slurm()
+    shutil.copy(TRAIN, lab.project / "train.py")
+    done = lab.start("srun -N 3 grapevine run --algorithm matcha train.py").finish()
+    assert "joined 2 other peers" in done.out + done.err
+    assert printed("error", done.out) < 0.3

@@ -91,6 +91,12 @@ def test_a_machine_with_other_options_is_refused(machine: Start, tmp_path: Path)
         assert sentence in start_site(machine, tmp_path, 1, ["--join", address, *words]).finish(code=ExitCode.REFUSED)
 
 
+@RARE
+def test_a_machine_gives_up_after_its_start_timeout(machine: Start, tmp_path: Path) -> None:
+    words = ["--join", free_address(), "--peers", "2", "--algorithm", "dpsgd", "--start-timeout", "1"]
+    assert "did not appear within 1 s" in start_site(machine, tmp_path, 0, words).finish(code=ExitCode.ABSENT)
+
+
 def test_a_run_continues_from_its_checkpoints_as_without_the_interruption(
     machine: Start, grapevine: Grapevine, tmp_path: Path
 ) -> None:

@@ -87,7 +87,7 @@ class GossipLoop:
         self._new, self._in_round = _Unreported(), 0
         self._stepped: set[int] = set()  # the ids of the optimizers that have made their part of the present step
         self._is_stale = False  # whether the model is not that of the run, because the loop has skipped steps
-        self._divides = self._has_mean = self._is_silent = False
+        self._divides = self._has_mean = self._is_silent = self._awaits_reply = False
         self._stepped_at = self._report_at = self._gain_at = self._report_seconds = 0.0
         self._weight, self._gain = 0.0, channel.Gain()
         self._loss: float | None = None  # if the loop reports it
@@ -257,6 +257,8 @@ class GossipLoop:
     def _report(self, *, is_full: bool = False, leaves: bool = False) -> None:
         """Send the steps since the last report to the daemon, and continue with the model that it returns."""
         assert self._model is not None
+        if self._awaits_reply:  # the script has caught a ctrl-C that came during the last report
+            self._receive()
         new, self._new, began = self._new, _Unreported(), time.monotonic()
         if new.has_moved:
             self._model.read()
@@ -279,21 +281,27 @@ class GossipLoop:
             gain=self._gain,
         )
         self._daemon.send(moved)
+        self._awaits_reply = True
         if leaves and self._daemon.is_open and not self._daemon.has_message(PATIENT_SECONDS):
             print_notice("the training loop has ended; waiting for the other machines, and for the mean of all models")
+        self._receive()
+        self._use(self._mixed.share, time.monotonic() - began, has_copied=new.has_moved)
+
+    def _receive(self) -> None:
+        """Wait for the reply to a report, and load its model."""
+        assert self._model is not None
         while not isinstance(message := self._daemon.receive(), Mixed):
             if message is None:
                 return
             if isinstance(message, channel.Save):
                 self._save()
-        was_over, self._mixed = self._mixed.is_over, message
+        was_over, self._mixed, self._awaits_reply = self._mixed.is_over, message, False
         if message.has_model:
             self._model.write()
         if message.is_over and not was_over:
             print_notice(
                 f"the others have ended their training, so this machine skips its steps after step {self.steps}"
             )
-        self._use(message.share, time.monotonic() - began, has_copied=new.has_moved)
 
     def _use(self, share: Share, seconds: float, *, has_copied: bool) -> None:
         """Handle the end of a report that has taken so many seconds."""
