@@ -11,7 +11,7 @@ import pytest
 from grapevine.launch import slurm
 from grapevine.launch.gpus import Gpus
 from grapevine.options.request import ClusterRequest
-from grapevine.sharing.channel import CLUSTER
+from grapevine.sharing.channel import CLUSTER, FIRST
 from grapevine.system.exit_codes import ConfigError
 from tests.conftest import Grapevine
 
@@ -92,5 +92,5 @@ def test_the_first_node_has_the_name_of_the_cluster_although_it_joins_at_its_ip_
     monkeypatch.setattr(slurm.Step, "addresses", lambda _, port: [f"127.0.0.1:{port}"])
     monkeypatch.setattr(slurm, "launch_task", launch_task)
     assert grapevine("run", "--port", "7001", "--local", "8", "--topology", "ring", __file__).code == 0
-    assert os.environ[CLUSTER] == "gpu09:7001"
+    assert (os.environ[CLUSTER], os.environ[FIRST]) == ("gpu09:7001", "24")
     assert requests[0].options["peers"] == requests[0].min_peers == 40

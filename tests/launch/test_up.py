@@ -416,7 +416,8 @@ def test_a_suspended_peer_exchanges_again_after_it_continues(algorithm: str, num
     port = free_block(4)
     report = tmp_path / "report.json"
     words = ["up", "--peers", "4", "--topology", "ring", "--chunk-seconds", "0.003", "--metrics-port", str(port)]
-    with start_command(*words, "--algorithm", algorithm, "--report", str(report)) as process:
+    words += ["--algorithm", algorithm, "--log-level", "info"]  # the lost link to a silent peer is no warning
+    with start_command(*words, "--report", str(report)) as process:
         wait_for(process, "loss")
         victim = pids_of_peers(process.pid)[3]
         # In the first rounds, the peers have not yet measured how long a neighbour takes, and would wait longer.

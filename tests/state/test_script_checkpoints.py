@@ -117,3 +117,9 @@ def test_the_modules_in_a_config_map_have_the_same_path_in_each_pod(
     monkeypatch.chdir(tmp_path)
     (sources := Sources(["train.py"])).update()
     assert {*sources.digests} == {"train.py", "helper.py"}
+
+
+def test_a_configuration_outside_the_folder_is_a_source(tmp_path: Path) -> None:
+    (path := tmp_path / "run.yaml").touch()
+    (sources := Sources(["absent.py", f"--config={path}"])).update()
+    assert str(path) in sources.digests

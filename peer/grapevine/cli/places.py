@@ -22,7 +22,7 @@ from grapevine.options.config import flag
 from grapevine.options.request import SLOTS
 from grapevine.options.scripts import ScriptOptions
 from grapevine.security.keyring import find_keyring, new_keyring
-from grapevine.sharing.channel import CLUSTER
+from grapevine.sharing.channel import CLUSTER, FIRST
 from grapevine.system.event_loop import run_loop
 from grapevine.system.exit_codes import ConfigError
 
@@ -193,7 +193,7 @@ def run_task(context: typer.Context, options: ScriptOptions, words: list[str], s
     request = with_checkpoints(options.request(step.addresses(port), num_loops=num_loops, total=expected), words)
     has_keys = find_keyring(*key_paths(options), os.environ)
     secret_file = slurm.create_step_secret(step)  # its end also shows the other tasks that the first one has ended
-    os.environ[CLUSTER] = f"{step.nodes[0]}:{port}"
+    os.environ.update({CLUSTER: f"{step.nodes[0]}:{port}", FIRST: str(step.task * num_loops)})
     request = request._replace(short_seconds=short_seconds(options)).with_options(
         secret_file=request.secret_file if has_keys else str(secret_file),
         metrics_port=request.metrics_port + step.local * num_loops * (request.metrics_port > 0),

@@ -24,7 +24,7 @@ from grapevine.launch.gpus import find_gpus
 from grapevine.launch.terminals import hidden_terminal
 from grapevine.launch.workplaces import Workplaces, temporary_folder
 from grapevine.options.request import ClusterRequest
-from grapevine.sharing.channel import CLUSTER, CORES, FILES, PRIVATE, STARTED, VARIABLE, WARNINGS
+from grapevine.sharing.channel import CLUSTER, CORES, FILES, FIRST, PRIVATE, STARTED, VARIABLE, WARNINGS
 from grapevine.system.event_loop import Signals
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.own_process import command, print_notice
@@ -103,7 +103,7 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
         if stopped.is_set():
             return 128 + signal.SIGINT
         for number, (log, place) in enumerate(zip(logs, places.copies, strict=True)):
-            own = [word.replace(NUMBER, str(number)) for word in words]
+            own = [word.replace(NUMBER, str(int(os.environ.get(FIRST, 0)) + number)) for word in words]
             command = _command(
                 number, request, ["module" if is_module else "path", *(place.words(own) if place else own)]
             )
@@ -229,7 +229,10 @@ class ScriptCopy:
         self._log = log
         self._last = b""
         self._was_stopped = False
-        env = {**{name: value for name, value in os.environ.items() if name not in (*RANKS, CLUSTER)}, **variables}
+        env = {
+            **{name: value for name, value in os.environ.items() if name not in (*RANKS, CLUSTER, FIRST)},
+            **variables,
+        }
         env |= {"PWD": str(folder)} if folder else {}
         with nullcontext() if is_shown else hidden_terminal() as terminal:
             self._terminal, inner = (terminal[0] if terminal else None), (terminal[1] if terminal else None)

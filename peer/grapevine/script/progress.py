@@ -6,20 +6,22 @@ training: a Trainer of Hugging Face or Lightning, an Engine of Ignite, or else t
 from __future__ import annotations
 
 import gc
+import itertools
 import math
 import os
 import sys
 import time
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import cache
 from typing import Any, Final
 
 import torch
-from torch.optim import Optimizer
+from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
 from grapevine.script.optimizer_state import parameters_of
+from grapevine.script.patching import outside_compiler
 from grapevine.sharing.channel import Advanced
 from grapevine.training.devices import accelerators_of
 
@@ -89,6 +91,20 @@ class ProgressReporter:
                 classes = set(_with_subclasses(base))
                 found: list[object] = gc.get_referrers(*classes)
                 self._runners += [(name, read, weakref.ref(each)) for each in found if type(each) in classes]
+
+
+@contextmanager
+def counted_steps(path: str) -> Iterator[None]:
+    """Write the number of steps of all optimizers into a file after each of them."""
+    numbers = itertools.count(1)
+    with open(path, "wb", buffering=0) as file:
+
+        def write(*_: object) -> None:
+            with suppress(OSError):  # the disk may be full
+                os.pwrite(file.fileno(), next(numbers).to_bytes(8), 0)
+
+        with register_optimizer_step_post_hook(outside_compiler(write)):
+            yield
 
 
 def _with_subclasses(base: type) -> Iterator[type]:

@@ -38,9 +38,10 @@ from grapevine.script.cluster import Cluster
 from grapevine.script.daemon_connection import ClusterError, connect
 from grapevine.script.files import common_folders, own_files, place_of_model, recorded_files
 from grapevine.script.folders import original_order
+from grapevine.script.progress import counted_steps
 from grapevine.script.split.batches import TrainingComplete
 from grapevine.script.split.passes import OWN_FOLDER
-from grapevine.sharing.channel import CORES, FILES, FOR_LIFE, PRIVATE, STARTED, UNUSED, VARIABLE, WARNINGS
+from grapevine.sharing.channel import CORES, FILES, FOR_LIFE, PRIVATE, STARTED, STEPS, UNUSED, VARIABLE, WARNINGS
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.mirror import OUTSIDE
 from grapevine.system.own_process import print_notice
@@ -158,7 +159,9 @@ def main() -> NoReturn:
     number, request, kind, *words = sys.argv[1:]
     signal.signal(signal.SIGINT, _interrupt_once())
     variable = os.environ.pop(VARIABLE)
-    own = {name: os.environ.pop(name) for name in (STARTED, FILES, PRIVATE, CORES, WARNINGS) if name in os.environ}
+    own = {
+        name: os.environ.pop(name) for name in (STARTED, FILES, PRIVATE, CORES, WARNINGS, STEPS) if name in os.environ
+    }
     started_at, folder, unused = float(own.get(STARTED, 0)), Path(own[FILES]), os.environ.pop(UNUSED, None)
     if WARNINGS in own:
         _record_warnings(own[WARNINGS])
@@ -182,6 +185,8 @@ def main() -> NoReturn:
                 stack.enter_context(original_order())
             if not int(number):
                 written = stack.enter_context(recorded_files())
+            if STEPS in own and not int(number):
+                stack.enter_context(counted_steps(own[STEPS]))
             if started_at:
                 stack.enter_context(common_folders(started_at))
             children = Children(cluster, [number, request], own, folder)

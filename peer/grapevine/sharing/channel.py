@@ -43,6 +43,10 @@ WARNINGS: Final = "GRAPEVINE_WARNINGS"
 PRIVATE: Final = "GRAPEVINE_PRIVATE"
 #: The environment variable with which ssh and Slurm name the cluster, as HOST:PORT. Their machines can have different `--join` addresses.
 CLUSTER: Final = "GRAPEVINE_CLUSTER"
+#: The environment variable with which ssh and Slurm give a machine the number of its first process, for `{peer}`.
+FIRST: Final = "GRAPEVINE_FIRST"
+#: The environment variable with a file that always has the number of steps of the first script (launch/ssh/agent.py).
+STEPS: Final = "GRAPEVINE_STEPS"
 #: The environment variable with the file that a child of a script creates if it has not used the cluster (script/children.py).
 UNUSED: Final = "GRAPEVINE_UNUSED"
 #: A script enters with its number plus this one for a connection without messages, which shows that the daemon still runs.
@@ -282,7 +286,7 @@ class Mixed(NamedTuple):
     """opened: identifies the round of the loop's model. has_model: whether the vector has a new one.
 
     position: the loop skips its steps before this one. is_over: it skips all steps of this training loop. state: a file with the state of
-    the optimizers after `state_steps` steps, or empty. most_steps: after `leaves`, those of the loop that has made the most."""
+    the optimizers after `state_steps` steps, or empty. most_steps, num_lost: as in `ScriptEnd`."""
 
     opened: int = 0
     has_model: bool = False
@@ -292,6 +296,7 @@ class Mixed(NamedTuple):
     state: str = ""
     state_steps: int = 0
     most_steps: int = 0
+    num_lost: int = 0
 
 
 class Opened(NamedTuple):

@@ -119,10 +119,10 @@ class Lab:
                     found[int(pid)] = line
         return found
 
-    def kill(self, name: str, containing: str = "") -> None:
+    def kill(self, name: str, containing: str = "", sign: int = signal.SIGKILL) -> None:
         for pid in self.processes(name, containing):
             with suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
+                os.kill(pid, sign)
 
     def _kill_all(self) -> None:
         for name in NAMES:

@@ -61,9 +61,9 @@ def test_hosts_with_gossip_end_with_the_same_model_also_after_a_restart(lab: Lab
     shutil.copy(TRAIN, lab.project / "train.py")
     options = f"--algorithm dpsgd --topology ring --log-dir ../logs --env END={lab.folder}/end"
     run = lab.start(f"{RUN} {options} train.py epochs=100000")
-    wait_for_step(lab, 30, *NAMES[:3])
+    wait_for_step(lab, 30, *NAMES[1:])
     lab.kill("bob", "script_process")
-    logs = [lab.project.parent / "logs" / f"{name}.log" for name in NAMES[:3]]
+    logs = [lab.project.parent / "logs" / f"{name}.log" for name in NAMES[1:]]
     wait_until(lambda: "the run is at step" in logs[1].read_text())
     (lab.folder / "end").touch()
     run.finish()
@@ -99,6 +99,21 @@ def test_output_and_files_survive_the_host_that_was_shown(lab: Lab, expected: Ex
     expected.check(run.finish(), lab.project)
     assert run.out.splitlines()[0] == f"words {json.dumps(words)} good day"
     assert not lab.leftovers()
+
+
+def test_a_script_that_ends_early_with_exit_code_0_ends_no_other(lab: Lab, expected: Expected) -> None:
+    lab.start_sshd()
+    run = lab.start(
+        f"{RUN} --min-peers 3 --log-dir ../logs train.py --epochs 3 --polite --until {lab.folder}/go {{peer}}"
+    )
+    wait_for_step(lab, 9, *NAMES[1:])
+    lab.kill("alice", "script_process", signal.SIGTERM)
+    run.wait_for("waiting for the script on bob, carol|waiting for the script on carol, bob")
+    (lab.folder / "go").touch()
+    run.wait_for("the script on alice has ended with fewer steps")
+    (lab.folder / "go.2").touch()
+    expected.check(run.finish(), lab.project)
+    assert 'words ["2"]' in (lab.project.parent / "logs/carol.log").read_text()
 
 
 def test_hosts_that_lack_something_are_named_with_the_cure(lab: Lab, expected: Expected) -> None:

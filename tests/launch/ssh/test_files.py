@@ -52,6 +52,13 @@ def test_the_copy_leaves_out_what_git_ignores(tmp_path: Path, is_repository: boo
     assert copied(tmp_path, "data") == usual | {"data/x"}
 
 
+def test_the_patterns_of_git_also_count_in_a_linked_folder(tmp_path: Path) -> None:
+    write(tmp_path, "project/train.py", "elsewhere/.env", "elsewhere/b.py")
+    write(tmp_path, "project/.gitignore", text=".env")
+    (tmp_path / "project/lib").symlink_to(tmp_path / "elsewhere")
+    assert copied(tmp_path / "project") == {".gitignore", "train.py", "lib", "lib/b.py"}
+
+
 def test_a_large_folder_is_copied_only_on_request(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("grapevine.launch.ssh.folder.MAX_MEGABYTES", 0.001)
     monkeypatch.chdir(tmp_path)

@@ -19,7 +19,7 @@ from grapevine.launch.ssh.launcher import Launcher
 from grapevine.launch.ssh.messages import Probe, Ready, Start
 from grapevine.launch.ssh.supervisor import Supervisor
 from grapevine.options.scripts import read_options
-from grapevine.sharing.channel import CLUSTER
+from grapevine.sharing.channel import CLUSTER, FIRST
 from tests.conftest import Grapevine
 
 
@@ -98,6 +98,7 @@ async def test_all_starts_of_a_gossip_run_have_the_same_size_with_a_slot_for_an_
         ["--peers=41"],
         ["--local=40", "--peers=41"],
     ]
+    assert [each.variables[FIRST] for each in starts] == ["0", "40", "0"]
 
 
 async def test_the_hosts_keep_the_checkpoints_of_their_gossip_peers(tmp_path: Path) -> None:

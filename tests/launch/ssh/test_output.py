@@ -69,14 +69,22 @@ def test_a_notice_can_interrupt_a_line_and_arrive_in_pieces() -> None:
 
 def test_the_scripts_still_print_the_notices_that_the_launcher_reads() -> None:
     texts = []
-    for name in ("daemon_connection", "withheld", "cluster", "script_process", "calls/fast_forward", "calls/exchanges"):
+    for name in (
+        "daemon_connection",
+        "withheld",
+        "cluster",
+        "script_process",
+        "calls/fast_forward",
+        "calls/exchanges",
+        "gossip/gossip_loop",
+    ):
         for node in ast.walk(ast.parse(Path(grapevine.script.__file__).parent.joinpath(f"{name}.py").read_text())):
             if isinstance(node, ast.JoinedStr | ast.Constant):
                 pieces = node.values if isinstance(node, ast.JoinedStr) else [node]
                 texts.append("".join(str(each.value) if isinstance(each, ast.Constant) else "0" for each in pieces))
     for pattern in (attempt.JOINED, attempt.BEHIND, attempt.WITHHELD):
         assert len({*filter(pattern.match, texts)}) >= 2, pattern
-    for phrase in (attempt.IDLE, attempt.LEFT):
+    for phrase in (attempt.IDLE, attempt.LEFT, attempt.INSIDE):
         assert any(phrase in text for text in texts), phrase
 
 

@@ -43,6 +43,7 @@ from grapevine.launch.ssh.messages import (
     Stop,
 )
 from grapevine.launch.ssh.transfer import CHECKPOINTS, PART_BYTES, Receiver, parts, stamp
+from grapevine.sharing.channel import STEPS
 from grapevine.system.own_process import command
 from grapevine.system.version import __version__
 
@@ -162,7 +163,7 @@ class Agent:
     def _handle(self, message: Message, data: bytes) -> None:
         match message:
             case Ping():
-                self._send(message)
+                self._send(Ping(self._steps()))
             case Setup():
                 self._send(self._set_up(message))
             case Probe(addresses):
@@ -255,6 +256,7 @@ class Agent:
         variables = {
             "PATH": os.pathsep.join([os.path.dirname(sys.executable), os.environ.get("PATH", os.defpath)]),
             "PWD": str(self._folder),
+            STEPS: str(self._place.temporary / ".steps"),
             "PYTHONUNBUFFERED": "1",
             "TMPDIR": str(self._place.temporary),
             "XDG_STATE_HOME": str(self._place.temporary / ".state"),
@@ -271,6 +273,11 @@ class Agent:
         self._place.guard(process.pid)
         threading.Thread(target=self._watch, args=(process,), daemon=True).start()
 
+    def _steps(self) -> int:
+        with suppress(OSError):
+            return int.from_bytes((self._place.temporary / ".steps").read_bytes())
+        return 0
+
     def _watch(self, process: subprocess.Popen[bytes]) -> None:
         pipes = enumerate((process.stdout, process.stderr), 1)
         readers = [threading.Thread(target=self._forward, args=each, daemon=True) for each in pipes]
@@ -281,7 +288,7 @@ class Agent:
             os.killpg(process.pid, signal.SIGKILL)
         for reader in readers:
             reader.join(END_SECONDS)
-        self._send(Ended(code if code >= 0 else 128 - code))
+        self._send(Ended(code if code >= 0 else 128 - code, self._steps()))
 
     def _forward(self, stream: int, pipe: IO[bytes]) -> None:
         root = os.fsencode(self._place.root)

@@ -16,14 +16,16 @@ from grapevine.launch.ssh.results import Seen
 JOINED: Final = re.compile(r"(?:joined|started a cluster) .*?as peer (\d+)")
 BEHIND: Final = re.compile(r"this machine .*fast-forward")
 WITHHELD: Final = re.compile(r"not written, because|this machine has ended before it got the weights")
-IDLE, LEFT = "ended without a step", "has left the cluster"
+IDLE, LEFT, INSIDE = "ended without a step", "has left the cluster", "ended inside its training loop"
 LAST_LINES, LAST_BYTES = 20, 1 << 14
 
 
 class Attempt:
     """begins: whether it may begin the run. peer: its number in the cluster, after it has joined. was_behind: whether it has
     fast-forwarded. differs: whether it has left the cluster to train alone. withheld: its notices about files that it has not written.
-    is_idle: whether its script has ended without a step. is_dropped: whether its output and files count no longer."""
+    is_idle: whether its script has ended without a step. is_dropped: whether its output and files count no longer. steps: as in `Ping`.
+    is_early: whether its script has ended normally while the training goes on, as Lightning does after SIGTERM. lacks_mean: whether
+    it has ended without the mean model of gossip."""
 
     def __init__(self, name: str, connection: Connection, ready: Ready, *, begins: bool, is_late: bool) -> None:
         self.name, self.connection, self.ready, self.begins = name, connection, ready, begins
@@ -32,6 +34,7 @@ class Attempt:
         self.peer: str | None = None
         self.was_behind, self.differs, self.is_dropped, self.withheld = is_late, False, False, ""
         self.is_idle, self.began_at = False, time.monotonic()
+        self.steps, self.is_early, self.lacks_mean = 0, False, False
         self._last = b""
 
     @property
@@ -49,12 +52,12 @@ class Attempt:
     @property
     def is_complete(self) -> bool:
         """Whether it has all results of the training."""
-        return self.has_succeeded and not (self.differs or self.is_idle or self.withheld)
+        return self.has_succeeded and not (self.differs or self.is_idle or self.is_early or self.withheld)
 
     @property
     def rank(self) -> tuple[bool, ...]:
         """The attempt with the lowest rank has the most complete output and files."""
-        return self.differs, self.is_idle, bool(self.withheld), self.was_behind, not self.ready.is_shared
+        return self.differs, self.is_idle, self.is_early, bool(self.withheld), self.was_behind, not self.ready.is_shared
 
     @property
     def last_lines(self) -> list[str]:
@@ -70,5 +73,6 @@ class Attempt:
         self.was_behind |= bool(BEHIND.match(sentence))
         self.differs |= sentence.startswith(f"machine {self.peer} ") and LEFT in sentence
         self.is_idle |= IDLE in sentence
+        self.lacks_mean |= INSIDE in sentence
         if WITHHELD.match(sentence):
             self.withheld += f"{sentence}\n"

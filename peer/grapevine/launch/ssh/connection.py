@@ -72,7 +72,7 @@ def search_script(pythons: Sequence[str]) -> str:
 
 
 class Connection:
-    """on_event: called with each Output and Ended. on_part: called with each Part. closed: done when the connection has ended, with the
+    """on_event: called with each Output, Ended and Ping. on_part: with each Part. closed: done when the connection has ended, with the
     reason."""
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
@@ -185,11 +185,11 @@ class Connection:
                     raise ValueError(f"a frame of {max(lengths)} bytes")
                 text, data = [await self._read_bytes(length) for length in lengths]
                 message = messages.decode(text)
-                if self.closed.done() or isinstance(message, Ping):
+                if self.closed.done():
                     continue
                 if isinstance(message, Failed):
                     self._end(Unusable(message.sentence))
-                elif isinstance(message, Output | Ended):
+                elif isinstance(message, Output | Ended | Ping):
                     self.on_event(message, data)
                 elif isinstance(message, Part):
                     self._num_parts += 1

@@ -83,13 +83,17 @@ def _walk(
             return
         if (path / ".git").exists():
             ignored = _ignored(path)
+        elif path.is_symlink():  # git does not follow links
+            ignored = _ignored(path, [each / ".gitignore" for each in above])
     for entry in sorted(path.iterdir()):
         if entry not in left_out and not NEVER.fullmatch(entry.name):
             yield from _walk(entry, ignored, left_out, (*above, real))
 
 
-def _ignored(folder: Path) -> set[Path]:
-    """Return what git ignores in a folder. Without a repository, or in a folder that is ignored itself, its own .gitignore counts."""
+def _ignored(folder: Path, rules: Sequence[Path] = ()) -> set[Path]:
+    """Return what git ignores in a folder. Without a repository, or in a folder that is ignored itself, its own .gitignore counts.
+
+    rules: further files with patterns, if they exist."""
 
     def git(*words: str) -> subprocess.CompletedProcess[bytes]:
         return subprocess.run(["git", *words], cwd=folder, stdin=subprocess.DEVNULL, capture_output=True, check=False)
@@ -99,7 +103,10 @@ def _ignored(folder: Path) -> set[Path]:
         if git("check-ignore", "--quiet", ".").returncode != 1:
             git("init", "--quiet", "--bare", empty)
             place = [f"--git-dir={empty}", "--work-tree=."]
-        listed = git(*place, "ls-files", "-z", "--others", "--ignored", "--exclude-standard", "--directory").stdout
+        further = [f"--exclude-from={each}" for each in rules if each.is_file()]
+        listed = git(
+            *place, "ls-files", "-z", *further, "--others", "--ignored", "--exclude-standard", "--directory"
+        ).stdout
         return {folder / os.fsdecode(name) for name in listed.split(b"\0") if name}
     if (folder / ".gitignore").exists():  # it may name secrets
         raise ConfigError(f"{folder} has a .gitignore, but this machine has no program git to read it; install git")

@@ -57,8 +57,10 @@ class Launcher:
         hosts, fetch_at = self.hosts, time.monotonic() + FETCH_SECONDS
         while not hosts.is_ending:
             best = next(iter(hosts.ranked), None)
-            if any(each.is_complete or (each.has_succeeded and not hosts.running) for each in hosts.attempts):
+            if self._has_results:
                 await self._wait_for_scripts()
+                if not self._has_results:
+                    continue
                 for attempt in hosts.running:
                     attempt.is_dropped = True
                 if await self._bring_all():
@@ -82,17 +84,24 @@ class Launcher:
         hosts.is_ending = True
         await self._bring_checkpoints()
 
+    @property
+    def _has_results(self) -> bool:
+        return any(each.is_complete or not self.hosts.running for each in self.hosts.finished)
+
     async def _wait_for_change(self) -> None:
         with suppress(TimeoutError):
             await asyncio.wait_for(self.hosts.changed.wait(), 1.0)
         self.hosts.changed.clear()
 
     async def _wait_for_scripts(self) -> None:
-        """Give the scripts time to end. One in a shared folder may be the one that writes the results, so it gets as long as it needs."""
+        """Give the scripts time to end. Two kinds get as long as they need: one in a shared folder, which may be the one that writes the
+        results, and one that is not behind, whose training may go on."""
         until, has_told = time.monotonic() + END_SECONDS, False
-        while running := self.hosts.running:
+        while (running := self.hosts.running) and (self.hosts.is_ending or self._has_results):
             if time.monotonic() > until:
-                writing = [each.name for each in running if each.ready.is_shared and each.peer]
+                steps = max((each.steps for each in self.hosts.finished), default=0)
+                level = [each for each in running if each.steps >= steps and not each.differs]
+                writing = [each.name for each in running if each.peer and (each.ready.is_shared or each in level)]
                 if self.hosts.is_ending or not writing:
                     return
                 if not has_told:
@@ -110,7 +119,7 @@ class Launcher:
     async def _bring_all(self) -> bool:
         """Fetch the files of the best host. Return False if no host has delivered them."""
         ranked = [each for each in self.hosts.ranked if each.has_succeeded or self.hosts.is_ending]
-        for best in ranked:
+        for best in [each for each in ranked if self.hosts.is_ending or not each.is_early]:
             if best.has_succeeded:
                 self._terminal.follow(best)
             try:
@@ -144,7 +153,7 @@ class Launcher:
                 )
             return
         attempts = [each for each in self.hosts.ranked if not each.differs]
-        if not any(each.has_succeeded for each in attempts):  # the first host may have been absent for long
+        if not any(each in self.hosts.finished for each in attempts):  # the first host may have been absent for long
             newest = {each: await self._results.newest_checkpoint(each.connection) for each in attempts}
             attempts.sort(key=lambda each: (each.ready.shares_checkpoints, newest[each]), reverse=True)
         for attempt in attempts:

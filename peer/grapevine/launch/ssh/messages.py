@@ -74,6 +74,7 @@ class Stop(NamedTuple):
 
 class Ended(NamedTuple):
     code: int
+    steps: int = 0
 
 
 class Listing(NamedTuple):
@@ -103,7 +104,9 @@ class Failed(NamedTuple):
 
 
 class Ping(NamedTuple):
-    pass
+    """steps: in the answer, how many the optimizers of the script have made or skipped."""
+
+    steps: int = 0
 
 
 Message: TypeAlias = (

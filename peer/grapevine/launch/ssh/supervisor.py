@@ -14,9 +14,9 @@ from grapevine.launch.ssh.attempt import Attempt
 from grapevine.launch.ssh.connection import Connection, Lost, Unusable, connect
 from grapevine.launch.ssh.hosts import Host
 from grapevine.launch.ssh.job import Job
-from grapevine.launch.ssh.messages import Ended, Message, Output, Probe, Ready, Start
+from grapevine.launch.ssh.messages import Ended, Message, Output, Ping, Probe, Ready, Start
 from grapevine.launch.ssh.terminal import Terminal
-from grapevine.sharing.channel import CLUSTER
+from grapevine.sharing.channel import CLUSTER, FIRST
 from grapevine.system.exit_codes import ExitCode
 
 #: The pause between two connections grows from the first number of seconds to the second.
@@ -53,6 +53,11 @@ class Supervisor:
     @property
     def running(self) -> list[Attempt]:
         return [each for each in self.attempts if each.is_running]
+
+    @property
+    def finished(self) -> list[Attempt]:
+        """The attempts whose scripts have reached the end of the training."""
+        return [each for each in self.attempts if each.has_succeeded and not each.is_early]
 
     @property
     def ranked(self) -> list[Attempt]:
@@ -199,7 +204,7 @@ class Supervisor:
 
     def _may_start(self, host: Host) -> bool:
         """A host that has had an error lets another one begin the run, so that it does not end that run again."""
-        if self.is_ending or any(each.has_succeeded for each in self.attempts):
+        if self.is_ending or self.finished:
             return False
         has_better = any(state == "starting" and not self._errors[each.name] for each, state in self._states.items())
         return bool(self.running) or not (self._errors[host.name] and has_better)
@@ -233,19 +238,36 @@ class Supervisor:
         words += self._job.size_words(self._peers, sum(self._sizes.values()), is_late=is_late)
         connection.on_event = partial(self._see, attempt)
         self._cluster = self._cluster or self._addresses[host]
-        variables = {**self._job.variables, CLUSTER: self._cluster}
+        variables = {**self._job.variables, CLUSTER: self._cluster, FIRST: str(self._first_number(host))}
         connection.post(Start([*words, *self._job.words], variables, self._job.secret))
         self.attempts.append(attempt)
         self._follow()
         return attempt
 
+    def _first_number(self, host: Host) -> int:
+        """Return how many processes the hosts before this one have. An absent host keeps its numbers."""
+        before = self._job.hosts[: self._job.hosts.index(host)]
+        return sum(self._sizes.get(each, each.slots or 1) for each in before)
+
     def _see(self, attempt: Attempt, message: Message, data: bytes) -> None:
         if isinstance(message, Output):
             self._terminal.add(attempt, message.stream, data)
             self._follow()
-        elif isinstance(message, Ended) and not attempt.ended.done():
-            attempt.ended.set_result(message.code)
+        elif isinstance(message, Ping | Ended) and not attempt.ended.done():
+            attempt.steps = message.steps
+            if isinstance(message, Ended):
+                attempt.ended.set_result(message.code)
+            self._find_early_ends()
             self.changed.set()
+
+    def _find_early_ends(self) -> None:
+        """With gossip, scripts can have different numbers of steps, but only those with the mean model have reached the end."""
+        most = max((each.steps for each in self.attempts if not (each.differs or each.is_dropped)), default=0)
+        for each in () if self.is_ending else self.finished:
+            if each.steps < most and (each.lacks_mean or not self._job.options.is_gossip):
+                each.is_early = True
+                self._terminal.notify(f"the script on {each.name} has ended with fewer steps than on other hosts")
+                self._follow()
 
     def _follow(self) -> None:
         if (ranked := self.ranked) and not self.is_ending:
@@ -277,7 +299,7 @@ class Supervisor:
             return False
         is_error, last = code < 128 and code not in (ExitCode.LOST, ExitCode.ABSENT), "".join(lines[-1:])
         hopeful = [each for each in self.running if not self._will_fail(each, last)]
-        has_survivor = any(each.has_succeeded or (each in earlier and each in hopeful) for each in self.attempts)
+        has_survivor = bool(self.finished) or any(each in earlier for each in hopeful)
         errors, shown, self.code = self._errors[attempt.name], self._terminal.shown, code
         is_known = not is_error or last in errors or (shown is not None and shown.last_lines[-1:] == lines[-1:])
         if is_error or not has_survivor:

@@ -17,7 +17,7 @@ CONFIGURATIONS: Final = (".yaml", ".yml", ".toml", ".ini", ".cfg", ".gin")
 
 
 class Sources:
-    """digests: of each file, as it was when it was first seen. Its path is relative, because other machines can use other folders.
+    """digests: of each file, as it was when it was first seen. Modules have relative paths, because other machines can use other folders.
     words: the script and its arguments."""
 
     def __init__(self, words: Sequence[str]) -> None:
@@ -26,9 +26,12 @@ class Sources:
         self._seen: set[str] = set()
 
     def update(self) -> None:
-        """Add the modules that the script has imported from its own folder or from the current one."""
+        """Add the configurations, and the modules that the script has imported from its own folder or from the current one."""
         names = {each for module in [*sys.modules.values()] if isinstance(each := _file_of(module), str)}
-        names |= {word.rpartition("=")[2] for word in self._arguments if word.endswith(CONFIGURATIONS)}
+        named = {word.rpartition("=")[2] for word in self._arguments if word.endswith(CONFIGURATIONS)}
+        self.digests = {
+            name: digest for name in named - self._seen if (digest := digest_of(self._start / name))
+        } | self.digests
         script = self._start / (_file_of(sys.modules["__main__"]) or "__main__")
         own = self._start, script.parent
         installed = [Path(grapevine.__file__).parent, Path(os.__file__).parent]
@@ -36,7 +39,7 @@ class Sources:
             is_own = any(map(path.is_relative_to, own)) and not any(map(path.is_relative_to, installed))
             if is_own and not {"site-packages", "dist-packages"} & {*path.parts} and (digest := digest_of(path)):
                 self.digests.setdefault(os.path.relpath(path, self._start), digest)
-        self._seen |= names
+        self._seen |= names | named
 
 
 def _beside(script: Path, path: Path) -> Path:
