@@ -191,6 +191,7 @@ PARTS = {
         [
             Run("one machine alone", LINKS, "alone"),
             Run("torch DDP, extrapolated from 2 steps", f"{LARGE} --steps 2 --warm-up 1", "ddp, slow links", 4),
+            Run("one machine alone, twice the learning rate", f"{LINKS} --lr 6e-3", "alone"),
             *map(over_slow_links, LINKS_OPTIONS),
         ],
         links_table,

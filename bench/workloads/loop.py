@@ -153,7 +153,7 @@ def validate(model: nn.Module, test: TensorDataset, given: argparse.Namespace) -
 
 def train(model: nn.Module, data: TensorDataset, test: TensorDataset, given: argparse.Namespace) -> dict[str, Any]:
     """Make all steps, and return the results."""
-    optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=given.lr)
     sample_seconds = given.sample_ms / 1000 * given.slowness[given.machine % len(given.slowness)]
     device = Accelerated(model, sample_seconds, given.batch) if sample_seconds else model
     module = DistributedDataParallel(device, find_unused_parameters=given.idle) if dist.is_initialized() else device
@@ -199,6 +199,7 @@ def options() -> argparse.Namespace:
     parser.add_argument("--steps", type=int, default=200)
     parser.add_argument("--warm-up", type=int, default=10)
     parser.add_argument("--target-loss", nargs="+", default=[])
+    parser.add_argument("--lr", type=float, default=3e-3)
     parser.add_argument("--batch", type=int, default=64)
     parser.add_argument("--sample-ms", type=float, default=0.0)
     parser.add_argument("--delay", type=float, default=0.0)
