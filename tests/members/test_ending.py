@@ -33,3 +33,16 @@ def test_with_own_data_each_script_makes_all_its_steps(num_ended: int, seconds: 
 @pytest.mark.parametrize(("num_ended", "seconds"), [(0, None), (1, TIMEOUT)])
 def test_a_script_that_has_ended_does_not_wait_for_ever(num_ended: int, seconds: float | None) -> None:
     assert due_at(num_ended, waits_for_all=True, is_stuck=True) == seconds
+
+
+@pytest.mark.parametrize(("returns_at", "expected"), [(40, (90, 0)), (80, (70, 1))])
+def test_a_site_that_has_ended_waits_for_one_that_is_lost_for_a_while(
+    returns_at: int, expected: tuple[int, int]
+) -> None:
+    """The other site is lost after 10 s, and would end after 90 s."""
+    ending = Ending(TIMEOUT, waits_for_all=True, return_seconds=60)
+    for now in range(TIMEOUT):
+        other = [] if 10 <= now < returns_at else [LoopProgress(num_ended=now >= 90, steps=now)]
+        if ending.is_due(1, [LoopProgress(num_ended=1), *other], 0.1, now):
+            break
+    assert (now, ending.num_lost) == expected

@@ -221,6 +221,7 @@ def make_algorithm(
         num_elements=num_elements,
         num_params=num_params,
         steps_locally=steps_locally(config),
+        has_script=config.task == SCRIPT,
     )
     if isinstance(optimizer, MasterOptimizer):
         state.num_params, state.learning_rate_factor = optimizer.num_params, optimizer.learning_rate_factor

@@ -18,6 +18,7 @@ from grapevine.daemon.peer_parts import Parts
 from grapevine.daemon.snapshots import Snapshots
 from grapevine.members.records import MAX_CHECKPOINTS, Checkpoint, Member, State, choose_start
 from grapevine.options.config import SCRIPT, Config
+from grapevine.options.scripts import has_open_size
 from grapevine.state.snapshot import BadSnapshot, Snapshot
 from grapevine.system.exit_codes import ExitCode, Fatal, SlotTaken
 from grapevine.system.logs import event
@@ -124,6 +125,13 @@ class Joining:
     def _deadline(self) -> float:
         return self._started_at + self._config.start_timeout
 
+    @property
+    def _min_peers(self) -> int | None:
+        """`--min-peers`. Scripts whose run can have any size wait for so many only until the deadline."""
+        config = self._config
+        is_open = config.task == SCRIPT and has_open_size(config.algorithm, config.partition)
+        return 1 if config.min_peers and is_open and self._loop.time() >= self._deadline else config.min_peers
+
     def _has_records(self) -> bool:
         """Return whether this peer has probably received the records of all running peers.
 
@@ -136,7 +144,7 @@ class Joining:
             self._linked_at = self._loop.time()
         if len(linked) == len(wanted):
             return True
-        if not linked and self._config.min_peers == 1:
+        if not linked and self._min_peers == 1:
             return self._is_alone or self._loop.time() >= self._deadline
         return self._linked_at is not None and self._loop.time() >= self._linked_at + LINK_SECONDS
 
@@ -146,7 +154,7 @@ class Joining:
         if any(self._control.required_role(j) and j not in members for j in range(config.peers) if j != self._peer):
             return False
         least = config.peers if self._loop.time() < self._deadline else config.peers // 2 + 1
-        return len(members) >= (least if config.min_peers is None else min(config.min_peers, config.peers))
+        return len(members) >= min(self._min_peers or least, config.peers)
 
     def _present(self) -> list[int]:
         """Return the ids of all running peers, including this one."""

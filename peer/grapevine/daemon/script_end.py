@@ -14,7 +14,7 @@ from torch import Tensor
 from grapevine.daemon.control_links import ControlLinks
 from grapevine.daemon.mean_model import MeanModel, checksum
 from grapevine.daemon.round_runner import RoundRunner
-from grapevine.members.ending import Ending
+from grapevine.members.ending import RETURN_SECONDS, Ending
 from grapevine.members.loop_progress import LoopProgress
 from grapevine.members.records import State
 from grapevine.options.config import Config
@@ -35,7 +35,9 @@ def other_loops(control: ControlLinks) -> dict[int, LoopProgress]:
 
 
 class ScriptEnd:
-    """has_one_model: whether all peers have the same model after a round. publish: changes fields in this peer's `LoopProgress`."""
+    """has_one_model: whether all peers have the same model after a round. publish: changes fields in this peer's `LoopProgress`.
+
+    num_lost: how many machines the last mean lacks. most_steps: those of the other script that had made the most by then."""
 
     def __init__(
         self,
@@ -50,8 +52,13 @@ class ScriptEnd:
         self._has_one_model, self._timeout = has_one_model, config.round_timeout
         self._events = asyncio.get_running_loop()
         self._gives_up_at: dict[int, float] = {}
-        waits_for_all = config.partition == "own" or config.closing == "barrier"
-        self._ending = Ending(max(config.round_timeout, STUCK_SECONDS), waits_for_all=waits_for_all)
+        self._has_own_data = config.partition == "own"
+        self._ending = Ending(
+            max(config.round_timeout, STUCK_SECONDS),
+            waits_for_all=self._has_own_data or config.closing == "barrier",
+            return_seconds=RETURN_SECONDS if self._has_own_data else 0.0,
+        )
+        self.num_lost = self.most_steps = 0
         self.means = MeanModel(
             control.peer, len(runner.master.params), control.transport, self._read, config.round_timeout
         )
@@ -69,7 +76,8 @@ class ScriptEnd:
             is_due = self._ending.is_due(number, loops, self._runner.totals.typical_round_seconds, self._events.time())
             round = max((each.round for each in loops if each.num_ended >= number), default=0)
             if max(each.mean for each in loops) >= number:
-                await self._follow(others, round)
+                if self._own.num_ended >= number or not self._has_own_data:  # a site that was cut off ends no other one
+                    await self._follow(others, round)
             elif is_due and all(self._control.peer < slot for slot in others):
                 await self._reach(round)
                 mean = await (self._copy() if self._has_one_model else self.means.compute(others, round))
@@ -107,7 +115,8 @@ class ScriptEnd:
         return (await self._runner.snapshot())[1]
 
     def _adopt(self, number: int, mean: Tensor, checksum: int) -> None:
-        self.means.mean = mean
+        self.means.mean, self.num_lost = mean, self._ending.num_lost
+        self.most_steps = max((each.steps for each in other_loops(self._control).values()), default=0)
         self._gives_up_at.clear()
         self._publish(mean=number, checksum=checksum)
 

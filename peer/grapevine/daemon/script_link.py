@@ -100,7 +100,12 @@ class ScriptLink:
         if self._is_over:
             await runner.off_loop(partial(trainer.give, self.end.means.mean))
         reply = Mixed(
-            opened or moved.opened, bool(opened) or self._is_over, self._share(), trainer.steps, self._is_over
+            opened or moved.opened,
+            bool(opened) or self._is_over,
+            self._share(),
+            trainer.steps,
+            self._is_over,
+            most_steps=self.end.most_steps,
         )
         return reply if moved.steps or moved.has_moved else self._with_state(reply)
 
@@ -150,17 +155,19 @@ class ScriptLink:
         while self.progress.mean < self._num_left:
             await self._changed.next()
         await self._host.runner.off_loop(partial(self._trainer.give, self.end.means.mean))
-        front = max((each.steps for each in other_loops(self._host.control).values()), default=0)
-        return Mixed(0, True, self.share, self._trainer.steps, most_steps=front)
+        return Mixed(
+            0, True, self.share, self._trainer.steps, most_steps=self.end.most_steps, num_lost=self.end.num_lost
+        )
 
     def _with_state(self, reply: Mixed) -> Mixed:
-        """Add the state of the optimizers that has come with a snapshot."""
+        """Add the state of the optimizers that has come with a snapshot. A script that was in a step has saved it after that step."""
         saved = self._trainer.local_optimizer
         if saved.state is None or not reply.position:
             return reply
         path = channel.make_file()
         path.write_bytes(saved.state.numpy().data)
-        return reply._replace(state=str(path), state_steps=min(saved.steps, self._trainer.steps))
+        self._trainer.seek(max(self._trainer.steps, saved.steps))
+        return reply._replace(position=self._trainer.steps, state=str(path), state_steps=saved.steps)
 
     def _share(self) -> Share:
         moved, others = self.last, other_loops(self._host.control)

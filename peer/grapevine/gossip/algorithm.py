@@ -52,6 +52,7 @@ class PeerState:
     different_data: whether the peers train on different data, as with --partition shards.
     weighting, wire, consensus_step: the options --weighting, --wire-dtype and --consensus-step. options: those of this algorithm only.
     steps_locally: whether the trainer makes the steps and returns a displacement, even if `local_steps` is 1.
+    has_script: whether the trainer is a script. Its optimizer is made for one machine, so a ring of one adds no outer momentum.
     num_params: how many elements of `params` are parameters. None: all.
     num_elements: the size of the model in a simulation without gradients, where `params` is empty. None: the size of `params`.
     learning_rate_factor: returns the factor of the learning-rate schedule for a sample clock."""
@@ -69,6 +70,7 @@ class PeerState:
     consensus_step: float = 1.0
     options: Options = NO_OPTIONS
     steps_locally: bool = False
+    has_script: bool = False
     num_params: int | None = None
     num_elements: int | None = None
     learning_rate_factor: Callable[[int], float] = lambda samples_clock: 1.0

@@ -353,7 +353,10 @@ class OuterAlgorithm(RingAlgorithm):
         total, weight = yield from self.sum(done.displacement, done)
         num_members = len(self.ring.view.members)
         divisor = num_members if state.weighting == "samples" else weight
-        if weight > 0 and total is not None:
+        if num_members == 1 and state.has_script and total is not None:
+            state.params.add_(total)
+            self.velocity.zero_()
+        elif weight > 0 and total is not None:
             p = state.num_parameters
             self.outer_step(state.params[:p], total[:p], state.num_peers / divisor, clock)
             state.params[p:].add_(total[p:], alpha=1.0 / divisor)

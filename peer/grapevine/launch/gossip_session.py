@@ -5,6 +5,7 @@ A peer needs the size of its model, so it starts at the first step of its loop."
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
@@ -62,7 +63,7 @@ class GossipSession(Session):
 
     def _options(self, number: int) -> Mapping[str, object]:
         own = {"metrics_port": page_port(self._request.metrics_port, number)}
-        return {"log_level": "error", "partition": "iid", **self._request.options, **own}
+        return {"log_level": "error", "partition": "iid", "seed": 0, **self._request.options, **own}
 
     async def _wait_for_turn(self, number: int) -> None:
         if number:  # the first loop of this machine may have to start the run
@@ -75,6 +76,7 @@ class GossipSession(Session):
     ) -> Fatal | None:
         """Run the peer until its loop has ended, and return its error. Raises one after which the search should try again."""
         self._has_slot[number].set()
+        until = time.monotonic() + slot.config.start_timeout
         make = partial(GossipPeer, script=script, model=model, vector=vector, is_stopped=self._stopped.is_set)
         async with open_peer(slot._replace(begins=True), make) as host:
 
@@ -89,8 +91,7 @@ class GossipSession(Session):
             try:
                 await self._run(number, slot, host)
             except Fatal as fatal:
-                is_early = not (number in self.joined or script.is_closed)
-                if is_early and (host.stop_reason or fatal.code is not ExitCode.ABSENT):
+                if not (number in self.joined or script.is_closed) and time.monotonic() < until:
                     raise
                 return fatal
             finally:

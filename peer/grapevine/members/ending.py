@@ -10,14 +10,20 @@ from grapevine.members.loop_progress import LoopProgress
 
 #: If all machines have the same data, the others get so many seconds for their last steps after half of them have ended.
 GRACE_SECONDS: Final = 3.0
+#: If a machine with its own data is lost, the others wait so many seconds for its return before they end without it.
+RETURN_SECONDS: Final = 60.0
 
 
 class Ending:
     """The rule for one peer. waits_for_all: whether each script must make all its steps, for instance because it has its own data.
-    timeout: even then, the training ends if no script has made a step for so many seconds."""
+    timeout: even then, the training ends if no script has made a step for so many seconds. return_seconds: as RETURN_SECONDS.
 
-    def __init__(self, timeout: float, *, waits_for_all: bool) -> None:
-        self._timeout, self._waits_for_all = timeout, waits_for_all
+    num_lost: how many machines have taken part in the present training loop, and are missing now."""
+
+    def __init__(self, timeout: float, *, waits_for_all: bool, return_seconds: float = 0.0) -> None:
+        self.num_lost = 0
+        self._timeout, self._waits_for_all, self._return_seconds = timeout, waits_for_all, return_seconds
+        self._number, self._most, self._lost_at = 0, 0, -math.inf
         self._half_at = math.inf
         self._steps, self._steps_at = -1, math.inf
 
@@ -27,6 +33,15 @@ class Ending:
         if (steps := sum(each.steps for each in loops)) != self._steps or not num_ended:
             self._steps, self._steps_at = steps, now
         self._half_at = min(self._half_at, now) if 2 * num_ended >= len(loops) else math.inf
+        self._count(number, len(loops), now)
+        if self.num_lost and now < self._lost_at + self._return_seconds:
+            return False
         if num_ended == len(loops) or now >= self._steps_at + self._timeout:
             return num_ended > 0
         return not self._waits_for_all and now >= self._half_at + max(GRACE_SECONDS, 2 * round_seconds)
+
+    def _count(self, number: int, num_present: int, now: float) -> None:
+        self._number, self._most = number, max(self._most if number == self._number else 0, num_present)
+        if self._most - num_present > self.num_lost:
+            self._lost_at = now
+        self.num_lost = self._most - num_present

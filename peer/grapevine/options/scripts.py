@@ -72,9 +72,14 @@ _REASONS: Final = {
 OPEN_SIZE: Final = ("ring-all-reduce", "slowmo", "diloco")
 #: What --local-steps means without other options of rounds. DiLoCo's own momentum is made for hundreds of steps, and unstable with a few.
 LOCAL_STEPS: Final = {"algorithm": "diloco", "outer_lr": 1.0, "outer_momentum": 0.5, "closing": "deadline"}
-#: The default of --start-timeout, and that with --min-peers.
+#: The default of --start-timeout, and that of a run that needs certain machines: all sites, or --min-peers for a graph.
 START_SECONDS, PATIENT_SECONDS = 120.0, 600.0
 _NO_TASK: Final = {"task": SCRIPT, "batch_size": 1, "chunks": 1}
+
+
+def has_open_size(algorithm: str, partition: object) -> bool:
+    """Return whether a gossip run of scripts can begin with any number of machines. No site with its own data should begin alone."""
+    return algorithm in OPEN_SIZE and partition != "own"
 
 
 def why_not(name: str) -> str:
@@ -137,7 +142,7 @@ class ScriptOptions:
             raise ConfigError(f"--peers: without --join, all peers run on this machine; write --local {peers}")
         if (size := peers or total or 0) > 1:
             return {"peers": size}
-        if algorithm in OPEN_SIZE and self.given.get("partition") != "own":  # no site should begin alone
+        if has_open_size(algorithm, self.given.get("partition")):
             return {"peers": max(SLOTS, self.given.get("min_peers", 1)), "min_peers": 1}
         if size:
             raise ConfigError(
@@ -216,7 +221,8 @@ def _implied(given: Mapping[str, Any]) -> dict[str, Any]:
         implied = {**LOCAL_STEPS} if str(given.get("local_steps", 1)) != "1" else {"algorithm": SHARED_BATCH}
     if implied["algorithm"] != SHARED_BATCH:
         implied["weighting"] = "peers" if has_own_data or implied["algorithm"] == "relay" else "samples"
-        implied["start_timeout"] = PATIENT_SECONDS if "min_peers" in given else START_SECONDS
+        is_needed = has_own_data or ("min_peers" in given and implied["algorithm"] not in OPEN_SIZE)
+        implied["start_timeout"] = PATIENT_SECONDS if is_needed else START_SECONDS
     return implied
 
 

@@ -50,7 +50,12 @@ def finish(sites: list[Machine], home: Path) -> list[str]:
         "--algorithm dpsgd",
         *(
             pytest.param(each, marks=RARE)
-            for each in ("--algorithm ring-all-reduce", "--algorithm relay", "--partition own")
+            for each in (
+                "--algorithm ring-all-reduce",
+                "--algorithm relay",
+                "--partition own",
+                "--algorithm dpsgd --whole-batches",
+            )
         ),
     ],
 )
@@ -65,11 +70,12 @@ def test_the_first_machine_is_killed_and_comes_back(options: str, machine: Start
     again.wait_for(STEP, count=position + 20)
     check_same_model(finish(sites, tmp_path), error=0.5)
     assert "as peer 0" in again.output
+    assert printed("schedule", again.output) == 0, "the copied scheduler must be at the step of the loop"
     assert set(samples(again.output)[3 : position - 3]) == {2}
 
 
 @RARE
-def test_the_others_do_not_wait_for_a_paused_machine(machine: Start, tmp_path: Path) -> None:
+def test_the_others_continue_while_a_machine_is_paused(machine: Start, tmp_path: Path) -> None:
     _, sites = start_three(machine, tmp_path, "--algorithm dpsgd")
     os.killpg(sites[1].pid, signal.SIGSTOP)
     sites[0].wait_for_more(STEP, 50)
@@ -79,13 +85,25 @@ def test_the_others_do_not_wait_for_a_paused_machine(machine: Start, tmp_path: P
 
 
 @RARE
+def test_a_site_that_has_ended_waits_for_the_restart_of_another_one(machine: Start, tmp_path: Path) -> None:
+    words = ["--join", free_address(), "--peers", "2", "--partition", "own"]
+    small, large = start_site(machine, tmp_path, 0, words, "epochs=1"), start_site(machine, tmp_path, 1, words)
+    small.wait_for("waiting for the other machines")
+    large.kill()
+    large = start_site(machine, tmp_path, 1, words)
+    large.wait_for(STEP, count=50)
+    check_same_model(finish([small, large], tmp_path), error=0.5)
+
+
+@RARE
 def test_a_machine_with_other_options_is_refused(machine: Start, tmp_path: Path) -> None:
     address = free_address()
-    start_site(machine, tmp_path, 0, ["--join", address, "--peers", "2", "--partition", "own"]).wait_for(
+    start_site(machine, tmp_path, 0, ["--join", address, "--peers", "2", "--partition", "own", "--seed", "3"]).wait_for(
         "waiting until 2"
     )
     for words, sentence in (
         (["--peers", "2", "--algorithm", "ring-all-reduce"], "has --partition own, not iid"),
+        (["--peers", "2", "--partition", "own"], "has --seed 3, not 0"),
         ([], "has --algorithm ring-all-reduce, not shared-batch"),
     ):
         assert sentence in start_site(machine, tmp_path, 1, ["--join", address, *words]).finish(code=ExitCode.REFUSED)

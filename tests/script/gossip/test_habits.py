@@ -108,3 +108,19 @@ with grapevine.join(model, optimizer, sys.argv[1], config="run.toml", budget=1.0
     check_same_model(outputs)
     assert printed("first", one) == printed("first", other)
     assert printed("inside", one) == printed("inside", other) == printed("weights", one)
+
+
+@RARE
+def test_a_loop_that_waits_for_a_loss_which_the_mean_lacks_continues_alone(machine: Start, tmp_path: Path) -> None:
+    """Process 1 ends after one epoch. Process 0 can't reach its loss within the 3 s that it gets then."""
+    lines = """
+optimizer, epoch = torch.optim.SGD(model.parameters(), 0.0001), 0
+while (model(x) - x.sum(1, keepdim=True)).square().mean() > 0.1 and not (epoch and sys.argv[1] == "site=1"):
+    train(optimizer)
+    if (epoch := epoch + 1) == 30:
+        optimizer.param_groups[0]["lr"] = 0.03
+"""
+    (tmp_path / "habit.py").write_text(BEGIN + lines + END)
+    output, _ = run_local(machine, tmp_path, 2, "--algorithm dpsgd", script="habit.py")
+    assert "does not end with their mean model" in output
+    assert printed("error", output) < 0.02

@@ -37,6 +37,13 @@ def test_the_machines_make_a_common_step_with_momentum_after_their_local_steps(m
     assert [printed("weight", each) for each in outputs] == [20.5, 20.5]
 
 
+def test_a_machine_whose_partner_does_not_come_has_the_result_of_python(machine: Start, tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(SCRIPT)
+    options = "--local-steps 4 --min-peers 2 --start-timeout 1"
+    output = machine("run", *QUIET, "--join", free_address(), *options.split(), "train.py").finish()
+    assert printed("weight", output) == 12
+
+
 @pytest.mark.scripts
 def test_machines_can_join_without_a_number_of_peers(machine: Start, tmp_path: Path) -> None:
     words = ["run", *QUIET, "--join", free_address(), "--local-steps", "2", TRAIN, "epochs=100000"]

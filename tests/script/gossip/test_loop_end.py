@@ -12,6 +12,7 @@ import torch
 from grapevine.script.gossip.loop_end import LoopEnd
 
 TRAIN = "def train():\n  for _ in 1, 2:\n    step()\n"
+LIBRARY = "def repeat(call, n):\n  for _ in range(n):\n    call()"
 #: Scripts, and what happens in them. s: a step. A dot: another line. E: the end of the training loop.
 CASES = {
     "one loop": ("for _ in 1, 2:\n  step()\n  line()\nline()", "s.s.E."),
@@ -35,6 +36,13 @@ CASES = {
     "a caught stop": ("try:\n  while True:\n    step()\n    1 / 0\nexcept Exception:\n  line()\nline()", "s.E."),
     "a stop that a caller catches": (TRAIN + "    1 / 0\ntry:\n  train()\nexcept Exception:\n  pass\nline()", "sE."),
     "a crash": ("try:\n  with block():\n    while True:\n      step()\n      1 / 0\nfinally:\n  line()", "s."),
+    "the loop of a library": ("repeat(lambda: step(), 2)\nline()", "ssE."),
+    "a library that calls main": (
+        TRAIN + "def main():\n  train()\n  line()\n  train()\n  line()\nrepeat(main, 1)",
+        "ssE.ssE.",
+    ),
+    "a main with a framework": ("def main():\n  repeat(step, 2)\n  line()\nrepeat(main, 1)", "ssE."),
+    "a framework whose batch has several steps": (TRAIN + "repeat(train, 3)\nline()", "ssEssssE."),
     "no loop": ("step()\nline()", "s."),
 }
 
@@ -55,6 +63,8 @@ def events_of(script: str) -> str:
         "model": torch.nn.ReLU(),
         "x": torch.ones(1),
     }
+
+    exec(compile(LIBRARY, "/site-packages/library.py", "exec"), names)
 
     def run() -> None:
         with end.active(), suppress(ZeroDivisionError):

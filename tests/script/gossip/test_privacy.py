@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from grapevine.daemon.mean_model import PREFIX
 from grapevine.transport.handshake import parse_control
 from tests.ports import free_address
 from tests.script.gossip.runs import QUIET
@@ -55,6 +56,8 @@ from torch.utils.data import DataLoader
 
 model = torch.nn.Linear(1, 1, bias=False)
 torch.nn.init.ones_(model.weight)
+if os.environ["PARTITION"] == "own":
+    model.register_buffer("mean_of_data", torch.tensor({SECRET}))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.0, momentum=1e-30)
 os.listdir(".")
 while not os.path.exists(os.environ["END"]):
@@ -73,7 +76,7 @@ def test_only_the_model_leaves_a_machine(partition: str, machine: Start, tmp_pat
     """With `iid`, the loss and the momentum do leave the machine. That shows that the test can find them."""
     (tmp_path / "recording.py").write_text(RECORDING)
     words = ["run", *QUIET, "--join", free_address(), "--peers", "2", "--min-peers", "1", "--partition", partition]
-    variables = {"RECORD": str(tmp_path / "sent"), "END": str(tmp_path / "end")}
+    variables = {"RECORD": str(tmp_path / "sent"), "END": str(tmp_path / "end"), "PARTITION": partition}
     sites = []
     for name in ("first", "late"):
         (folder := tmp_path / name).mkdir()
@@ -102,7 +105,8 @@ def test_only_the_model_leaves_a_machine(partition: str, machine: Start, tmp_pat
     model = struct.pack("<f", 1.0)
     assert set(sent["vector"]) == {model}
     # Calls, logs and fingerprints would travel as parts. Only the pieces of the final mean do.
-    assert {each.part.data.partition(b"\n")[2] for each in messages if each.HasField("part")} == {b"", model}
+    parts = [each.part.data for each in messages if each.HasField("part")]
+    assert {(each[:1], each.partition(b"\n")[2]) for each in parts} == {(PREFIX, b""), (PREFIX, model)}
     assert not any(
         struct.pack(kind, SECRET) in each for kind in ("<f", "<d") for each in sent["control"] if partition == "own"
     )

@@ -41,5 +41,6 @@ for _ in range(int(given["epochs"])):
         break
 weights = {name: each for name, each in model.state_dict().items() if each.is_floating_point()}
 print("weights", zlib.crc32(repr([each.tolist() for each in weights.values()]).encode()))
+print("schedule", schedule.last_epoch - step)
 print("error", (model.eval()(x) - x.sum(1, keepdim=True)).square().mean().item() / 8)
 torch.save(weights, f"model-{site}.pt")

@@ -30,7 +30,7 @@ from grapevine.sharing import channel
 from grapevine.sharing.channel import Mixed, Moved
 from grapevine.sharing.contribution import SKIPPED, Contribution, Sum
 from grapevine.sharing.pace import Pace
-from grapevine.sharing.parts import EMPTY, WHOLE, Part, Share
+from grapevine.sharing.parts import WHOLE, Part, Share
 from grapevine.state.snapshot import BadSnapshot, pack_tree, unpack_tree
 from grapevine.system.own_process import print_notice, print_warning
 
@@ -44,6 +44,9 @@ WHOLE_STEPS: Final = 2
 PATIENT_SECONDS: Final = 10.0
 #: With its own data, a loop that has made less than this fraction of the steps of another one gets a warning.
 FEWER: Final = 0.8
+#: After the end of the others, a loop skips steps until it has twice as many as they had, plus so many. It may wait for a certain loss.
+SPARE_STEPS: Final = 100
+ENDLESS: Final = "the other machines have ended, but this training loop does not end with their mean model"
 CURE: Final = "a faster link, more --local-steps, or --wire-dtype int8"
 OTHER_MODEL: Final = "the script now trains other parameters than in its first step, which gossip can't mix"
 UNNOTICED: Final = (
@@ -136,7 +139,11 @@ class GossipLoop:
             return
         self._report(leaves=True)
         self._has_mean, front = self._mixed.has_model, self._mixed.most_steps
-        if self._has_own_data and self.steps < FEWER * front:
+        if self._mixed.num_lost:
+            print_warning(f"the mean model lacks the last steps of lost machines: {self._mixed.num_lost}")
+        if self._has_own_data and not self.pace.num_steps:
+            print_warning("this process has not trained on its data, because the run was beyond its last step")
+        elif self._has_own_data and self.steps < FEWER * front:
             print_warning(
                 f"this machine has ended after {self.steps} steps, and another one after {front}, so the model may have forgotten the data "
                 "of this one; give all the same number of steps, for instance with RandomSampler(data, num_samples=N)"
@@ -187,6 +194,10 @@ class GossipLoop:
             self._daemon.lose(OTHER_MODEL)
             return
         self._has_mean = False
+        if self._mixed.is_over and self.steps > 2 * self._mixed.most_steps + SPARE_STEPS:
+            self._daemon.finish(self._save)
+            self._daemon.lose(ENDLESS)
+            return
         self._is_stale |= self._skips
         self._new.has_moved |= self._weight > 0
         if not self._stepped or id(optimizer) in self._stepped:  # all optimizers of a GAN together make one step
@@ -236,7 +247,7 @@ class GossipLoop:
         """Join the cluster, and continue with its model. Raises ClusterError."""
         self.on_first_step()
         try:
-            self._model = ModelVector(self.gradients.optimizers)
+            self._model = ModelVector(self.gradients.optimizers, has_own_data=self._has_own_data)
         except OSError as error:
             raise ClusterError(f"can't share the model with the daemon: {error.strerror}") from None
         self._daemon.send(self._model.message)
@@ -331,7 +342,9 @@ class GossipLoop:
         # A loader requests batches in advance, and the first one after the skipped steps must have its samples.
         is_far = self._mixed.is_over or self.steps + self.batches.num_ahead + 2 < self._mixed.position
         part = WHOLE if self._has_own_data and self._whole_batches else self._mixed.share.part
-        self.batches.use_part(EMPTY if is_far and not self._whole_batches else part, 0, self._daemon.join().peer)
+        self.batches.use_part(part, 0, self._daemon.join().peer)
+        if is_far:
+            self.batches.skip()
 
     def _continue_alone(self, reason: str) -> None:
         self._mixed = Mixed()

@@ -58,6 +58,7 @@ class LoopEnd:
         self._frame: FrameType | None = None
         self._outside: FrameType | None = None
         self._inside: frozenset[int] = frozenset()
+        self._first_calls: dict[CodeType, FrameType | None] = {}
         self._handled: BaseException | None = None
         self._ignore: Any = lambda frame, event, argument: None  # the trace function for all other calls
 
@@ -79,23 +80,41 @@ class LoopEnd:
                 yield
             finally:
                 self._stop()
-                self._outside = None
+                self._outside, self._first_calls = None, {}
 
     def watch(self) -> None:
         """Call this after each step. It has no effect while a debugger traces the script."""
         if sys.gettrace() not in (None, self._ignore):
             return
         if self._frame is None:
-            frame: FrameType | None = sys._getframe()
-            while frame is not None and frame is not self._outside:
-                is_own = frame.f_code.co_filename.startswith(OWN_FOLDER)
-                if not is_own and (inside := loop_around(frame.f_code, frame.f_lasti)):
-                    self._frame, self._inside = frame, inside
-                frame = frame.f_back
+            self._find_loop()
             self._handled = sys.exception()
         if self._frame is not None:
             self._frame.f_trace = self._see
             sys.settrace(self._ignore)
+
+    def _find_loop(self) -> None:
+        """A library may call the user's training in a loop that runs only once, as Python Fire does. So the loop of a library around
+        a function of the user with a loop counts only after it has called this function a second time."""
+        frame: FrameType | None = sys._getframe()
+        entry = None  # the outermost call of the user so far that contains a loop around the step
+        while frame is not None and frame is not self._outside:
+            path = frame.f_code.co_filename
+            if not path.startswith(OWN_FOLDER):
+                is_library = "site-packages" in path or "dist-packages" in path
+                if inside := loop_around(frame.f_code, frame.f_lasti):
+                    if is_library and entry is not None and self._is_first_call(entry):
+                        return
+                    self._frame, self._inside = frame, inside
+                if self._frame is not None and not is_library:
+                    entry = frame
+            frame = frame.f_back
+
+    def _is_first_call(self, entry: FrameType) -> bool:
+        is_first = self._first_calls.setdefault(entry.f_code, entry) is entry
+        if not is_first:
+            self._first_calls[entry.f_code] = None  # frees its variables
+        return is_first
 
     def _see(self, frame: FrameType, event: str, argument: object) -> Any:
         if frame is not self._frame:

@@ -10,10 +10,11 @@ from typing import Final
 
 import torch
 from torch import Tensor
+from torch.nn.modules.batchnorm import _NormBase
 from torch.optim import Optimizer
 
 from grapevine.script.optimizer_state import parameters_of
-from grapevine.script.split.model_buffers import ModelBuffers
+from grapevine.script.split.model_buffers import Buffer, ModelBuffers
 from grapevine.script.split.transfers import Pair, copy_from_host, copy_to_host, pairs_of
 from grapevine.script.weights import named_weights
 from grapevine.sharing import channel
@@ -31,14 +32,25 @@ def mixed_parameters(optimizer: Optimizer) -> list[Tensor]:
     return trained if 0 < 2 * sum(map(Tensor.numel, trained)) < sum(map(Tensor.numel, everything)) else everything
 
 
+def mixed_buffers(parameters: Sequence[Tensor], *, has_own_data: bool) -> list[Buffer]:
+    """Return the buffers that travel. The statistics of BatchNorm always do.
+
+    Other buffers can be constants, such as masks and scales, so they stay if they are larger than the parameters. They also stay with
+    private data, because they can hold samples, results or counts of classes."""
+    found = [(each, each.tensor) for each in ModelBuffers().of(parameters, parameters)]
+    sizes = {each: tensor.numel() for each, tensor in found if tensor is not None and _can_be_mixed(tensor)}
+    statistics = [each for each in sizes if isinstance(each.module(), _NormBase)]
+    others = sum(sizes.values()) - sum(sizes[each] for each in statistics)
+    return statistics if has_own_data or others > sum(map(Tensor.numel, parameters)) else [*sizes]
+
+
 class ModelVector:
     """message: describes the vector to the daemon. Raises OSError if there is no room for its file."""
 
-    def __init__(self, optimizers: Sequence[Optimizer]) -> None:
+    def __init__(self, optimizers: Sequence[Optimizer], *, has_own_data: bool) -> None:
         found = {id(each): each for optimizer in optimizers for each in mixed_parameters(optimizer)}
         self._ids, self._parameters = found.keys(), [*found.values()]
-        buffers = ModelBuffers().of(self._parameters, self._parameters)
-        self._buffers = [each for each in buffers if each.tensor is not None and _can_be_mixed(each.tensor)]
+        self._buffers = mixed_buffers(self._parameters, has_own_data=has_own_data)
         self._modules = [each.module() for each in self._buffers]  # so that they exist as long as the parameters
         tensors = self._tensors()
         self._shapes = [each.shape for each in tensors]

@@ -158,6 +158,10 @@ class Batches:
             self._offset, part = part.start, WHOLE
         self._schedule.add(part, self._steps.next_number + delay)
 
+    def skip(self) -> None:
+        """Give the script almost empty batches until the next call of `use_part`."""
+        self._schedule.add(EMPTY, self._steps.next_number)
+
     def catch_up(self, num_steps: int) -> None:
         """Leave out this machine's part of the next steps whose batches loaders request, because it is late by so many."""
         self._schedule.num_late += num_steps
