@@ -46,3 +46,8 @@ def test_a_site_that_has_ended_waits_for_one_that_is_lost_for_a_while(
         if ending.is_due(1, [LoopProgress(num_ended=1), *other], 0.1, now):
             break
     assert (now, ending.num_lost) == expected
+
+
+def test_a_script_that_ends_in_its_skipped_steps_ends_no_other() -> None:
+    ending, late = Ending(TIMEOUT, waits_for_all=False), LoopProgress(num_ended=1, is_skipping=True)
+    assert not any(ending.is_due(1, [late, LoopProgress(steps=now)], 0.1, now) for now in range(TIMEOUT))

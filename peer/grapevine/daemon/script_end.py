@@ -18,6 +18,7 @@ from grapevine.members.ending import RETURN_SECONDS, Ending
 from grapevine.members.loop_progress import LoopProgress
 from grapevine.members.records import State
 from grapevine.options.config import Config
+from grapevine.sharing.channel import Averaged
 
 #: The pause between two checks of the records.
 CHECK_SECONDS: Final = 0.05
@@ -35,9 +36,7 @@ def other_loops(control: ControlLinks) -> dict[int, LoopProgress]:
 
 
 class ScriptEnd:
-    """has_one_model: whether all peers have the same model after a round. publish: changes fields in this peer's `LoopProgress`.
-
-    num_lost: how many machines the last mean lacks. most_steps: those of the other script that had made the most by then."""
+    """has_one_model: whether all peers have the same model after a round. publish: changes fields in this peer's `LoopProgress`."""
 
     def __init__(
         self,
@@ -58,7 +57,7 @@ class ScriptEnd:
             waits_for_all=self._has_own_data or config.closing == "barrier",
             return_seconds=RETURN_SECONDS if self._has_own_data else 0.0,
         )
-        self.num_lost = self.most_steps = 0
+        self.averaged = Averaged()
         self.means = MeanModel(
             control.peer, len(runner.master.params), control.transport, self._read, config.round_timeout
         )
@@ -115,8 +114,9 @@ class ScriptEnd:
         return (await self._runner.snapshot())[1]
 
     def _adopt(self, number: int, mean: Tensor, checksum: int) -> None:
-        self.means.mean, self.num_lost = mean, self._ending.num_lost
-        self.most_steps = max((each.steps for each in other_loops(self._control).values()), default=0)
+        loops = [self._own, *other_loops(self._control).values()]
+        steps, is_premature = [each.steps for each in loops], all(each.is_skipping for each in loops)
+        self.means.mean, self.averaged = mean, Averaged(self._ending.num_lost, min(steps), max(steps), is_premature)
         self._gives_up_at.clear()
         self._publish(mean=number, checksum=checksum)
 

@@ -105,7 +105,7 @@ class ScriptLink:
             self._share(),
             trainer.steps,
             self._is_over,
-            most_steps=self.end.most_steps,
+            averaged=self.end.averaged,
         )
         return reply if moved.steps or moved.has_moved else self._with_state(reply)
 
@@ -155,9 +155,7 @@ class ScriptLink:
         while self.progress.mean < self._num_left:
             await self._changed.next()
         await self._host.runner.off_loop(partial(self._trainer.give, self.end.means.mean))
-        return Mixed(
-            0, True, self.share, self._trainer.steps, most_steps=self.end.most_steps, num_lost=self.end.num_lost
-        )
+        return Mixed(0, True, self.share, self._trainer.steps, averaged=self.end.averaged)
 
     def _with_state(self, reply: Mixed) -> Mixed:
         """Add the state of the optimizers that has come with a snapshot. A script that was in a step has saved it after that step."""

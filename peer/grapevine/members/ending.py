@@ -32,7 +32,9 @@ class Ending:
         num_ended = sum(each.num_ended >= number for each in loops)
         if (steps := sum(each.steps for each in loops)) != self._steps or not num_ended:
             self._steps, self._steps_at = steps, now
-        self._half_at = min(self._half_at, now) if 2 * num_ended >= len(loops) else math.inf
+        # The model of a loop that skips steps does not improve, so early stopping can end it. That must not end the others.
+        num_complete = sum(each.num_ended >= number and not each.is_skipping for each in loops)
+        self._half_at = min(self._half_at, now) if 2 * num_complete >= len(loops) else math.inf
         self._count(number, len(loops), now)
         if self.num_lost and now < self._lost_at + self._return_seconds:
             return False

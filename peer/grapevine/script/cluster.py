@@ -295,6 +295,11 @@ class Cluster:
         """Whether the script has just got a part of a batch for the first time."""
         return self._split is not None and self._split.batches.is_first_part
 
+    @property
+    def is_premature(self) -> bool:
+        """As `GossipLoop.is_premature`."""
+        return isinstance(self._split, GossipLoop) and self._split.is_premature
+
     def has_run_out(self, error: BaseException | None) -> bool:
         """Return whether a loop that splits its loader has failed only because the training is complete."""
         return self._split is not None and self._split.has_run_out(error)

@@ -220,6 +220,7 @@ def main() -> NoReturn:
         is_unused = bool(unused and cluster and not cluster.is_used and not (children and children.has_trained))
         if cluster is not None:
             cluster.close(is_complete=not code and not is_unused)
+            code = code or (ExitCode.CONFIG if cluster.is_premature else 0)
     report()
     if unused and is_unused:
         Path(unused).touch()

@@ -282,11 +282,22 @@ class Moved(NamedTuple):
     gain: Gain = Gain()
 
 
+class Averaged(NamedTuple):
+    """The loops of the last mean. num_lost: how many it lacks. fewest_steps, most_steps: of one loop.
+
+    is_premature: whether all of them have ended while they were skipping steps."""
+
+    num_lost: int = 0
+    fewest_steps: int = 0
+    most_steps: int = 0
+    is_premature: bool = False
+
+
 class Mixed(NamedTuple):
     """opened: identifies the round of the loop's model. has_model: whether the vector has a new one.
 
     position: the loop skips its steps before this one. is_over: it skips all steps of this training loop. state: a file with the state of
-    the optimizers after `state_steps` steps, or empty. most_steps, num_lost: as in `ScriptEnd`."""
+    the optimizers after `state_steps` steps, or empty."""
 
     opened: int = 0
     has_model: bool = False
@@ -295,8 +306,7 @@ class Mixed(NamedTuple):
     is_over: bool = False
     state: str = ""
     state_steps: int = 0
-    most_steps: int = 0
-    num_lost: int = 0
+    averaged: Averaged = Averaged()
 
 
 class Opened(NamedTuple):

@@ -200,7 +200,7 @@ def test_checkpoints_survive_on_the_hosts_and_end_in_the_folder_of_the_user(lab:
         "import json, pathlib, sys, time\n"
         "from grapevine.state.script_checkpoints import Header, write\n"
         "request = next(word for word in pathlib.Path('/proc/self/cmdline').read_text().split('\\0') if word[:1] == '{')\n"
-        "folder = pathlib.Path(json.loads(request)['checkpoint'])\n"
+        "folder = pathlib.Path(json.loads(request)['options']['checkpoint'])\n"
         "folder.mkdir(parents=True, exist_ok=True)\n"
         "found = sorted(folder.glob('script-*.ckpt'))\n"
         "[path.unlink() for path in found]\n"

@@ -101,7 +101,7 @@ def test_sites_with_other_sizes_and_seeds_end_with_the_same_model(machine: Start
     outputs = run_local(machine, tmp_path, 3, "--algorithm dpsgd --partition own", "more=5 seeds=1")
     check_same_model(outputs)
     assert [len(samples(each)) for each in outputs] == [30, 45, 60]
-    assert ["may have forgotten the data" in each for each in outputs] == [True, True, False]
+    assert all("after 30 steps, and another one after 60, so the model may have forgotten" in each for each in outputs)
 
 
 @pytest.mark.parametrize("options", ["--algorithm dpsgd", pytest.param("--partition own", marks=RARE)])

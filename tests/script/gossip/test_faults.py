@@ -140,3 +140,12 @@ def test_a_run_continues_from_its_checkpoints_as_without_the_interruption(
     result = grapevine("export", str(tmp_path / "saved"), "--save", str(tmp_path / "mean.safetensors"))
     assert result.code == 0, result
     torch.testing.assert_close(load_file(tmp_path / "mean.safetensors"), torch.load(tmp_path / "model-0.pt"))
+
+
+@RARE
+def test_a_script_that_ends_before_the_step_of_its_checkpoint_fails(machine: Start, tmp_path: Path) -> None:
+    options = "--algorithm dpsgd --checkpoint saved"
+    run_local(machine, tmp_path, 2, options)
+    output = machine("run", *QUIET, "--local", "2", *options.split(), TRAIN, "epochs=1").finish(ExitCode.CONFIG)
+    assert "has ended after 10 steps, but the run is at step 30" in output
+    check_same_model(run_local(machine, tmp_path, 2, options))

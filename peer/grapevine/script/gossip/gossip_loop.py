@@ -47,6 +47,10 @@ FEWER: Final = 0.8
 #: After the end of the others, a loop skips steps until it has twice as many as they had, plus so many. It may wait for a certain loss.
 SPARE_STEPS: Final = 100
 ENDLESS: Final = "the other machines have ended, but this training loop does not end with their mean model"
+PREMATURE: Final = (
+    "the training has not continued: the script has ended after {} steps, but the run is at step {}. The model does not improve in "
+    "skipped steps, so turn early stopping off for them"
+)
 CURE: Final = "a faster link, more --local-steps, or --wire-dtype int8"
 OTHER_MODEL: Final = "the script now trains other parameters than in its first step, which gossip can't mix"
 UNNOTICED: Final = (
@@ -129,7 +133,7 @@ class GossipLoop:
         sentences = list(self.pace.summary()) if self.pace.num_steps else []
         if self._has_mean and self.pace.num_machines > 1:
             sentences.append(
-                "the final model is the mean of all machines; figures printed during the training are those of this one"
+                "after its loop, the script got the mean of all models; figures and files from inside the loop are those of this machine"
             )
         return sentences
 
@@ -138,16 +142,19 @@ class GossipLoop:
         if self._model is None or self._has_mean or not self._daemon.is_open or os.getpid() != self._pid:
             return
         self._report(leaves=True)
-        self._has_mean, front = self._mixed.has_model, self._mixed.most_steps
-        if self._mixed.num_lost:
-            print_warning(f"the mean model lacks the last steps of lost machines: {self._mixed.num_lost}")
-        if self._has_own_data and not self.pace.num_steps:
-            print_warning("this process has not trained on its data, because the run was beyond its last step")
-        elif self._has_own_data and self.steps < FEWER * front:
+        self._has_mean, (num_lost, fewest, most, _) = self._mixed.has_model, self._mixed.averaged
+        if num_lost:
+            print_warning(f"the mean model lacks the last steps of {num_lost} of the machines, which were lost")
+        if self._has_own_data and fewest < FEWER * most:
             print_warning(
-                f"this machine has ended after {self.steps} steps, and another one after {front}, so the model may have forgotten the data "
-                "of this one; give all the same number of steps, for instance with RandomSampler(data, num_samples=N)"
+                f"one machine has ended after {fewest} steps, and another one after {most}, so the model may have forgotten the data of "
+                "the first; give all the same number of steps, with RandomSampler(data, num_samples=N) and without early stopping"
             )
+
+    @property
+    def is_premature(self) -> bool:
+        """Whether the scripts of all machines have ended before the step of their checkpoint."""
+        return self._has_mean and self._mixed.averaged.is_premature
 
     def close(self, *, is_complete: bool = True) -> None:
         """Leave the cluster. is_complete: whether the script has ended normally."""
@@ -158,6 +165,10 @@ class GossipLoop:
         if is_complete and self._daemon.is_open:
             if self.has_trained and not self._has_mean and self._daemon.num_others:
                 print_warning(UNNOTICED)
+            if self.is_premature:
+                print_warning(PREMATURE.format(self.steps, self._mixed.position))
+            elif self._has_own_data and self._has_mean and not self.pace.num_steps:
+                print_warning("this process has not trained on its data, because the run had reached its last step")
             self._daemon.finish(self._save)
         self._patches.close()
         self._daemon.close()
@@ -194,7 +205,7 @@ class GossipLoop:
             self._daemon.lose(OTHER_MODEL)
             return
         self._has_mean = False
-        if self._mixed.is_over and self.steps > 2 * self._mixed.most_steps + SPARE_STEPS:
+        if self._mixed.is_over and self.steps > 2 * self._mixed.averaged.most_steps + SPARE_STEPS:
             self._daemon.finish(self._save)
             self._daemon.lose(ENDLESS)
             return
