@@ -1,6 +1,6 @@
 """A training script whose gradients are large enough for buckets. It prints its results as lines "NAME JSON".
 
-Usage: deep.py [cpu] [gloo] [bfloat16] [tied] [sample=SECONDS] [steps=N] [overflow=STEP] [stall=STEP:{peer}] [memory={peer}]
+Usage: deep.py [cpu] [gloo | broken] [bfloat16] [tied] [sample=SECONDS] [steps=N] [overflow=STEP] [stall=STEP:{peer}] [memory={peer}]
 
 gloo: stands for the backend of the fake device. tied: a layer gets its gradient twice in a backward pass. overflow: the loss is infinite
 in this step. stall: process 1 stands still for 8 s in its first sum with buckets from this step on. memory: each row needs 0.5 MB, process
@@ -102,6 +102,8 @@ def main() -> None:
     vars(sys.modules[Buckets.__module__])["MIN_CPU_BYTES"] = 1 << 18
     if "gloo" in OPTIONS:
         vars(sys.modules[Group.__module__])["_backend_class"] = lambda _: GlooOnDevice
+    if "broken" in OPTIONS:
+        vars(sys.modules[Group.__module__])["_backend_class"] = lambda _: object
     observe(stalls)
     torch.manual_seed(0)
     model = Model(float(OPTIONS.get("sample", 0.006))).to(device, dtype)

@@ -71,6 +71,14 @@ def test_the_processes_go_on_through_the_daemon_if_their_group_fails(machine: St
     assert printed("sums", output).keys() >= {"group", "vector", "failed"}, output
 
 
+@pytest.mark.scripts
+def test_the_processes_use_the_daemon_if_their_group_does_not_start(machine: Start) -> None:
+    output = machine(*RUN, "--local", "2", DEEP, "cpu", "broken", GRAPEVINE_GROUP="on").finish()
+    assert_as_alone(machine, [output], "cpu")
+    assert "torch.distributed has failed" in output
+    assert printed("sums", output)["vector"], output
+
+
 @pytest.mark.skipif(not IS_FAKE, reason="needs a device with little memory")
 def test_a_small_device_needs_memory_only_for_its_own_rows(machine: Start) -> None:
     """It fast-forwards through the first calls, which are whole. One of them overflows, so the scaler must skip its step."""

@@ -129,3 +129,27 @@ def test_a_machine_that_joins_a_trainer_late_has_the_result_of_one(
     for found in (results(output)["trl_sft"] for output in outputs):
         assert_same(found, alone)
         assert found["rows"] < alone["rows"]
+
+
+def test_a_killed_fine_tuning_continues_from_its_checkpoint(machine: Start, open_end: OpenEnd, tmp_path: Path) -> None:
+    path, steps = str(SCRIPTS / "trl_sft.py"), "1000"
+    words = *RUN, "--local", "2", "--checkpoint", "saved", "--checkpoint-every", "0", path
+    killed = start_in(machine, tmp_path / "shared", *words, PAUSE="0.016", STEPS=steps)
+    killed.wait_for("'eval_loss'", count=2)
+    killed.kill()
+    resumed = machine(*words, folder=tmp_path / "shared", PAUSE="0.016", STEPS=steps)
+    resumed.wait_for("'eval_loss'", count=4)
+    open_end.end()
+    output = resumed.finish()
+    alone = start_in(machine, tmp_path / "alone", path, PAUSE="0", STEPS=steps).finish()
+    assert "has fast-forwarded" in output
+    assert_same(results(output)["trl_sft"], results(alone)["trl_sft"])
+
+
+@pytest.mark.parametrize("script", ["trl_sft", "lightning_module", "gan"], ids=["sft", "module", "gan"])
+def test_with_gossip_two_processes_end_with_the_same_weights(script: str, machine: Start, tmp_path: Path) -> None:
+    words = *RUN, "--local", "2", "--log-dir", "logs", "--algorithm", "dpsgd", str(SCRIPTS / f"{script}.py")
+    machine(*words, PAUSE="0.005").finish(seconds=LIMIT_SECONDS)
+    first, second = ((tmp_path / "logs" / f"peer-{number}.log").read_text() for number in range(2))
+    assert "got the mean of all models" in first
+    assert results(first)[script]["weights"] == results(second)[script]["weights"]

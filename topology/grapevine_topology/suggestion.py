@@ -12,6 +12,8 @@ from collections.abc import Iterable
 def closest_name(name: str, valid: Iterable[str]) -> str | None:
     """Return the valid name that is most similar to a misspelt one, or None if no name is similar. Upper and lower case do not matter."""
     names = {candidate.lower(): candidate for candidate in valid}
+    if (joined := name.lower().replace("-", "")) in names:  # papers write D-PSGD, which is closer to ad-psgd
+        return names[joined]
     found = difflib.get_close_matches(name.lower(), names, n=1, cutoff=0.5)
     return names[found[0]] if found else None
 

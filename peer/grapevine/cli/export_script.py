@@ -79,4 +79,4 @@ def _write(
     if num_frozen := num_names - len(weights):
         sentence += f", without {num_frozen} frozen ones; load them with strict=False"
     reporter.emit(sentence + remark, "exported", round=steps, peers=num_peers)
-    reporter.model(path)
+    reporter.model(path, is_complete=not num_frozen)

@@ -54,6 +54,7 @@ class Pace:
         self.num_steps = self.num_gone = 0
         self.num_machines = self.num_making_steps = 1
         self.num_missing = 0.0
+        self.is_undivided = False  # whether it has turned out that the batches can't be divided
         self.is_whole, self.has_copied = is_whole, False
         self._own = self._all = 0.0  # samples
         self._share = Share()
@@ -173,6 +174,8 @@ class Pace:
             return "", ""
         if any(self._share.link_seconds):
             return "gradients", too_slow(min(filter(None, self._share.link_seconds)))
+        if self.is_undivided:
+            return "whole", "the batches can't be divided, so each machine computes whole ones"
         if self.num_gone:
             return "late", f"{self.num_gone} of them left"
         possible = self.num_machines - self._share.lacking

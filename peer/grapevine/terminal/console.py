@@ -109,11 +109,11 @@ class Reporter:
         except (Interrupted, KeyboardInterrupt):
             self.emit("interrupted before training began", "interrupted")
 
-    def model(self, path: Path) -> None:
+    def model(self, path: Path, *, is_complete: bool = True) -> None:
         """Print the path of the final model and the Python code that loads it."""
         self.emit(f"model: {path}; to load it into an instance of your model:", "model", path=str(path))
         if not self.as_json:
-            load = f"model.load_state_dict(load_file({str(path)!r}))"
+            load = f"model.load_state_dict(load_file({str(path)!r}){'' if is_complete else ', strict=False'})"
             for line in ("from safetensors.torch import load_file", load):
                 self.console.print(line, style="cyan", markup=False, soft_wrap=True)
 

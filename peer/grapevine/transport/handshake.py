@@ -105,7 +105,10 @@ def check_hello(
         return Refusal("peer", f"{name} answers at the address of peer {expected_peer}")
     if remote.fingerprint != local.fingerprint:
         fingerprints = f"{_quote(remote.fingerprint)} instead of {_quote(local.fingerprint)}"
-        return Refusal("fingerprint", f"{name} trains another model: it has the fingerprint {fingerprints}")
+        return Refusal(
+            "fingerprint",
+            f"{name} trains another model: it has the fingerprint {fingerprints}; the tensors must have the same shapes on all peers",
+        )
     for key in sorted(local.settings.keys() | remote.settings.keys()):
         values = remote.settings.get(key), local.settings.get(key)
         if values[0] != values[1]:

@@ -21,6 +21,7 @@ from torch.optim import Optimizer
 
 from grapevine.options.request import ClusterRequest
 from grapevine.script.daemon_connection import ClusterError, DaemonConnection
+from grapevine.script.gossip.kept_files import KeptFiles
 from grapevine.script.gossip.loop_end import LoopEnd
 from grapevine.script.gossip.model_vector import ModelVector
 from grapevine.script.optimizer_state import StateError
@@ -50,6 +51,10 @@ ENDLESS: Final = "the other machines have ended, but this training loop does not
 PREMATURE: Final = (
     "the training has not continued: the script has ended after {} steps, but the run is at step {}. The model does not improve in "
     "skipped steps, so turn early stopping off for them"
+)
+UNTRAINED: Final = (
+    "this process has not trained, because its loop has ended in the steps that the run had made already; the script has got the mean "
+    "model, but no file from inside its loop has it"
 )
 CURE: Final = "a faster link, more --local-steps, or --wire-dtype int8"
 OTHER_MODEL: Final = "the script now trains other parameters than in its first step, which gossip can't mix"
@@ -94,7 +99,7 @@ class GossipLoop:
         self._new, self._in_round = _Unreported(), 0
         self._stepped: set[int] = set()  # the ids of the optimizers that have made their part of the present step
         self._is_stale = False  # whether the model is not that of the run, because the loop has skipped steps
-        self._divides = self._has_mean = self._is_silent = self._awaits_reply = False
+        self._divides = self._has_mean = self._awaits_reply = False
         self._stepped_at = self._report_at = self._gain_at = self._report_seconds = 0.0
         self._weight, self._gain = 0.0, channel.Gain()
         self._loss: float | None = None  # if the loop reports it
@@ -105,6 +110,9 @@ class GossipLoop:
         self._patches.enter_context(self.batches.active(has_seed=torch.initial_seed() < 2**32))
         self._patches.enter_context(self.gradients.active())
         self._patches.enter_context(self._end.active())
+        self._patches.enter_context(
+            KeptFiles(lambda: self.steps < self._mixed.position and not self._is_current).active()
+        )
         if optimizers is None:
             return
         for optimizer in optimizers:
@@ -167,8 +175,8 @@ class GossipLoop:
                 print_warning(UNNOTICED)
             if self.is_premature:
                 print_warning(PREMATURE.format(self.steps, self._mixed.position))
-            elif self._has_own_data and self._has_mean and not self.pace.num_steps:
-                print_warning("this process has not trained on its data, because the run had reached its last step")
+            elif self._has_mean and not self.pace.num_steps:
+                print_warning(UNTRAINED)
             self._daemon.finish(self._save)
         self._patches.close()
         self._daemon.close()
@@ -186,6 +194,11 @@ class GossipLoop:
     @property
     def _skips(self) -> bool:
         return self._mixed.is_over or self.steps < self._mixed.position
+
+    @property
+    def _is_current(self) -> bool:
+        """Whether the model is the mean after a training that has gone on meanwhile."""
+        return self._has_mean and not self.is_premature
 
     def _before_step(self, weight: float, *_: object) -> bool:
         """Return whether the optimizer makes its step. weight: the samples of its gradient."""
@@ -336,9 +349,9 @@ class GossipLoop:
         self._in_round *= not self._mixed.has_model
         for sentence in self.pace.news():
             print_notice(sentence)
-        is_needed = share.num_machines > 1 and not (self._is_silent or self._has_own_data or self._whole_batches)
+        is_needed = share.num_machines > 1 and not (self.pace.is_undivided or self._has_own_data or self._whole_batches)
         if is_needed and (problem := self.batches.problem) is not None:
-            self._is_silent = True
+            self.pace.is_undivided = True
             print_notice(f"{problem}. Now each machine computes whole batches, so the steps get no shorter")
 
     # parts

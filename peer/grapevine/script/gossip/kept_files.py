@@ -1,0 +1,81 @@
+"""Keeps the checkpoints of an earlier process while a script skips steps. The script would replace all of them by its present model.
+
+Unlike in a fast-forward (withheld.py), that model is a valid one. So the script may write it into new files."""
+
+from __future__ import annotations
+
+import builtins
+import io
+import os
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import wraps
+from pathlib import Path
+from tempfile import NamedTemporaryFile
+from typing import Any
+
+import torch
+
+from grapevine.script.files import SAVING, OwnFiles, by_position
+from grapevine.script.patching import Method, patched
+from grapevine.system.own_process import print_notice
+
+
+class KeptFiles(OwnFiles):
+    """is_skipping: returns whether the script is at a step that the run has made earlier."""
+
+    def __init__(self, is_skipping: Callable[[], bool]) -> None:
+        super().__init__(Path(), is_skipping, time.time())
+        self._is_skipping, self._has_kept = is_skipping, False
+
+    @contextmanager
+    def active(self) -> Iterator[None]:
+        import safetensors.torch as safetensors
+
+        with (
+            patched(torch, "save", self.write),
+            patched(safetensors, "serialize_file", self.write),
+            patched(builtins, "open", self.open),
+            patched(io, "open", self.open),
+            patched(os, "replace", self.change),
+            patched(os, "rename", self.change),
+        ):
+            yield
+
+    def _is_in_copy(self, path: Any) -> bool:
+        return False  # a private copy may be published
+
+    def _keeps(self, path: Any) -> bool:
+        if not (self._is_skipping() and self._is_result(path) and os.path.isfile(path)):
+            return False
+        if (is_older := os.path.getmtime(path) < self._since) and not self._has_kept:
+            self._has_kept = True
+            print_notice(f"in the skipped steps, earlier files such as {os.fsdecode(path)} stay as they are")
+        return is_older
+
+    def write(self, save: Method) -> Method:
+        @wraps(save)
+        def new(content: Any, target: Any, *args: Any, **options: Any) -> Any:
+            return None if self._keeps(target) else save(content, target, *args, **options)
+
+        return by_position(new, *SAVING)
+
+    def open(self, old: Method) -> Method:
+        @wraps(old)
+        def new(file: Any, mode: str = "r", *args: Any, **options: Any) -> Any:
+            if {*mode} >= {*"wb"} and self._keeps(file):
+                return NamedTemporaryFile(mode)
+            return old(file, mode, *args, **options)
+
+        return new
+
+    def change(self, old: Method) -> Method:
+        @wraps(old)
+        def new(source: Any, target: Any, **options: Any) -> None:
+            if options or not self._keeps(target):
+                old(source, target, **options)
+            elif not self._keeps(source):
+                os.unlink(source)
+
+        return by_position(new, "src", "dst")
