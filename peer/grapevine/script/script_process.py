@@ -44,7 +44,7 @@ from grapevine.script.split.passes import OWN_FOLDER
 from grapevine.sharing.channel import CORES, FILES, FOR_LIFE, PRIVATE, STARTED, STEPS, UNUSED, VARIABLE, WARNINGS
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.mirror import OUTSIDE
-from grapevine.system.own_process import print_notice
+from grapevine.system.own_process import on_warning, print_notice
 from grapevine.system.user_modules import search_as_script
 
 #: If ctrl-C arrives again within so many seconds, it is the same one.
@@ -133,12 +133,16 @@ def _record_warnings(path: str) -> None:
     """Add the text of each warning to a file as well."""
     show = warnings.showwarning
 
-    def record(message: Warning | str, *rest: Any, **options: Any) -> None:
+    def record(message: Warning | str) -> None:
         with suppress(OSError), open(path, "a", errors="replace") as file:
             print(message, file=file)
+
+    def record_and_show(message: Warning | str, *rest: Any, **options: Any) -> None:
+        record(message)
         show(message, *rest, **options)
 
-    warnings.showwarning = record
+    warnings.showwarning = record_and_show
+    on_warning.append(record)
 
 
 def _watch(daemon: Connection | None, parent: int, folder: Path | None, report: Callable[[], object]) -> None:

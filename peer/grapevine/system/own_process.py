@@ -5,9 +5,13 @@ from __future__ import annotations
 import io
 import os
 import sys
+from collections.abc import Callable
 from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
+
+#: These functions get the sentence of each `print_warning`.
+on_warning: list[Callable[[str], object]] = []
 
 
 def command(module: str, *arguments: str) -> list[str]:
@@ -47,6 +51,8 @@ def exit_at_once(code: int) -> None:
 
 def print_warning(sentence: str) -> None:
     """Print a line that the terminal also shows if it comes from a further process of `--local`."""
+    for function in on_warning:
+        function(sentence)
     print_notice(f"warning: {sentence}")
 
 

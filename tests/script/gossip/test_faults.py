@@ -147,5 +147,5 @@ def test_a_script_that_ends_before_the_step_of_its_checkpoint_fails(machine: Sta
     options = "--algorithm dpsgd --checkpoint saved"
     run_local(machine, tmp_path, 2, options)
     output = machine("run", *QUIET, "--local", "2", *options.split(), TRAIN, "epochs=1").finish(ExitCode.CONFIG)
-    assert "has ended after 10 steps, but the run is at step 30" in output
+    assert output.count("has ended after 10 steps, but the run is at step 30") == 1
     check_same_model(run_local(machine, tmp_path, 2, options))
