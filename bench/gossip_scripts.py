@@ -193,6 +193,11 @@ PARTS = {
             Run("torch DDP, extrapolated from 2 steps", f"{LARGE} --steps 2 --warm-up 1", "ddp, slow links", 4),
             Run("one machine alone, twice the learning rate", f"{LINKS} --lr 6e-3", "alone"),
             *map(over_slow_links, LINKS_OPTIONS),
+            replace(
+                over_slow_links("--local-steps 16"),
+                name="`--local-steps 16`, twice the learning rate",
+                script=f"{LINKS} --lr 6e-3",
+            ),
         ],
         links_table,
         repeats=1,
