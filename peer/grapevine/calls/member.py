@@ -453,6 +453,8 @@ class Member:
         entries, frontier = replica.read(request.ask.position, request.ask.cached)
         offer, file = self._copying.take()
         donors = [each for each in self._copying.helpers(others) if not each.has_ended]
+        # Two late machines must not both give up their weights because each counts on those of the other one.
+        can_follow = any(each.position > request.ask.position or each.is_resuming for each in donors)
         compute = None if replica.has(request.ask.position) else request.compute
         messages: list[Message | None] = [*entries, compute, request.fact, *self._notices]
         self._notices.clear()
@@ -462,7 +464,8 @@ class Member:
             replica.head(others),
             self.peers.stepped,
             num_machines=1 + len(others),
-            may_skip=bool(donors) and replica.log.backlog(request.ask.position).may_skip,
+            can_follow=can_follow,
+            may_skip=can_follow and replica.log.backlog(request.ask.position).may_skip,
             can_copy=bool(donors),
             can_compute=not all(each.lacks_memory for each in donors),
             can_resume=self._copying.stored is not None,

@@ -305,6 +305,7 @@ class View(NamedTuple):
     num_machines: Number = 1
     may_skip: bool = False
     can_copy: bool = False
+    can_follow: bool = False  # whether such a machine is ahead of this one
     can_compute: bool = False
     can_resume: bool = False
     is_needed: bool = False

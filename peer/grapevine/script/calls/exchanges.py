@@ -314,7 +314,7 @@ class Exchanges:
         if not self.accepts(entry, total.name, lambda: total.fingerprint, is_training=total.are_gradients):
             return False
         view = self.link.view
-        if not has_sum and total.are_gradients and view.can_copy and view.head[:1] > (entry.position[0] + 1,):
+        if not has_sum and total.are_gradients and view.can_follow and view.head[:1] > (entry.position[0] + 1,):
             self.fall_behind()
         return has_sum
 
