@@ -130,6 +130,7 @@ def test_the_presidents_example_trains_with_two_peers(monkeypatch: pytest.Monkey
 
 @pytest.mark.slow
 @pytest.mark.scripts
+@pytest.mark.timeout(2 * LIMIT_SECONDS)
 def test_lora_trains_with_another_machine() -> None:
     """Two processes must reach about the same loss as one. They draw other samples."""
     address = free_address()

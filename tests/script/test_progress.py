@@ -17,6 +17,7 @@ from tqdm import tqdm  # type: ignore[import-untyped]
 
 from grapevine.daemon.script_watch import TimeLeft
 from grapevine.script import progress
+from grapevine.script.patching import outside_compiler
 from grapevine.sharing.channel import Advanced
 from tests.script.machines import Start
 
@@ -27,7 +28,7 @@ def reports(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Advanced]]:
     monkeypatch.setattr(progress, "REPORT_SECONDS", 0.0)
     monkeypatch.setattr(tqdm, "monitor_interval", 0)  # its thread would outlive the test
     found: list[Advanced] = []
-    with register_optimizer_step_post_hook(progress.ProgressReporter(found.append).after_step):
+    with register_optimizer_step_post_hook(outside_compiler(progress.ProgressReporter(found.append).after_step)):
         yield found
 
 

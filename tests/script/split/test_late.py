@@ -80,7 +80,7 @@ torch.manual_seed(0)
 model = torch.nn.Linear(5, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.001)
 loader = DataLoader(torch.randn(64, 5), batch_size=16)
-while sys.argv[1] == "0" and not os.path.exists("far"):
+while sys.argv[1] == "0" and not os.path.exists(os.environ["FAR"]):
     time.sleep(0.05)
 step = 0
 while step < 100:
@@ -91,7 +91,7 @@ while step < 100:
         optimizer.step()
         step += 1
         if step == 40:
-            os.makedirs("far", exist_ok=True)
+            os.makedirs(os.environ["FAR"], exist_ok=True)
 print("bias", model.bias.item())
 torch.save(model.state_dict(), "model.pt")
 """
@@ -103,7 +103,7 @@ def test_the_only_process_that_writes_reaches_its_last_line_although_it_has_miss
 ) -> None:
     (tmp_path / "train.py").write_text(COUNTING)
     words = ["--local", "2", "--min-peers", "1", "--log-dir", "logs", "train.py", "{peer}"]
-    machine(*QUIET, *words).finish()
+    machine(*QUIET, *words, FAR=str(tmp_path / "far")).finish()
     first = (tmp_path / "logs" / "peer-0.log").read_text()
     assert "counts too few epochs" in first
     assert f"bias {torch.load(tmp_path / 'model.pt')['bias'].item()}\n" in first
