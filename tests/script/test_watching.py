@@ -89,8 +89,8 @@ def test_a_machine_is_late_and_then_lost(machine: Start, tmp_path: Path) -> None
     assert 0 < found["script_progress_ratio"] < 1
 
     (tmp_path / "hold").touch()
+    first.wait_until(lambda found: found["script_recomputed_rows_total 1"] > 0)
     second.wait_for_state("fast_forwarding")
-    assert first.metrics()["script_recomputed_rows_total 1"] > 0
     (tmp_path / "hold").unlink()
     second.wait_until(lambda found: 0 < found["script_part_ratio"] < 1)
     state = first.state()

@@ -23,6 +23,8 @@ from grapevine.system.exit_codes import ConfigError, ExitCode
 FETCH_SECONDS, FETCH_FACTOR = 5.0, 4
 #: How long the scripts have to end after a signal, or after the first one has ended.
 END_SECONDS: Final = 30.0
+#: A script with as many steps as the one that has ended may be in a long evaluation. It has so many seconds for another step.
+LEVEL_SECONDS: Final = 3600.0
 
 
 async def launch_on_hosts(job: Job) -> int:
@@ -94,13 +96,13 @@ class Launcher:
         self.hosts.changed.clear()
 
     async def _wait_for_scripts(self) -> None:
-        """Give the scripts time to end. Two kinds get as long as they need: one in a shared folder, which may be the one that writes the
-        results, and one that is not behind, whose training may go on."""
+        """Give the scripts time to end. One in a shared folder may be the one that writes the results, so it gets as long as it needs."""
         until, has_told = time.monotonic() + END_SECONDS, False
         while (running := self.hosts.running) and (self.hosts.is_ending or self._has_results):
             if time.monotonic() > until:
                 steps = max((each.steps for each in self.hosts.finished), default=0)
-                level = [each for each in running if each.steps >= steps and not each.differs]
+                is_patient = time.monotonic() < until + LEVEL_SECONDS
+                level = [each for each in running if each.steps >= steps and not each.differs and is_patient]
                 writing = [each.name for each in running if each.peer and (each.ready.is_shared or each in level)]
                 if self.hosts.is_ending or not writing:
                     return
