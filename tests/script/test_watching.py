@@ -20,7 +20,7 @@ from tests.script.machines import PATIENCE_SECONDS, Machine, Start
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
-#: The argument scales the data. While there is a file "hold", a machine with the variable HOLDS stands still.
+#: The argument scales the data. While there is a file "hold", a machine with the variable HOLDS stands still in its next shard.
 SCRIPT: Final = """
 import os, sys, time, torch
 from torch import nn
@@ -28,6 +28,8 @@ from tqdm import trange
 
 class Slow(nn.Tanh):
     def forward(self, x):
+        while 5 < len(x) < 16 and "HOLDS" in os.environ and os.path.exists("hold"):
+            time.sleep(0.05)
         time.sleep(0.008 * len(x))
         return super().forward(x)
 
@@ -35,8 +37,6 @@ torch.manual_seed(0)
 model = nn.Sequential(nn.Linear(4, 8), Slow(), nn.Linear(8, 1))
 optimizer = torch.optim.SGD(model.parameters(), 0.01)
 for step in trange(100_000, file=open(os.devnull, "w")):
-    while step > 2 and "HOLDS" in os.environ and os.path.exists("hold"):
-        time.sleep(0.05)
     optimizer.zero_grad()
     model(float(sys.argv[1]) * torch.randn(16, 4)).square().mean().backward()
     optimizer.step()
