@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from grapevine.system import former_names
+from grapevine.system.exit_codes import UntestedTorch
 from grapevine.system.version import __version__
 
 former_names.install("grapevine")
@@ -22,12 +23,18 @@ if TYPE_CHECKING:
 
 def __getattr__(name: str) -> Any:
     """Import `join` and `part` at their first use, because these imports load torch."""
-    if name == "join":
-        from grapevine.script.own_loop import join
+    try:
+        if name == "join":
+            from grapevine.script.own_loop import join
 
-        return join
-    if name == "part":
-        from grapevine.script.cluster import part
+            return join
+        if name == "part":
+            from grapevine.script.cluster import part
 
-        return part
+            return part
+    except UntestedTorch as untested:
+        from grapevine.system.own_process import print_notice
+
+        print_notice(untested.sentence)
+        raise SystemExit(untested.code) from None
     raise AttributeError(f"module 'grapevine' has no attribute {name!r}")

@@ -10,7 +10,6 @@ from typing import Any, Protocol
 
 import torch
 from torch import Tensor
-from torch.nn.modules.batchnorm import _BatchNorm
 from torch.utils.data import Dataset
 
 from grapevine.assembly.parts import (
@@ -34,6 +33,7 @@ from grapevine.gossip.effects import Accumulated
 from grapevine.options.config import Config, flag
 from grapevine.options.scenario import Scenario
 from grapevine.system.exit_codes import ConfigError
+from grapevine.system.torch_internals import BatchNorm
 from grapevine.training.accumulator import Samples
 from grapevine.training.chunk import LocalGradientWorker
 from grapevine.training.devices import device_of_peer
@@ -155,7 +155,7 @@ def assemble(config: Config, peer: int, notify: Callable[[ChunkEvent], None]) ->
             identity=identity(config, peer, schedule, fingerprint),
             integers=gradient_worker.integers,
             data=data if trainer_kind == "thread" else None,
-            min_samples=1 + any(isinstance(layer, _BatchNorm) for layer in master.module.modules()),
+            min_samples=1 + any(isinstance(layer, BatchNorm) for layer in master.module.modules()),
         )
     except BaseException:
         gradient_worker.close()

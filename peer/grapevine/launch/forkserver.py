@@ -32,8 +32,8 @@ ALLOCATOR = {
     "MALLOC_TOP_PAD_": "16777216",
 }
 PRELOAD = ["grapevine.cli.app", "grapevine.launch.child", "grapevine.web.server", "grapevine.training.tasks.digits"]
-#: torch imports this module when it creates an optimizer. The import takes a second in each peer, unless the fork server has done it.
-OPTIMIZER_MODULE = "torch._dynamo"
+#: torch imports its compiler when it creates an optimizer. The import takes a second in each peer, unless the fork server has done it.
+OPTIMIZER_MODULE = "grapevine.launch.load_compiler"
 #: The path of a socket can have 107 bytes. multiprocessing adds up to 35 to that of the folder for temporary files.
 MAX_FOLDER: Final = 72
 #: The fork server must import this module last, because it affects all objects that exist at this time.

@@ -16,7 +16,6 @@ from typing import Any, Final, NoReturn, TypeVar
 
 import torch
 from torch import nn
-from torch.nn.modules.batchnorm import _BatchNorm
 
 from grapevine.assembly.parts import (
     BAD_INPUT,
@@ -45,6 +44,7 @@ from grapevine.security.keyring import Keyring, new_keyring, shared_with_user
 from grapevine.system.event_loop import Background, Interrupted, IsCancelled, Signals, first_of, unless_stopped
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.own_process import exit_at_once
+from grapevine.system.torch_internals import BatchNorm
 from grapevine.terminal.console import mention_default
 from grapevine.terminal.live import ProgressView, describe, reason_of
 from grapevine.training.devices import device_of_peer
@@ -104,7 +104,7 @@ def check(config: Config, before_loading: Callable[[], None] = lambda: None) -> 
 def _check_batch_norm(config: Config, module: nn.Module) -> None:
     samples = config.batch_size // config.chunks
     is_divided = config.chunks > 1 and not config.method.shares_batches
-    if is_divided and samples < MIN_NORMED_SAMPLES and any(isinstance(layer, _BatchNorm) for layer in module.modules()):
+    if is_divided and samples < MIN_NORMED_SAMPLES and any(isinstance(layer, BatchNorm) for layer in module.modules()):
         log.warning(
             "BatchNorm gets only %d samples at a time, which makes the model worse; add --chunks 1 to compute whole batches",
             samples,

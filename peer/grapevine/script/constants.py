@@ -14,10 +14,16 @@ from typing import Final, TypeAlias
 import torch
 from torch import Tensor, nn
 from torch.nn.parameter import UninitializedBuffer, UninitializedParameter
-from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 from torch.utils.weak import WeakTensorKeyDictionary
 
 from grapevine.script.optimizer_state import StateError
+from grapevine.system.torch_internals import (
+    CHILDREN,
+    as_plain_tensors,
+    is_traceable_wrapper_subclass,
+    own_buffers,
+    own_parameters,
+)
 
 #: Smaller tensors always travel.
 MIN_BYTES: Final = 1 << 14
@@ -58,7 +64,7 @@ def checksum(tensor: Tensor) -> Tensor:
 
 
 def _flat(tensor: Tensor) -> Tensor:
-    with torch._C.DisableTorchFunctionSubclass():
+    with as_plain_tensors():
         return tensor.detach().reshape(-1)
 
 
@@ -67,8 +73,8 @@ def record_constants() -> None:
     modules."""
     forget_constants()
     for module in gc.get_objects():
-        if issubclass(type(module), nn.Module) and "_modules" in vars(module):
-            for tensor in (*module._parameters.values(), *module._buffers.values()):
+        if issubclass(type(module), nn.Module) and CHILDREN in vars(module):
+            for tensor in (*own_parameters(module).values(), *own_buffers(module).values()):
                 if tensor is not None and not tensor.requires_grad and is_large(tensor):
                     _checksums[tensor] = checksum(tensor)
 

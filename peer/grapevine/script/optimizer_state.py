@@ -10,9 +10,9 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
-from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 
 from grapevine.script.step_settings import numbers, replace
+from grapevine.system.torch_internals import INNER_SCHEDULERS, is_traceable_wrapper_subclass
 
 #: Marks the attributes of an object in the state of an optimizer, such as the projection of GaLore or a tensor with 8 bits for each value.
 OBJECT: Final = "__object__"
@@ -29,7 +29,7 @@ def parameters_of(optimizer: Optimizer) -> list[Tensor]:
 def schedulers_of(optimizers: Sequence[Optimizer]) -> list[LRScheduler]:
     """Return the learning-rate schedulers of these optimizers, in the same order on all machines."""
     found = [each for each in gc.get_objects() if issubclass(type(each), LRScheduler)]
-    inner = {id(child): number for each in found for number, child in enumerate(getattr(each, "_schedulers", ()))}
+    inner = {id(child): number for each in found for number, child in enumerate(getattr(each, INNER_SCHEDULERS, ()))}
     found.sort(key=lambda each: (inner.get(id(each), -1), type(each).__name__))
     return [each for optimizer in optimizers for each in found if getattr(each, "optimizer", None) is optimizer]
 

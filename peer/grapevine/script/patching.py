@@ -4,16 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from types import FunctionType
-from typing import Any, Final
+from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
+
+from grapevine.system.torch_internals import CLIPPING
 
 Method = Callable[..., Any]
-
-#: The functions of `torch.nn.utils` that read or change gradients. Versions of torch before 2.6 have only the first two.
-CLIPPING: Final = ("clip_grad_norm_", "clip_grad_value_", "get_total_norm", "clip_grads_with_norm_")
 
 
 @contextmanager
@@ -52,19 +50,16 @@ def before_clipping(prepare: Callable[[Sequence[Tensor]], object]) -> Iterator[N
 
     with ExitStack() as replaced:
         for name in CLIPPING:
-            if isinstance(function := getattr(nn.utils, name, None), FunctionType):
-                replaced.enter_context(replaced_code(function, replace))
+            replaced.enter_context(replaced_code(name, replace))
         yield
 
 
 @contextmanager
-def replaced_code(function: FunctionType, replace: Callable[[Method], Method]) -> Iterator[None]:
+def replaced_code(name: str, replace: Callable[[Method], Method]) -> Iterator[None]:
     """Replace the code of one of torch's functions for clipping.
 
-    Each of them is a wrapper that switches gradients off and calls the code, which is in its closure under the name `func`. The function
-    object stays the same. So the change also affects libraries that imported the function earlier."""
-    assert function.__closure__ is not None
-    cell = function.__closure__[function.__code__.co_freevars.index("func")]
+    The function object stays the same. So the change also affects libraries that imported the function earlier."""
+    cell = CLIPPING[name]
     old = cell.cell_contents
     cell.cell_contents = replace(old)
     try:

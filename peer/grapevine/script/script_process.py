@@ -30,6 +30,12 @@ from typing import Any, Final, NoReturn
 if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
     signal.signal(signal.SIGINT, signal.SIG_DFL)
 
+from grapevine.system.exit_codes import ExitCode, UntestedTorch
+
+try:
+    import grapevine.system.torch_internals  # noqa: F401
+except UntestedTorch as untested:
+    sys.exit(untested.code)  # the daemon has the same error, and prints it once for all scripts
 
 from grapevine.options.request import ClusterRequest
 from grapevine.script.calls.exchanges import Needless
@@ -42,7 +48,6 @@ from grapevine.script.progress import counted_steps
 from grapevine.script.split.batches import TrainingComplete
 from grapevine.script.split.passes import OWN_FOLDER
 from grapevine.sharing.channel import CORES, FILES, FOR_LIFE, PRIVATE, STARTED, STEPS, UNUSED, VARIABLE, WARNINGS
-from grapevine.system.exit_codes import ExitCode
 from grapevine.system.mirror import OUTSIDE
 from grapevine.system.own_process import on_warning, print_notice
 from grapevine.system.user_modules import search_as_script
@@ -198,7 +203,7 @@ def main() -> NoReturn:
             cluster.activate()
             run(words, is_module=kind == "module")
             code = 0
-        except ClusterError as error:
+        except (ClusterError, UntestedTorch) as error:
             print_notice(str(error))
             code = error.code
         except TrainingComplete:

@@ -9,14 +9,22 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
-from torch.utils._pytree import tree_leaves
 
 from grapevine.state.packing import DTYPES
+from grapevine.system.torch_internals import (
+    CHILDREN,
+    ORIGINAL_MODULE,
+    non_persistent_buffers,
+    own_buffers,
+    own_children,
+    own_parameters,
+    tree_leaves,
+)
 
 
 def outermost_modules(objects: Iterable[Any]) -> list[nn.Module]:
-    modules = [each for each in objects if issubclass(type(each), nn.Module) and "_modules" in vars(each)]
-    children = {id(child) for module in modules for child in module._modules.values()}
+    modules = [each for each in objects if issubclass(type(each), nn.Module) and CHILDREN in vars(each)]
+    children = {id(child) for module in modules for child in own_children(module).values()}
     return [module for module in modules if id(module) not in children and not any(map(is_lazy, module.parameters()))]
 
 
@@ -25,15 +33,15 @@ def named_weights(trained: Iterable[Tensor]) -> dict[str, Tensor]:
     left, models = {id(each) for each in trained}, dict[str, nn.Module]()
     for module in sorted(outermost_modules(gc.get_objects()), key=lambda each: -len([*each.parameters()])):
         if not left.isdisjoint(own := {*map(id, module.parameters())}):
-            left, model = left - own, getattr(module, "_orig_mod", module)
+            left, model = left - own, getattr(module, ORIGINAL_MODULE, module)
             name = type(model).__name__
             models[f"{name}{len(models) + 1}" if name in models else name] = model
     weights = {}
     for label, model in models.items():
         for path, module in model.named_modules(prefix=label if len(models) > 1 else "", remove_duplicate=False):
-            for name, tensor in (*module._parameters.items(), *module._buffers.items()):
-                if tensor is not None and name not in module._non_persistent_buffers_set:
-                    weights[f"{path}.{name}".lstrip(".").replace("_orig_mod.", "")] = tensor
+            for name, tensor in (*own_parameters(module).items(), *own_buffers(module).items()):
+                if tensor is not None and name not in non_persistent_buffers(module):
+                    weights[f"{path}.{name}".lstrip(".").replace(f"{ORIGINAL_MODULE}.", "")] = tensor
     return weights
 
 

@@ -37,3 +37,7 @@ class Fatal(Exception):
 
 class SlotTaken(Fatal):
     """Another process that still runs has the id of this peer."""
+
+
+class UntestedTorch(Fatal, ImportError):
+    """The installed torch lacks a private name that Grapevine uses. As an ImportError, it causes no traceback in the fork server."""

@@ -24,8 +24,11 @@ def put_first(folder: str) -> dict[str, ModuleType]:
 def search_as_script(folder: Path) -> None:
     """Let a script import the modules in its folder, as `python SCRIPT` does."""
     if sys.stdlib_module_names & {path.stem for path in folder.iterdir()}:
-        for name in ("torch._dynamo", "multiprocessing.queues"):
-            import_module(name)  # torch imports them later, and they would find a `queue.py` of the user
+        from grapevine.system.torch_internals import load_compiler
+
+        # torch imports these two later, and they would find a `queue.py` of the user.
+        load_compiler()
+        import_module("multiprocessing.queues")
     put_first(str(folder))
 
 

@@ -15,9 +15,9 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_map_only
 from torch.utils.data import Dataset
 
+from grapevine.system.torch_internals import tree_map_only
 from grapevine.training.data import Indices, generator, permutation
 from grapevine.training.devices import selected
 from grapevine.training.flat import FlatModel

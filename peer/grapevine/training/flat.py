@@ -20,6 +20,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import UninitializedBuffer, UninitializedParameter
 
+from grapevine.system.torch_internals import non_persistent_buffers
 from grapevine.training.task import TaskError
 
 
@@ -128,7 +129,7 @@ def _mixed_buffers(module: nn.Module) -> dict[str, Tensor]:
     seen: set[int] = set()
     for path, part in module.named_modules():
         for name, buffer in part.named_buffers(recurse=False):
-            local = name in part._non_persistent_buffers_set or not buffer.is_floating_point()
+            local = name in non_persistent_buffers(part) or not buffer.is_floating_point()
             if not local and id(buffer) not in seen:
                 seen.add(id(buffer))
                 found[f"{path}.{name}" if path else name] = buffer

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from grapevine.calls.fingerprints import TOLERANCE, Fingerprint
 from grapevine.script.calls.transfers import fetch
+from grapevine.system.torch_internals import as_plain_tensors
 
 #: An input is folded into so many sums. It is a prime, so that another order of the rows gives other sums.
 NUM_SUMS: Final = 13
@@ -30,7 +31,7 @@ def number_of(*values: object) -> int:
 
 def fingerprint(settings: tuple[float, ...], parameters: Sequence[Tensor], inputs: Sequence[Tensor]) -> Fingerprint:
     """It waits once for each device."""
-    with torch.no_grad(), torch._C.DisableTorchFunctionSubclass():
+    with torch.no_grad(), as_plain_tensors():
         inputs = _some([each for each in inputs if _is_dense(each)])
         trained = _some([each for each in parameters if each.requires_grad] or list(parameters))
         samples = [_samples(each) for each in trained if _is_dense(each)]

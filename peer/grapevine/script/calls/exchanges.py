@@ -37,6 +37,7 @@ from grapevine.script.calls.link import REPORT_SECONDS, Link
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice
+from grapevine.system.torch_internals import backward_pass_id
 
 #: The results of a call that has calls inside are logged after all of these. Sums follow from the next number on.
 LAST: Final = 1 << 40
@@ -150,7 +151,7 @@ class Exchanges:
 
     def is_outside(self) -> bool:
         """Return whether the script's own code runs now, in the thread that trains."""
-        return not self.depth and threading.get_ident() == self.thread and torch._C._current_graph_task_id() < 0
+        return not self.depth and threading.get_ident() == self.thread and backward_pass_id() < 0
 
     @contextmanager
     def inside(self, activity: Activity) -> Iterator[None]:

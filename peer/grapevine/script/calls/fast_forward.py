@@ -23,6 +23,7 @@ from grapevine.sharing import channel
 from grapevine.state.snapshot import BadSnapshot, pack_tree, unpack_tree
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice
+from grapevine.system.torch_internals import version_of
 
 #: The speed of a fast-forward is measured for so many seconds before a line says how long it will take.
 MEASURED_SECONDS: Final = 1.0
@@ -233,4 +234,4 @@ def _read(path: Path) -> dict[str, Any] | None:
 
 
 def _versions(optimizers: Iterable[Optimizer]) -> int:
-    return sum(each._version for optimizer in optimizers for each in parameters_of(optimizer))
+    return sum(version_of(each) for optimizer in optimizers for each in parameters_of(optimizer))

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from grapevine.calls.messages import SMALL_BYTES, STREAMED_BYTES
+from grapevine.system.torch_internals import copy_each
 
 #: `Tensor.grad`, also while `Parameter.grad` is replaced.
 GRAD: Final[Any] = Tensor.grad
@@ -83,4 +84,4 @@ def _copy(targets: list[Tensor], sources: list[Tensor]) -> None:
         else:
             target.copy_(source)
     for numbers in groups.values():
-        torch._foreach_copy_([targets[each] for each in numbers], [sources[each] for each in numbers])
+        copy_each([targets[each] for each in numbers], [sources[each] for each in numbers])

@@ -26,6 +26,7 @@ from grapevine.script.calls.group import Group
 from grapevine.script.calls.kinds import Kind
 from grapevine.script.calls.streaming import Streaming
 from grapevine.script.calls.transfers import Stopwatch, upload
+from grapevine.system.torch_internals import storage_id, storage_use_count
 
 #: Backward passes are kept until the all-reduce, so that the shards of a lost machine can be computed again. They take at most so many
 #: bytes, and there are at most so many.
@@ -60,7 +61,7 @@ def _references(parameter: Tensor) -> tuple[int, int]:
     gradient = GRAD.__get__(parameter)
     if gradient is None or gradient.layout is not torch.strided:
         return 0, 0
-    return sys.getrefcount(gradient), torch._C._storage_Use_Count(gradient.untyped_storage()._cdata)
+    return sys.getrefcount(gradient), storage_use_count(storage_id(gradient.untyped_storage()))
 
 
 def _are_held(parameters: Iterable[Tensor]) -> bool:

@@ -19,6 +19,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from grapevine.system.own_process import print_notice
+from grapevine.system.torch_internals import gloo_options, set_timeout
 
 #: "on": also use a group on the CPU, where the daemon is faster. "off": use none.
 SWITCH: Final = "GRAPEVINE_GROUP"
@@ -77,13 +78,12 @@ class Group:
         store.set_timeout(timedelta(seconds=START_SECONDS))
         make = _backend_class(device)
         if device.type == "cpu":
-            options = make._Options()
-            options._devices = [make.create_device(hostname="127.0.0.1")]
-            options._timeout = timedelta(seconds=START_SECONDS)
+            options = gloo_options(make, "127.0.0.1")
+            set_timeout(options, timedelta(seconds=START_SECONDS))
         else:
             os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = "0"  # otherwise an error ends the process
             options = make.Options()
-            options._timeout = timedelta(seconds=BACKEND_SECONDS)
+            set_timeout(options, timedelta(seconds=BACKEND_SECONDS))
         return make(store, self._rank, self._size, options)
 
     def all_reduce(self, tensor: Tensor) -> Any:

@@ -11,7 +11,6 @@ from array import array
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
-from types import FunctionType
 from typing import Any
 
 import torch
@@ -19,7 +18,6 @@ from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
 from torch.nn.parameter import is_lazy
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, register_optimizer_step_pre_hook
-from torch.utils._pytree import tree_map_only
 from torch.utils.data import DataLoader
 
 from grapevine.script.calls.digests import fingerprint, number_of
@@ -39,6 +37,7 @@ from grapevine.script.calls.trees import Opaque, Tree, take_apart
 from grapevine.script.calls.unread import UnreadCalls
 from grapevine.script.calls.work import Work, carry_out
 from grapevine.script.patching import Method, outside_compiler, patched, replaced_code
+from grapevine.system.torch_internals import ORIGINAL_MODULE, UNSCALE_GRADIENTS, loaded_compiler, tree_map_only
 
 #: A module has at most so many kinds of calls. Others are computed as if there were no cluster.
 MAX_KINDS = 64
@@ -85,9 +84,8 @@ class Hooks:
             patches.enter_context(patched(nn.Module, "__call__", self._calling))
             patches.enter_context(patched(torch.autograd, "backward", self._seeing_loss))
             patches.enter_context(patched(GradScaler, "scale", self._seeing_scaler))
-            if isinstance(norm := getattr(nn.utils, "get_total_norm", None), FunctionType):
-                patches.enter_context(replaced_code(norm, partial(self._logging, "norm")))
-            patches.enter_context(patched(GradScaler, "_unscale_grads_", partial(self._logging, "overflow")))
+            patches.enter_context(replaced_code("get_total_norm", partial(self._logging, "norm")))
+            patches.enter_context(patched(GradScaler, UNSCALE_GRADIENTS, partial(self._logging, "overflow")))
             patches.enter_context(patched(DataLoader, "__init__", self._finding_trainer))
             patches.callback(register_optimizer_step_pre_hook(outside_compiler(self._before_step)).remove)
             patches.callback(register_optimizer_step_post_hook(outside_compiler(self._after_step)).remove)
@@ -163,7 +161,7 @@ class Hooks:
         if id(owner) not in self._kinds:
             weakref.finalize(owner, self._kinds.pop, id(owner), None)
         forward.modules.add(model or owner)
-        label = type(getattr(owner, "_orig_mod", owner)).__name__
+        label = type(getattr(owner, ORIGINAL_MODULE, owner)).__name__
         number = number_of(label, [tuple(each.shape) for each in parameters], key)
         kind = Kind(number, label, exchanges.gain.steps, backward=BACKWARD if is_training and model is None else 0.0)
         kind.costs.trained_bytes = is_training * sum(
@@ -254,10 +252,10 @@ class Hooks:
 
     def _watch_compiler(self) -> None:
         """This is repeated for each call, because the compiler is imported late and `torch.compiler.reset` removes its callbacks."""
-        handler = getattr(sys.modules.get("torch._dynamo"), "callback_handler", None)
-        if handler is not None and self._before_compiling not in handler.start_callbacks:
-            handler.register_start_callback(self._before_compiling)
-            sys.modules["torch._dynamo"].config.nontraceable_tensor_subclasses.add(Later)
+        compiler = loaded_compiler()
+        if compiler is not None and self._before_compiling not in compiler.start_callbacks():
+            compiler.on_start(self._before_compiling)
+            compiler.untraced_classes().add(Later)
 
     def _before_compiling(self, *_: object) -> None:
         """Compiled code outside the calls, such as the step of an optimizer, can read `.grad` unnoticed."""

@@ -11,13 +11,20 @@ from typing import Any, Final
 import torch
 import torch.nn.functional as F
 from torch import Tensor
-from torch.utils._pytree import tree_leaves, tree_map_only
 
 from grapevine.script.calls.divided import DividedCall, Output
 from grapevine.script.calls.shards import Shard
 from grapevine.script.calls.surroundings import Precision
 from grapevine.script.calls.trial import narrow
 from grapevine.system.own_process import print_notice
+from grapevine.system.torch_internals import (
+    as_plain_tensors,
+    is_view,
+    make_wrapper_subclass,
+    tree_leaves,
+    tree_map_only,
+    untraced,
+)
 
 T: Final[Any] = Tensor
 #: These need no values.
@@ -60,9 +67,6 @@ RESHAPING: Final = {T.view, T.reshape, T.flatten, torch.flatten}
 SMALL_BYTES: Final = 1 << 17
 ZEROS: Final = "large results of the model are zeros during a fast-forward, so figures that the script computes from them are wrong"
 
-#: Keeps `torch.compile` out of a function, and imports the compiler only when the function is called.
-_untraced: Final[Callable[[Callable[..., Any]], Callable[..., Any]]] = torch._disable_dynamo  # type: ignore[attr-defined]
-
 
 class Later(Tensor):
     """A tensor whose rows are on several machines."""
@@ -86,8 +90,8 @@ class Later(Tensor):
         parent: Later | None = None,
     ) -> Later:
         """like: a tensor with the shape and the type of the whole result."""
-        empty = Tensor._make_wrapper_subclass(Later, like.shape, dtype=like.dtype, device=device)
-        with torch._C.DisableTorchFunctionSubclass():
+        empty = make_wrapper_subclass(Later, like.shape, dtype=like.dtype, device=device)
+        with as_plain_tensors():
             later: Any = call.attach(token, output, empty)
         later.call, later.output, later._token, later._kept = (
             call,
@@ -155,11 +159,11 @@ class Later(Tensor):
                 return (on_shard or function)(select(shard))
 
         output, token = Output(apply, 0), self._token if like.requires_grad else None
-        is_view = like is source or like._is_view()
-        if like.nbytes <= SMALL_BYTES and not is_view:
+        shares_memory = like is source or is_view(like)
+        if like.nbytes <= SMALL_BYTES and not shares_memory:
             return self.call.attach(token, output, self._gather(output, like, self.device))
         later = Later.make(self.call, token, output, like, self.device, self)
-        later._origin = (self, function) if is_view else None
+        later._origin = (self, function) if shares_memory else None
         return later
 
     def _cross_entropy(self, target: Tensor, options: dict[str, Any]) -> Tensor:
@@ -221,11 +225,11 @@ class Later(Tensor):
         return None
 
     @classmethod
-    @_untraced
+    @untraced
     def __torch_function__(cls, function: Any, types: Any, args: Any = (), options: Any = None) -> Any:
         options, first = options or {}, args[0] if args else None
         if function in FACTS:
-            with torch._C.DisableTorchFunctionSubclass():
+            with as_plain_tensors():
                 return function(*args, **options)
         if isinstance(first, Later):
             if (
@@ -242,11 +246,11 @@ class Later(Tensor):
             ):
                 first._before_change()
         args, options = tree_map_only(Later, Later.whole, (args, options))
-        with torch._C.DisableTorchFunctionSubclass():
+        with as_plain_tensors():
             return function(*args, **options)
 
     @classmethod
-    @_untraced
+    @untraced
     def __torch_dispatch__(cls, operator: Any, types: Any, args: Any = (), options: Any = None) -> Any:
         """Handle code that bypasses `__torch_function__`. Autograd has recorded the operation already."""
         args, options = tree_map_only(Later, Later.whole_values, (args, options or {}))

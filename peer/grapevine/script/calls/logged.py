@@ -7,11 +7,11 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_leaves
 
 from grapevine.calls.messages import Entry, Position, join, split
 from grapevine.script.calls.exchanges import Exchanges
 from grapevine.script.calls.packing import describe, pack, travelling, unpack
+from grapevine.system.torch_internals import tree_leaves
 
 
 def _tensors(result: Any) -> list[Tensor]:

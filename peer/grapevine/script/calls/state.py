@@ -19,7 +19,6 @@ import torch
 from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
-from torch.utils._pytree import tree_leaves
 
 from grapevine.script.calls.digests import number_of
 from grapevine.script.constants import check_constant, save
@@ -34,6 +33,7 @@ from grapevine.script.optimizer_state import (
 from grapevine.script.step_settings import numbers
 from grapevine.script.weights import named_weights, names_in, outermost_modules
 from grapevine.state.packing import DTYPES
+from grapevine.system.torch_internals import tree_leaves
 from grapevine.training.devices import accelerators_of, generator_state, restore_generator
 
 

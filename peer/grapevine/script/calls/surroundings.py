@@ -8,9 +8,18 @@ from typing import Final
 
 import torch
 from torch import Tensor, nn
-from torch.nn.modules import module as modules
-from torch.nn.modules.batchnorm import _NormBase
 
+from grapevine.system.torch_internals import (
+    GLOBAL_HOOKS,
+    NormBase,
+    backward_pass_id,
+    gradient_hooks_of,
+    hooks_of,
+    num_dispatch_modes,
+    own_buffers,
+    saved_tensors_hooks,
+    transform_level,
+)
 from grapevine.training.devices import generator_state, is_accelerator, restore_generator, seed_accelerator
 
 #: The forward hooks of these packages only prepare a call. A trial still checks them.
@@ -58,30 +67,30 @@ class Precision:
 def is_transformed() -> bool:
     """Return whether torch traces, captures or transforms the present code, or repeats it for activation checkpointing."""
     return bool(
-        torch._C._current_graph_task_id() >= 0
-        or torch._C._functorch.maybe_current_level() is not None
-        or torch._C._len_torch_dispatch_stack()
+        backward_pass_id() >= 0
+        or transform_level() is not None
+        or num_dispatch_modes()
         or torch.jit.is_tracing()  # type: ignore[attr-defined,no-untyped-call]
         or (torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing())  # type: ignore[no-untyped-call]
-        or torch._C._autograd._top_saved_tensors_default_hooks(True) is not None
+        or saved_tensors_hooks(True) is not None
     )
 
 
 def has_hooks(layers: Sequence[nn.Module], parameters: Sequence[Tensor]) -> bool:
     """Return whether code of the script would see the activations or the gradients of a shard."""
-    if modules._global_forward_hooks or modules._global_forward_pre_hooks or modules._global_backward_hooks:
+    if any(GLOBAL_HOOKS):
         return True
-    for layer in layers:
-        if layer._backward_hooks or layer._backward_pre_hooks:
+    for before, after, before_backward, after_backward in map(hooks_of, layers):
+        if before_backward or after_backward:
             return True
-        if layer._forward_hooks or layer._forward_pre_hooks:
-            hooks = (*layer._forward_hooks.values(), *layer._forward_pre_hooks.values())
+        if after or before:
+            hooks = (*after.values(), *before.values())
             if any(str(getattr(hook, "__module__", "")).partition(".")[0] not in KNOWN_PACKAGES for hook in hooks):
                 return True
-    return any(each._backward_hooks or each._post_accumulate_grad_hooks for each in parameters)
+    return any(map(any, map(gradient_hooks_of, parameters)))
 
 
 def statistics_of(layers: Sequence[nn.Module]) -> list[Tensor]:
     """Return the running statistics that the normalization layers update in a call."""
-    norms = (layer for layer in layers if isinstance(layer, _NormBase) and layer.training)
-    return [buffer for layer in norms for buffer in layer._buffers.values() if buffer is not None]
+    norms = (layer for layer in layers if isinstance(layer, NormBase) and layer.training)
+    return [buffer for layer in norms for buffer in own_buffers(layer).values() if buffer is not None]

@@ -12,7 +12,6 @@ from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_leaves
 
 from grapevine.calls.fingerprints import Fingerprint
 from grapevine.calls.messages import Entry, split
@@ -27,6 +26,7 @@ from grapevine.script.calls.surroundings import has_hooks, own_random
 from grapevine.script.calls.transfers import synchronize
 from grapevine.script.calls.watch import Watch
 from grapevine.script.calls.work import MISSING, Contradicted, Work, rows_of, size_of
+from grapevine.system.torch_internals import tree_leaves
 
 #: A trainer collects figures for its log in attributes whose names contain one of these words. Their changes travel with the loss.
 FIGURES: Final = ("metric", "total_train_tokens")

@@ -11,7 +11,8 @@ from typing import Any, Final, NamedTuple
 
 import torch
 from torch import Tensor
-from torch.utils import _pytree as pytree
+
+from grapevine.system.torch_internals import TREE_NODES
 
 PLAIN: Final = (int, float, str, bytes, type(None), enum.Enum, torch.dtype, torch.device, torch.Size, slice)
 #: Deeper or larger values are not taken apart.
@@ -76,7 +77,7 @@ def _children(node: Any, objects: bool) -> tuple[Sequence[Any], object, Callable
         return list(node.values()), keys, lambda values: dict(zip(keys, values, strict=True)), False
     if isinstance(node, tuple) and hasattr(kind, "_make"):
         return node, len(node), kind._make, False
-    if (known := pytree.SUPPORTED_NODES.get(kind)) is not None:
+    if (known := TREE_NODES.get(kind)) is not None:
         children, context = known.flatten_fn(node)
         return children, str(context), lambda values: known.unflatten_fn(values, context), False
     is_data = is_dataclass(node) or isinstance(node, UserDict)

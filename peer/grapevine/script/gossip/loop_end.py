@@ -18,10 +18,10 @@ from typing import Any, Final
 import torch
 from torch import nn
 from torch.optim.optimizer import register_optimizer_step_pre_hook
-from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from grapevine.script.patching import Method, outside_compiler, patched
 from grapevine.script.split.passes import OWN_FOLDER
+from grapevine.system.torch_internals import LoaderIterator
 
 #: After these instructions, the next one does not follow.
 _JUMPS: Final = ("JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_BACKWARD_NO_INTERRUPT")
@@ -73,7 +73,7 @@ class LoopEnd:
         self._outside = frame and frame.f_back
         with (
             patched(nn.Module, "__call__", self._untraced),
-            patched(_BaseDataLoaderIter, "__next__", self._untraced),
+            patched(LoaderIterator, "__next__", self._untraced),
             register_optimizer_step_pre_hook(outside_compiler(self._pause)),
         ):
             try:

@@ -10,7 +10,6 @@ from typing import Final
 
 import torch
 from torch import Tensor
-from torch.nn.modules.batchnorm import _NormBase
 from torch.optim import Optimizer
 
 from grapevine.script.optimizer_state import parameters_of
@@ -18,6 +17,7 @@ from grapevine.script.split.model_buffers import Buffer, ModelBuffers
 from grapevine.script.split.transfers import Pair, copy_from_host, copy_to_host, pairs_of
 from grapevine.script.weights import named_weights
 from grapevine.sharing import channel
+from grapevine.system.torch_internals import NormBase
 
 #: A buffer with a value of this size stays on its machine.
 LARGEST: Final = 1e30
@@ -39,7 +39,7 @@ def mixed_buffers(parameters: Sequence[Tensor], *, has_own_data: bool) -> list[B
     private data, because they can hold samples, results or counts of classes."""
     found = [(each, each.tensor) for each in ModelBuffers().of(parameters, parameters)]
     sizes = {each: tensor.numel() for each, tensor in found if tensor is not None and _can_be_mixed(tensor)}
-    statistics = [each for each in sizes if isinstance(each.module(), _NormBase)]
+    statistics = [each for each in sizes if isinstance(each.module(), NormBase)]
     others = sum(sizes.values()) - sum(sizes[each] for each in statistics)
     return statistics if has_own_data or others > sum(map(Tensor.numel, parameters)) else [*sizes]
 

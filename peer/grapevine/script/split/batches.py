@@ -18,9 +18,7 @@ from typing import Any, Final, TypeVar, cast
 
 import torch
 from torch import nn
-from torch.nn.modules.batchnorm import _NormBase
 from torch.utils.data import DataLoader, IterableDataset
-from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from grapevine.script.patching import Method, patched
 from grapevine.script.seeds import seed_generators, seeded_numpy
@@ -42,6 +40,15 @@ from grapevine.script.split.random_order import OrderState, StepRandom, has_draw
 from grapevine.script.split.step_samples import StepSamples
 from grapevine.script.split.streams import StreamRequest, divided_streams, filled, prepared_workers
 from grapevine.sharing.parts import EMPTY, WHOLE, Part, PartSchedule
+from grapevine.system.torch_internals import (
+    BASE_SEED,
+    NEXT_INDEX,
+    SAMPLER_ITERATOR,
+    LoaderIterator,
+    NormBase,
+    collates,
+    dataset_of,
+)
 
 T = TypeVar("T")
 
@@ -287,11 +294,11 @@ class Batches:
         _active = self
         with (
             patched(DataLoader, "__iter__", self._start_pass),
-            patched(_BaseDataLoaderIter, "__init__", self._seed_workers),
-            patched(_BaseDataLoaderIter, "_next_index", self._request),
-            patched(_BaseDataLoaderIter, "__next__", self._next),
+            patched(LoaderIterator, "__init__", self._seed_workers),
+            patched(LoaderIterator, NEXT_INDEX, self._request),
+            patched(LoaderIterator, "__next__", self._next),
             patched(nn.Module, "train", self._change_mode),
-            patched(_NormBase, "__init__", self._need_two),
+            patched(NormBase, "__init__", self._need_two),
             divided_streams(),
             seeded_numpy(),
         ):
@@ -362,7 +369,7 @@ class Batches:
             with random:
                 make(iterator, loader)
             if not isinstance(loader.dataset, IterableDataset):  # all machines must read the same stream
-                iterator._base_seed += self._own_seed
+                setattr(iterator, BASE_SEED, getattr(iterator, BASE_SEED) + self._own_seed)
 
         return new
 
@@ -377,9 +384,9 @@ class Batches:
                 return self._request_stream(current, len(current.draw(draw) or ()))
             indices = current.draw(draw)
             if current.num_draws == 1:
-                current.draws_at_start |= has_drawn(iterator._sampler_iter)
-            is_batch = iterator._auto_collation or isinstance(indices, list)
-            return self._divide(current, indices, is_batch, iterator._dataset)
+                current.draws_at_start |= has_drawn(getattr(iterator, SAMPLER_ITERATOR))
+            is_batch = collates(iterator) or isinstance(indices, list)
+            return self._divide(current, indices, is_batch, dataset_of(iterator))
 
         return new
 

@@ -15,6 +15,7 @@ from grapevine.script.split.agreement import NUM_MARKS
 from grapevine.script.split.mean_buffers import ROUNDING, MeanBuffers
 from grapevine.script.split.transfers import Pair, copy_from_host, copy_to_host
 from grapevine.sharing.contribution import Adder
+from grapevine.system.torch_internals import storage_id, storage_use_count
 
 #: The attribute of a gradient which shows that it is the mean of all machines.
 IS_MEAN: Final = "_is_mean_of_machines"
@@ -122,7 +123,7 @@ class GradientVector:
         self._num_references = None
 
     def _count_references(self) -> int:
-        return torch._C._storage_Use_Count(self._storage._cdata)
+        return storage_use_count(storage_id(self._storage))
 
     def _prepare(self) -> tuple[int, list[Pair]]:
         """Fill the parts of missing gradients with zeros. Return one bit for each parameter that has a gradient, and the gradients that

@@ -23,7 +23,6 @@ from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import LBFGS, Optimizer, SparseAdam
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
-from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 from torch.utils.hooks import RemovableHandle
 
 from grapevine.script.patching import Method, before_clipping, outside_compiler, patched
@@ -36,6 +35,7 @@ from grapevine.script.split.training_state import TrainingState, read_state, res
 from grapevine.script.split.transfers import CopyTime
 from grapevine.script.step_settings import StepSettings
 from grapevine.sharing.contribution import Adder, Contribution
+from grapevine.system.torch_internals import is_traceable_wrapper_subclass
 from grapevine.training.devices import accelerators_of
 
 Closure = Callable[[], Any]

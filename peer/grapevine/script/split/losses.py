@@ -21,6 +21,17 @@ from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
 
 from grapevine.script.patching import Method, patched
+from grapevine.system.torch_internals import (
+    NOT_INLINED,
+    SAVED_DIM,
+    SAVED_OTHER,
+    SAVED_REDUCTION,
+    SAVED_SELF,
+    SAVED_TOTAL_WEIGHT,
+    backward_pass_id,
+    input_metadata,
+    is_view,
+)
 
 #: How torch stores whether a loss function returns a mean or a sum.
 MEAN, SUM = 1, 2
@@ -173,18 +184,18 @@ class Losses:
         def new(tensors: Any, *args: Any, **options: Any) -> None:
             scaled, loss = self._scaled
             loss, self._scaled = loss if tensors is scaled else tensors, (None, None)
-            if torch._C._current_graph_task_id() < 0:  # otherwise a checkpoint repeats a part of the forward pass
+            if backward_pass_id() < 0:  # otherwise a checkpoint repeats a part of the forward pass
                 self._observe(loss)
             run(tensors, *args, **options)
 
-        new._torchdynamo_disable = True  # type: ignore[attr-defined]
+        setattr(new, NOT_INLINED, True)
         return new
 
     def _observe(self, loss: Any) -> None:
         # A script can compute gradients without steps.
         del self._values[MAX_OPERATIONS:], self._terms[MAX_OPERATIONS:]
         # A view can be a part of the model.
-        if not isinstance(loss, Tensor) or loss.numel() != 1 or loss.is_leaf or loss._is_view():
+        if not isinstance(loss, Tensor) or loss.numel() != 1 or loss.is_leaf or is_view(loss):
             self._values.append(None)
             return
         self._values.append(loss.data)
@@ -207,7 +218,7 @@ def terms_of(loss: Tensor) -> list[Term]:
     nodes: list[tuple[Any, Term]] = [(loss.grad_fn, Term())]
     for node, term in nodes:  # this list grows
         name, inputs = node.name(), _inputs(node)
-        reduction = getattr(node, "_saved_reduction", None)
+        reduction = getattr(node, SAVED_REDUCTION, None)
         if len(nodes) > MAX_OPERATIONS or not inputs:
             found.append(term)
         elif reduction == SUM:
@@ -218,13 +229,13 @@ def terms_of(loss: Tensor) -> list[Term]:
             nodes.append((inputs[0], term))
         elif name.startswith("Mean") and inputs[0].name().startswith("Stack"):
             nodes.append((inputs[0], term.divided(math.prod(_input_shape(node)))))
-        elif reduction == MEAN or (name.startswith("Mean") and 0 in getattr(node, "_saved_dim", [0])):
+        elif reduction == MEAN or (name.startswith("Mean") and 0 in getattr(node, SAVED_DIM, [0])):
             is_selection = inputs[0].name().startswith(("IndexB", "MaskedSelect"))
-            count = getattr(node, "_saved_total_weight", math.prod(_input_shape(node)) if is_selection else None)
+            count = getattr(node, SAVED_TOTAL_WEIGHT, math.prod(_input_shape(node)) if is_selection else None)
             found.append(term._replace(shape=None, count=count))
         elif name.startswith(("MulB", "DivB")) and len(inputs) == 1:
             is_first = node.next_functions[0][0] is not None
-            number = node._saved_other if is_first else node._saved_self
+            number = getattr(node, SAVED_OTHER if is_first else SAVED_SELF)
             if name.startswith("DivB") and not is_first:
                 found.append(term)
             elif name.startswith("MulB") and _are_weights(number) and not inputs[0].name().startswith("Stack"):
@@ -253,7 +264,7 @@ def _inputs(node: Any) -> list[Any]:
 
 
 def _input_shape(node: Any) -> tuple[int, ...]:
-    return next(tuple(each._input_metadata[number].shape) for each, number in node.next_functions if each is not None)
+    return next(tuple(input_metadata(each)[number].shape) for each, number in node.next_functions if each is not None)
 
 
 def _shapes_in(loss: Tensor) -> list[list[int]]:
@@ -262,4 +273,4 @@ def _shapes_in(loss: Tensor) -> list[list[int]]:
     for node in nodes:  # this list grows
         if len(nodes) < MAX_OPERATIONS:
             nodes += [each for each in _inputs(node) if each not in nodes]
-    return [each.shape for node in nodes for each in node._input_metadata[:1] if not each.is_nested_tensor]
+    return [each.shape for node in nodes for each in input_metadata(node)[:1] if not each.is_nested_tensor]

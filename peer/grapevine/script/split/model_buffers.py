@@ -12,6 +12,8 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.utils.weak import WeakTensorKeyDictionary
 
+from grapevine.system.torch_internals import CHILDREN, non_persistent_buffers, own_buffers, own_children
+
 #: A network that is larger than the trained model by this factor is no version of it.
 MAX_UNTRAINED: Final = 2.0
 
@@ -25,7 +27,7 @@ class Buffer(NamedTuple):
     @property
     def tensor(self) -> Tensor | None:
         module = self.module()
-        return None if module is None else module._buffers.get(self.name)
+        return None if module is None else own_buffers(module).get(self.name)
 
 
 class ModelBuffers:
@@ -87,10 +89,8 @@ def models_of(parameters: Iterable[Tensor]) -> list[nn.Module]:
 
 def _all_roots() -> list[nn.Module]:
     """Return the modules of this process that are in no other module."""
-    modules = [
-        found for found in gc.get_objects() if issubclass(type(found), nn.Module) and "_modules" in found.__dict__
-    ]
-    children = {id(child) for module in modules for child in module._modules.values()}
+    modules = [found for found in gc.get_objects() if issubclass(type(found), nn.Module) and CHILDREN in found.__dict__]
+    children = {id(child) for module in modules for child in own_children(module).values()}
     return [module for module in modules if id(module) not in children]
 
 
@@ -120,5 +120,5 @@ def _walk(
 
 def _saved_buffers(module: nn.Module) -> list[Buffer]:
     """Return the buffers of this module, without its children, that `state_dict` contains."""
-    names = [name for name, tensor in module._buffers.items() if tensor is not None]
-    return [Buffer(weakref.ref(module), name) for name in names if name not in module._non_persistent_buffers_set]
+    names = [name for name, tensor in own_buffers(module).items() if tensor is not None]
+    return [Buffer(weakref.ref(module), name) for name in names if name not in non_persistent_buffers(module)]

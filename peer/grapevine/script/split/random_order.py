@@ -20,6 +20,7 @@ from numpy.random.mtrand import get_bit_generator, set_bit_generator
 from torch import Tensor
 from torch.utils.data import BatchSampler, DataLoader
 
+from grapevine.system.torch_internals import SAMPLER_ITERATOR, index_sampler
 from grapevine.training.devices import generator_state, restore_generator, seed_accelerator
 
 #: `rotate` changes the order of at most so many batches.
@@ -185,7 +186,7 @@ def _other_states() -> object:
 
 def samplers(loader: DataLoader[Any]) -> Iterator[Any]:
     """Yield the sampler of a loader, and the samplers in it."""
-    found: Any = loader._index_sampler
+    found: Any = index_sampler(loader)
     while found is not None:
         yield found
         found = getattr(found, "batch_sampler", getattr(found, "sampler", None))
@@ -207,7 +208,7 @@ def rotate(iterator: Any, start: float) -> None:
     """Let the iterator of a loader begin at a fraction of its batches. The first ones then follow at the end.
 
     So machines that compute whole batches read different ones, with any sampler. A sampler without an end is read only up to a limit."""
-    batches = iterator._sampler_iter
+    batches = getattr(iterator, SAMPLER_ITERATOR)
     found = list(islice(batches, MAX_ROTATED))
     first = round(start * len(found))
-    iterator._sampler_iter = chain(found[first:], found[:first], batches)
+    setattr(iterator, SAMPLER_ITERATOR, chain(found[first:], found[:first], batches))

@@ -22,7 +22,6 @@ from typing import Final, TypeAlias
 
 import torch
 from torch import Tensor
-from torch.nn.modules.batchnorm import _NormBase
 
 from grapevine.script.daemon_connection import ClusterError, DaemonConnection
 from grapevine.script.optimizer_state import StateError, parameters_of
@@ -42,6 +41,7 @@ from grapevine.sharing.pace import Pace
 from grapevine.sharing.parts import Share
 from grapevine.state.snapshot import BadSnapshot, digest_tree, pack_tree, unpack_tree
 from grapevine.system.own_process import print_notice, print_warning
+from grapevine.system.torch_internals import NormBase
 
 Optimizer: TypeAlias = torch.optim.Optimizer
 
@@ -112,7 +112,7 @@ class SplitLoop:
 
     def activate(self) -> None:
         """Share the batches and the gradients of this process from now on. Models, optimizers and loaders may exist already."""
-        if any(issubclass(type(each), _NormBase) for each in gc.get_objects()):
+        if any(issubclass(type(each), NormBase) for each in gc.get_objects()):
             self.batches.min_samples = 2
         has_seed = torch.initial_seed() < 2**32  # torch's own first seed has 64 random bits
         self._patches.enter_context(self.batches.active(has_seed=has_seed))

@@ -11,11 +11,11 @@ from contextlib import ExitStack, contextmanager
 from typing import Any, NamedTuple
 
 from torch.utils.data import DataLoader, get_worker_info
-from torch.utils.data._utils import fetch
 
 from grapevine.script.patching import Method, patched
 from grapevine.script.split.random_order import CommonRandom
 from grapevine.sharing.parts import Part
+from grapevine.system.torch_internals import StreamFetcher
 
 #: Keeps the patches of a worker process until it ends.
 _patches = ExitStack()
@@ -59,8 +59,7 @@ class _Later:
 @contextmanager
 def divided_streams() -> Iterator[None]:
     """Make the streams of this process understand a `StreamRequest` inside a `with` block."""
-    fetcher = fetch._IterableDatasetFetcher
-    with patched(fetcher, "__init__", _start), patched(fetcher, "fetch", _fetch):
+    with patched(StreamFetcher, "__init__", _start), patched(StreamFetcher, "fetch", _fetch):
         yield
 
 
@@ -118,7 +117,7 @@ class _PreparedWorker:
         self.original = original
 
     def __call__(self, worker: int) -> None:
-        if fetch._IterableDatasetFetcher.fetch.__module__ != __name__:  # a forked process has the patches already
+        if StreamFetcher.fetch.__module__ != __name__:  # a forked process has the patches already
             _patches.enter_context(divided_streams())
         if self.original is not None:
             self.original(worker)

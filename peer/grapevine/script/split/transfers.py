@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 import torch
 from torch import Tensor
 
+from grapevine.system.torch_internals import copy_each
 from grapevine.training.devices import accelerators_of, is_accelerator
 
 #: A bucket of several tensors has at most so many bytes. This limits the further memory on the device.
@@ -83,7 +84,7 @@ def copy_from_host(pairs: Sequence[Pair]) -> None:
             part.copy_(pair.on_host.view(-1))
         flat = memory.to(bucket.pairs[0].of_script.device, non_blocking=bucket.can_overlap())
         sources = [part.view(pair.of_script.shape) for pair, part in bucket.parts(flat)]
-        torch._foreach_copy_([pair.of_script.data for pair in bucket.pairs], sources)
+        copy_each([pair.of_script.data for pair in bucket.pairs], sources)
 
 
 def pairs_of(vector: Tensor, tensors: Sequence[Tensor]) -> list[Pair]:

@@ -1,0 +1,246 @@
+"""All private names of torch that Grapevine uses, under plain names. No other module has any, and a test checks that.
+
+The import of this module checks them, and raises UntestedTorch for the first one that is missing. The names inside torch's compiler are
+checked when the script has loaded it, because that takes a second. Most names are torch's own objects or an `attrgetter`, so they add no
+Python call.
+"""
+
+from __future__ import annotations
+
+import pkgutil
+import sys
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from functools import cache
+from importlib.util import find_spec
+from operator import attrgetter, methodcaller
+from types import CellType, FunctionType
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from grapevine.system.exit_codes import ExitCode, UntestedTorch
+
+#: The oldest version is that of pyproject.toml, and the newest is that of constraints.txt.
+OLDEST, NEWEST = "2.8", "2.13"
+
+
+def _missing(path: str) -> UntestedTorch:
+    return UntestedTorch(
+        ExitCode.CONFIG,
+        f"torch {torch.__version__} lacks {path.replace(':', '.')}, which Grapevine needs; "
+        f"install one of the tested versions, torch {OLDEST} or {NEWEST}",
+    )
+
+
+def _find(path: str) -> Any:
+    """Return the object at "module:attribute.attribute"."""
+    try:
+        return pkgutil.resolve_name(path)
+    except (ImportError, AttributeError):
+        raise _missing(path) from None
+
+
+def _member(path: str) -> str:
+    """Return the name of an attribute of a class or a module."""
+    _find(path)
+    return path.rpartition(".")[2]
+
+
+def _field(path: str) -> str:
+    """Return the name of an attribute that only the instances of a class have.
+
+    It searches the methods for the name, because a new instance could draw random numbers or load the compiler."""
+    owner, _, name = path.rpartition(".")
+    members = [each for base in _find(owner).__mro__ for each in vars(base).values()]
+    if not any(isinstance(each, FunctionType) and name in each.__code__.co_names for each in members):
+        raise _missing(path)
+    return name
+
+
+# tensors
+
+version_of: Final[Callable[[Tensor], int]] = attrgetter(_member("torch:Tensor._version"))
+is_view: Final[Callable[[Tensor], bool]] = methodcaller(_member("torch:Tensor._is_view"))
+#: Returns a collection or None for each kind of hook.
+gradient_hooks_of: Final[Callable[[Tensor], tuple[Any, ...]]] = attrgetter(
+    _member("torch:Tensor._backward_hooks"), _member("torch:Tensor._post_accumulate_grad_hooks")
+)
+has_storage: Final[Callable[[Tensor], bool]] = _find("torch:_C._has_storage")
+storage_id: Final[Callable[[torch.UntypedStorage], int]] = attrgetter(_member("torch:UntypedStorage._cdata"))
+#: Gets a `storage_id`.
+storage_use_count: Final[Callable[[int], int]] = _find("torch:_C._storage_Use_Count")
+#: Gets the targets, and then the sources.
+copy_each: Final[Callable[[Sequence[Tensor], Sequence[Tensor]], object]] = _find("torch:_foreach_copy_")
+make_wrapper_subclass: Final[Callable[..., Any]] = _find("torch:Tensor._make_wrapper_subclass")
+is_traceable_wrapper_subclass: Final[Callable[[object], bool]] = _find(
+    "torch.utils._python_dispatch:is_traceable_wrapper_subclass"
+)
+#: Inside this context, torch does not call the `__torch_function__` of subclasses.
+as_plain_tensors: Final[Callable[[], AbstractContextManager[Any]]] = _find("torch:_C.DisableTorchFunctionSubclass")
+
+# nested containers
+
+tree_leaves: Final[Callable[..., list[Any]]] = _find("torch.utils._pytree:tree_leaves")
+tree_map_only: Final[Callable[..., Any]] = _find("torch.utils._pytree:tree_map_only")
+TREE_NODES: Final[dict[type, Any]] = _find("torch.utils._pytree:SUPPORTED_NODES")
+
+# operators
+
+if TYPE_CHECKING:
+    from torch.utils._python_dispatch import TorchDispatchMode as TorchDispatchMode
+else:
+    TorchDispatchMode = _find("torch.utils._python_dispatch:TorchDispatchMode")
+num_dispatch_modes: Final[Callable[[], int]] = _find("torch:_C._len_torch_dispatch_stack")
+#: Returns None outside `vmap` and the other transforms of `torch.func`.
+transform_level: Final[Callable[[], int | None]] = _find("torch:_C._functorch.maybe_current_level")
+schema_of: Final[Callable[[Any], Any]] = attrgetter(_member("torch:ops.aten.add.Tensor._schema"))
+#: The name of the operator behind `Tensor.item`.
+ITEM_OPERATOR: Final = _member("torch:ops.aten._local_scalar_dense")
+
+# autograd
+
+#: Returns -1 outside a backward pass.
+backward_pass_id: Final[Callable[[], int]] = _find("torch:_C._current_graph_task_id")
+backward_keeps_graph: Final[Callable[[], bool]] = _find("torch:_C._autograd._get_current_graph_task_keep_graph")
+#: Returns False inside `autograd.grad`, and inside `backward` with `inputs`.
+backward_reaches_all_leaves: Final[Callable[[], bool]] = _find("torch:autograd._is_checkpoint_valid")
+#: Returns the innermost hooks, or None. Its argument says whether they also count while the compiler traces.
+saved_tensors_hooks: Final[Callable[[bool], object]] = _find("torch:_C._autograd._top_saved_tensors_default_hooks")
+next_node_number: Final[Callable[[], int]] = _find("torch:_C._autograd._get_sequence_nr")
+_NODES: Final = "torch:_C._functions"
+node_number: Final[Callable[[Any], int]] = methodcaller(_member(f"{_NODES}.MulBackward0._sequence_nr"))
+input_metadata: Final[Callable[[Any], Any]] = attrgetter(_member(f"{_NODES}.MulBackward0._input_metadata"))
+SAVED_SELF: Final = _member(f"{_NODES}.MulBackward0._saved_self")
+SAVED_OTHER: Final = _member(f"{_NODES}.MulBackward0._saved_other")
+SAVED_DIM: Final = _member(f"{_NODES}.MeanBackward1._saved_dim")
+SAVED_REDUCTION: Final = _member(f"{_NODES}.NllLossBackward0._saved_reduction")
+SAVED_TOTAL_WEIGHT: Final = _member(f"{_NODES}.NllLossBackward0._saved_total_weight")
+
+# modules
+
+BatchNorm: Final[type[nn.Module]] = _find("torch.nn.modules.batchnorm:_BatchNorm")
+#: The base class of BatchNorm and InstanceNorm.
+NormBase: Final[type[nn.Module]] = _find("torch.nn.modules.batchnorm:_NormBase")
+#: The original `Module.__call__`.
+call_module: Final[Callable[..., Any]] = _find("torch.nn:Module._wrapped_call_impl")
+#: A module has this attribute after `Module.__init__`.
+CHILDREN: Final = _field("torch.nn:Module._modules")
+own_children: Final[Callable[[nn.Module], dict[str, nn.Module | None]]] = attrgetter(CHILDREN)
+own_parameters: Final[Callable[[nn.Module], dict[str, nn.Parameter | None]]] = attrgetter(
+    _field("torch.nn:Module._parameters")
+)
+own_buffers: Final[Callable[[nn.Module], dict[str, Tensor | None]]] = attrgetter(_field("torch.nn:Module._buffers"))
+non_persistent_buffers: Final[Callable[[nn.Module], set[str]]] = attrgetter(
+    _field("torch.nn:Module._non_persistent_buffers_set")
+)
+#: Returns the hooks before and after the forward pass, and those before and after the backward pass.
+hooks_of: Final[Callable[[nn.Module], tuple[dict[int, Any], ...]]] = attrgetter(
+    _field("torch.nn:Module._forward_pre_hooks"),
+    _field("torch.nn:Module._forward_hooks"),
+    _field("torch.nn:Module._backward_pre_hooks"),
+    _field("torch.nn:Module._backward_hooks"),
+)
+#: The same for the hooks of all modules.
+GLOBAL_HOOKS: Final[tuple[dict[int, Any], ...]] = (
+    _find("torch.nn.modules.module:_global_forward_pre_hooks"),
+    _find("torch.nn.modules.module:_global_forward_hooks"),
+    _find("torch.nn.modules.module:_global_backward_pre_hooks"),
+    _find("torch.nn.modules.module:_global_backward_hooks"),
+)
+
+# optimizers
+
+UNSCALE_GRADIENTS: Final = _member("torch.amp:GradScaler._unscale_grads_")
+INNER_SCHEDULERS: Final = _field("torch.optim.lr_scheduler:SequentialLR._schedulers")
+
+
+def _inner_function(name: str) -> CellType:
+    function = _find(f"torch.nn.utils:{name}")
+    while isinstance(function, FunctionType):
+        if function.__closure__ and "func" in function.__code__.co_freevars:
+            return function.__closure__[function.__code__.co_freevars.index("func")]
+        function = getattr(function, "__wrapped__", None)
+    raise _missing(f"the inner function of torch.nn.utils.{name}")
+
+
+#: The functions of `torch.nn.utils` that read or change gradients. Each is a wrapper, which calls the function in this cell.
+CLIPPING: Final = {
+    name: _inner_function(name)
+    for name in ("clip_grad_norm_", "clip_grad_value_", "get_total_norm", "clip_grads_with_norm_")
+}
+
+# loaders
+
+_ITERATOR: Final = "torch.utils.data.dataloader:_BaseDataLoaderIter"
+LoaderIterator: Final[type] = _find(_ITERATOR)
+NEXT_INDEX: Final = _member(f"{_ITERATOR}._next_index")
+BASE_SEED: Final = _field(f"{_ITERATOR}._base_seed")
+SAMPLER_ITERATOR: Final = _field(f"{_ITERATOR}._sampler_iter")
+collates: Final[Callable[[Any], bool]] = attrgetter(_field(f"{_ITERATOR}._auto_collation"))
+dataset_of: Final[Callable[[Any], Any]] = attrgetter(_field(f"{_ITERATOR}._dataset"))
+index_sampler: Final[Callable[[Any], Any]] = attrgetter(_member("torch.utils.data:DataLoader._index_sampler"))
+StreamFetcher: Final[Any] = _find("torch.utils.data._utils.fetch:_IterableDatasetFetcher")
+_find("torch.utils.data._utils.fetch:_IterableDatasetFetcher.fetch")
+
+# torch.distributed, which some builds lack
+
+if torch.distributed.is_available() and torch.distributed.is_gloo_available():
+    _find("torch.distributed:ProcessGroupGloo._Options._devices")
+    _find("torch.distributed:ProcessGroupGloo._Options._timeout")
+
+
+def gloo_options(backend: Any, address: str) -> Any:
+    """Return options with which this class of gloo listens on an address."""
+    options = backend._Options()
+    options._devices = [backend.create_device(hostname=address)]
+    return options
+
+
+def set_timeout(options: Any, timeout: object) -> None:
+    """Set the `timedelta` in the options of a backend."""
+    options._timeout = timeout
+
+
+# the compiler
+
+_COMPILER: Final = "torch._dynamo"
+if find_spec(_COMPILER) is None:
+    raise _missing(_COMPILER)
+#: Keeps `torch.compile` out of a function, and imports the compiler only when the function is called.
+untraced: Final[Callable[[Callable[..., Any]], Callable[..., Any]]] = _find("torch:_disable_dynamo")
+#: The compiler does not inline a function in which this attribute is true.
+NOT_INLINED: Final = "_torchdynamo_disable"
+#: The attribute of a compiled module that has the original.
+ORIGINAL_MODULE: Final = "_orig_mod"
+
+
+class Compiler(NamedTuple):
+    """start_callbacks: returns the functions that run before each compilation. on_start: adds one. untraced_classes: returns the set of
+    the tensor classes that the compiler leaves alone."""
+
+    start_callbacks: Callable[[], list[Any]]
+    on_start: Callable[[Any], object]
+    untraced_classes: Callable[[], set[type]]
+
+
+@cache
+def load_compiler() -> Compiler:
+    """Import torch's compiler. Raises UntestedTorch."""
+    _find(f"{_COMPILER}:callback_handler.start_callbacks")
+    _find(f"{_COMPILER}:config.nontraceable_tensor_subclasses")
+    _field(f"{_COMPILER}:OptimizedModule.{ORIGINAL_MODULE}")
+    if not hasattr(_find("torch.compiler:disable")(lambda: None), NOT_INLINED):
+        raise _missing(NOT_INLINED)
+    module = sys.modules[_COMPILER]
+    return Compiler(
+        lambda: module.callback_handler.start_callbacks,
+        _find(f"{_COMPILER}:callback_handler.register_start_callback"),
+        lambda: module.config.nontraceable_tensor_subclasses,
+    )
+
+
+def loaded_compiler() -> Compiler | None:
+    """Return the compiler if this process has imported it, as each optimizer does. Raises UntestedTorch."""
+    return load_compiler() if _COMPILER in sys.modules else None
