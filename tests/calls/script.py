@@ -31,7 +31,8 @@ NUM_VALIDATION_BATCHES: Final = 3
 @dataclass(frozen=True)
 class Job:
     """size: the number of weights. result_bytes: of the results of a shard, besides its loss. forward, loading: seconds for a batch.
-    patience: the script stops after so many validations without a new best one. streams: whether it tries a streamed sum first."""
+    patience: the script stops after so many validations without a new best one. streams: whether it tries a streamed sum first.
+    is_noisy: whether results depend on the division of a call, as with dropout."""
 
     steps: int = 60
     size: int = USED
@@ -42,6 +43,7 @@ class Job:
     validate_every: int = 7
     patience: int = 99
     streams: bool = False
+    is_noisy: bool = False
 
 
 class Optimizer:
@@ -50,11 +52,11 @@ class Optimizer:
     def __init__(self, size: int) -> None:
         self.weights, self.momentum = torch.arange(size, dtype=torch.float32) % PRIME, torch.zeros(size)
         self.param_groups = [{"params": [self.weights], "lr": 3}]
-        self.state: dict[str, int] = {}
+        self.state: dict[Tensor, dict[str, Tensor]] = {}
 
     def step(self) -> None:
         if self.weights.grad is not None:
-            self.state["is_used"] = True
+            self.state[self.weights] = {"momentum": self.momentum}
             self.momentum[:USED] = (2 * self.momentum[:USED] + self.weights.grad[:USED]) % PRIME
             self.weights[:USED] = (self.weights[:USED] + 3 * self.momentum[:USED]) % PRIME
 
@@ -88,7 +90,7 @@ class Call(Work):
         return Fingerprint(self.exchanges.settings, tuple(map(float, self._weights)), ((float(self._inputs[0]),),))
 
     def prepare(self) -> bool:
-        return True
+        return self.position[0] not in self._script.refused
 
     def _losses(self, rows: Sequence[int], passes: float) -> Any:
         self._script.compute(passes * len(rows) / ROWS)
@@ -100,7 +102,7 @@ class Call(Work):
         return torch.from_numpy(sums).float()
 
     def shard(self, rows: range) -> tuple[bytes, bool]:
-        loss = float(self._losses(rows, 1).sum())
+        loss = float(self._losses(rows, 1).sum()) + self._script.job.is_noisy * rows.start
         if self._script.computes_nan and len(rows) < ROWS:
             loss = float("nan")
         return join([b"", struct.pack("d", loss), bytes(self._script.job.result_bytes)]), loss == loss
@@ -123,7 +125,8 @@ class Call(Work):
 
 class Script:
     """figures: what it has printed. sleep: lets virtual time pass. slowness: multiplies the time of the model.
-    data_offset, computes_nan: make this machine differ. shared_at: the steps in which it has computed a shard."""
+    data_offset, computes_nan: make this machine differ. shared_at: the steps in which it has computed a shard.
+    refused: the training calls that it can't divide."""
 
     def __init__(self, job: Job, exchanges: Exchanges, sleep: Callable[[float], object]) -> None:
         self.job, self.exchanges, self.forward = job, exchanges, FastForward(exchanges)
@@ -132,6 +135,7 @@ class Script:
         self.slowness = 1.0
         self.data_offset, self.computes_nan = 0, False
         self.shared_at: list[int] = []
+        self.refused: Sequence[int] = ()
         self._sleep = sleep
         self._kinds = exchanges.gain.kinds = [Kind(1, "training", 0, backward=2.0), Kind(2, "validation", 0)]
         for kind in self._kinds:
@@ -182,6 +186,7 @@ class Script:
             self.shared_at.append(step)
         if divided and (total := self._add_up(divided, own)) is not None:
             weights.grad += total
+            exchanges.drift.see_sum([weights])
         optimizer: Any = self.optimizer
         self.forward.before_step(optimizer)
         optimizer.step()

@@ -298,7 +298,7 @@ class Process:
             return
         assert isinstance(ask, Ask)
         if ask.vector:
-            self._vector = channel.map_vector(Path(ask.vector), self._simulation.job.size)
+            self._vector = channel.map_vector(Path(ask.vector), Path(ask.vector).stat().st_size // 4)
         if ask.saved:
             self.state = Path(ask.saved).read_bytes()
         self._sums = {position: each for position, each in self._sums.items() if position >= ask.position}
@@ -334,8 +334,9 @@ class Process:
 
     def _reply(self, reply: Reply) -> None:
         total = None if reply.sum_at is None else self._sums.get(reply.sum_at)
-        if has_vector := total is not None and total.numel() <= self._vector.numel():
-            self._vector.copy_(total)
+        has_vector = total is not None and total.numel() <= self._vector.numel()
+        if total is not None and has_vector:
+            self._vector[: len(total)] = total
         self._write(reply.view._replace(has_vector=has_vector))
 
     def _write(self, message: Message) -> None:
@@ -363,12 +364,12 @@ class Process:
                 simulation.at(simulation.now + 0.005, partial(self.handle, look))
                 return
             if not has_failed:
-                self._sums[reduce.position] = torch.stack(vectors).sum(0)  # type: ignore[arg-type]
+                self._sums[reduce.position] = torch.stack([each[: close.size[0]] for each in vectors]).sum(0)  # type: ignore[index]
             if streams:
                 self._stream = None
                 simulation.posted.setdefault((close.step, self.slot), None)
                 if not has_failed:
-                    self._vector.copy_(self._sums.pop(reduce.position))
+                    self._vector[: close.size[0]] = self._sums.pop(reduce.position)
                 self._write(Progress(FAILED if has_failed else close.size[0]))
             self.member.peers.num_transfers -= 1
             self.member.reduced(reduce.position, simulation.now)

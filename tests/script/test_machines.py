@@ -135,6 +135,37 @@ def test_a_machine_whose_weights_go_astray_is_named_and_left_out(
     assert_as_alone(machine, started[1 - number].finish(), "")
 
 
+#: Each machine computes the gradient of `scale` itself, and the second one now and then gets a slightly different value.
+DRIFTING: Final = """
+model, scale = make(nn.Dropout(0.2), nn.Linear(8, 3000), nn.Linear(3000, 8))[0], nn.Parameter(torch.ones(()))
+optimizer = torch.optim.Adam([*model.parameters(), scale], 1e-4)
+num_shards = 0
+for step in open_end.steps():
+    x, rows_computed = torch.randn(16, 4), 0
+    optimizer.zero_grad()
+    (scale * model(x) - x[:, :1]).square().mean().backward()
+    optimizer.step()
+    if 0 < rows_computed < 16:
+        num_shards += 1
+        print("shard", num_shards)
+        if sys.argv[1] == "drifts" and num_shards in range(3, 25, 3):
+            scale.data += 0.01
+print("weights", [scale.item(), optimizer.state[scale]["exp_avg"].item(), *model[0].bias.tolist()])
+"""
+
+
+def test_a_parameter_that_drifts_outside_the_modules_is_healed_quietly(
+    machine: Start, open_end: OpenEnd, tmp_path: Path
+) -> None:
+    (tmp_path / "train.py").write_text(SEEDED + DRIFTING)
+    started = start_cluster(machine, "", "drifts")
+    started[1].wait_for("^shard 30$")
+    open_end.end()
+    first, second = (each.finish() for each in started)
+    assert weights(first) == weights(second)
+    assert not re.search("different|left the cluster", first + second), first + second
+
+
 def test_a_script_gets_no_rank_and_batch_norm_gets_whole_small_batches(machine: Start, tmp_path: Path) -> None:
     lines = "assert not {'RANK', 'WORLD_SIZE'} & {*os.environ}\ntrain(*make(nn.BatchNorm1d(8)), steps=12, rows=4)"
     (tmp_path / "train.py").write_text(SEEDED + lines)

@@ -7,6 +7,7 @@ from typing import Final
 
 import numpy as np
 
+from grapevine.calls.fingerprints import distance
 from grapevine.calls.messages import SMALL_BYTES, Compute, Division, Entry, Shards, Status, join, split
 
 #: The first shard may take so many times as long as usual, and so many seconds more.
@@ -43,6 +44,16 @@ class Exchange:
     @property
     def is_streamed(self) -> bool:
         return any(each.is_streamed for each in self.received.values())
+
+    @property
+    def has_dissent(self) -> bool:
+        """Whether a machine may have drifted from the majority. The inputs of an evaluation do not count."""
+        reference = self._reference
+        assert reference is not None
+        is_training = reference.size or reference.position[1:2] == (0,)
+        marks = (each.fingerprint for each in self.received.values() if each.name == reference.name)
+        causes = set(map(reference.fingerprint.difference, marks))
+        return "weights" in causes or bool(is_training and "inputs" in causes)
 
     def add(self, machine: int, shards: Shards, now: float) -> None:
         self.received[machine] = shards
@@ -116,7 +127,7 @@ class Exchange:
         return machine in self.late, machine != shard, (rows + division[shard]) / max(division.get(machine, 0), 0.1)
 
     def _majority(self, statuses: Mapping[int, Status]) -> Shards:
-        """Return what most machines compute. Finite weights always win. In a tie, the older ones win, then the lowest number.
+        """Return what most machines compute. Finite weights always win. In a tie, the older ones win, then the central ones.
 
         Further processes of a host only break a tie, because they may have read a file that they have written during a fast-forward."""
 
@@ -124,7 +135,10 @@ class Exchange:
             own, status = self.received[machine], statuses.get(machine, Status())
             votes = [statuses.get(slot, Status()).is_copy for slot, each in self.received.items() if _agree(own, each)]
             counts = -votes.count(False), -len(votes)
-            return not own.fingerprint.is_finite, counts, status.loaded, not own.shards, status.is_copy, machine
+            # Machines that have only drifted are closer to each other than to one with other data.
+            others = self.received.values() if len(votes) == 1 else ()
+            spread = sum(distance(own.fingerprint.weights, each.fingerprint.weights) for each in others)
+            return not own.fingerprint.is_finite, counts, status.loaded, not own.shards, status.is_copy, spread, machine
 
         return self.received[min(self.received, key=rank)]
 

@@ -31,20 +31,25 @@ class Fingerprint(NamedTuple):
 
     def difference(self, other: Fingerprint) -> Difference:
         """Return the first cause in which the two differ. Other settings lead to other weights, and these to other gradients."""
-        if not _is_close(self.settings, other.settings, 1e-9):
+        if distance(self.settings, other.settings) > 1e-9:
             return "settings"
-        if not _is_close(self.weights, other.weights, TOLERANCE):
+        if distance(self.weights, other.weights) > TOLERANCE:
             return "weights"
-        pairs, tolerance = zip(self.inputs, other.inputs, strict=False), max(self.tolerance, other.tolerance)
-        if len(self.inputs) != len(other.inputs) or not all(_is_close(a, b, tolerance) for a, b in pairs):
-            return "inputs"
-        return ""
+        return "inputs" if self.distance_of_inputs(other) > max(self.tolerance, other.tolerance, 0.0) else ""
+
+    def distance_of_inputs(self, other: Fingerprint) -> float:
+        if len(self.inputs) != len(other.inputs):
+            return math.inf
+        return max(map(distance, self.inputs, other.inputs), default=0.0)
 
 
-def _is_close(a: tuple[float, ...], b: tuple[float, ...], tolerance: float) -> bool:
+def distance(a: tuple[float, ...], b: tuple[float, ...]) -> float:
+    """Return the relative difference of two vectors. Two that are not finite count as equal."""
     if a == b:
-        return True
+        return 0.0
     if len(a) != len(b):
-        return False
+        return math.inf
     finite = [all(map(math.isfinite, each)) for each in (a, b)]
-    return math.dist(a, b) <= tolerance * math.hypot(*a) if all(finite) else not any(finite)
+    if not all(finite):
+        return math.inf if any(finite) else 0.0
+    return math.dist(a, b) / max(math.hypot(*a), math.hypot(*b))

@@ -9,11 +9,13 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
+from grapevine.calls.agreement import Agreement
 from grapevine.calls.exchange import GRACE, Exchange
 from grapevine.calls.messages import (
     SMALL_BYTES,
     START,
     Entry,
+    Heal,
     Measure,
     Message,
     Notice,
@@ -23,6 +25,7 @@ from grapevine.calls.messages import (
     Result,
     Shards,
     Status,
+    Whole,
     encode,
 )
 from grapevine.calls.planning import History, Network, make_plan
@@ -83,6 +86,7 @@ class Leader:
         self.options = options
         self.plan = Plan()
         self._history: History = {}
+        self._agreement = Agreement()
         self._slot = slot
         self._send = send
         self._open: dict[Position, Exchange] = {}
@@ -108,6 +112,11 @@ class Leader:
         for position, exchange in self._open.items():
             if position == shards.position:
                 exchange.add(machine, shards, now)
+
+    def follow(self, plan: Plan) -> None:
+        """Take the plan of the machine that leads now."""
+        self.plan = plan
+        self._agreement.keep(())
 
     def probe(self, machine: int, probe: Probe, now: float) -> None:
         if probe.data:  # a machine without a link to measure sends none
@@ -135,6 +144,8 @@ class Leader:
         if not exchange.received:
             del self._open[position]
             return math.inf
+        if (whole := self._agreement.veto(exchange.received, statuses)) is not None:
+            return self._leave_whole(whole)
         lacks_machines = position == START and len(exchange.received) < self.options.min_machines
         if lacks_machines and now < exchange.opened_at + START_SECONDS:
             return exchange.opened_at + START_SECONDS
@@ -142,12 +153,14 @@ class Leader:
             return math.inf  # a machine holds for a limited time, and copies are useless without their first process
         deadlines = {
             machine: exchange.deadline(machine, self._extra(machine, statuses[machine]))
-            for machine in exchange.awaited() & able
+            for machine in (exchange.awaited() | self._agreement.awaited(exchange.received, statuses)) & able
             if statuses[machine].is_exact or machine in exchange.received
         }
         waiting = {machine: deadline for machine, deadline in deadlines.items() if now < deadline}
         if waiting:
             return min(waiting.values())
+        if (whole := self._agreement.conclude(exchange.received, statuses, self.plan)) is not None:
+            return self._leave_whole(whole)
         for machine in exchange.awaited():
             exchange.give_up(machine)
         requests = list(exchange.assign(statuses, now))
@@ -161,6 +174,12 @@ class Leader:
         del self._open[position]
         if exchange.received:
             self._decide(exchange, statuses, now)
+        return math.inf
+
+    def _leave_whole(self, whole: Whole) -> float:
+        """End an exchange without an entry, because each machine logs its whole call itself."""
+        for machine in self._open.pop(whole.position).received:
+            self._send(machine, whole)
         return math.inf
 
     def _is_usual(self, exchange: Exchange) -> bool:
@@ -204,10 +223,15 @@ class Leader:
             self._usual[key] = max(exchange.seconds, 0.8 * self._usual.get(key, 0.0))
             if 4 * used.size > SMALL_BYTES:
                 close = self._close(entry, exchange, statuses)
+            if exchange.has_dissent:
+                self._send(min(entry.sources.values()), Heal(entry.position))
+        result = Result(close, close and make_route(close, statuses, exchange.received), encode(entry))
+        # A late machine must get this entry before a plan that no longer shares the call. The others need that plan for their next call.
+        for machine in sorted(statuses.keys() - exchange.received.keys()):
+            self._send(machine, result)
         if exchange.late or exchange.faulty:
             self.make_plan(statuses, now)
-        result = Result(close, close and make_route(close, statuses, exchange.received), encode(entry))
-        for machine in statuses:
+        for machine in sorted(exchange.received):
             self._send(machine, result)
 
     def _close(self, entry: Entry, exchange: Exchange, statuses: Mapping[int, Status]) -> Close:
@@ -263,6 +287,7 @@ class Leader:
         network = Network(delays, rate / volume, rounded / volume if num_hosts > 1 else HOST_RATE)
         ready = [slot for slot, status in running.items() if self._is_ready(slot, status, now)]
         plan = make_plan(running, ready, network, self.plan, self._history)
+        self._agreement.keep(plan.teams)
         if plan != self.plan:
             for machine in {slot for team in self.plan.teams.values() for slot in team} if not plan.teams else ():
                 self._standing(machine).on_time = ()
@@ -288,8 +313,12 @@ class Leader:
 
     def _slow_rate(self, statuses: Mapping[int, Status]) -> float | None:
         """Return the bytes per second of the slowest link, or None if no link is known to be slow."""
-        seconds = max((self._links.seconds(machine, 1) for machine in statuses), default=0.0)
-        return 1 / seconds if seconds else self._measured_rate or None
+        if len({status.host for status in statuses.values()}) < 2:
+            return None
+        if seconds := max(self._links.seconds(machine, 1) for machine in statuses):
+            return 1 / seconds
+        # Busy cores make sums slow too, so the probes must confirm their rate.
+        return self._measured_rate or None if min(map(self._links.rate, statuses)) < SLOW_RATE else None
 
 
 def _essential(statuses: Mapping[int, Status]) -> set[int]:

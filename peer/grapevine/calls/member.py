@@ -13,13 +13,14 @@ from grapevine.calls.exchange import is_valid
 from grapevine.calls.facts import Facts
 from grapevine.calls.leader import Leader, Options
 from grapevine.calls.messages import (
-    START,
     Ask,
     Compute,
     Entries,
     Entry,
     Fact,
     Fetch,
+    Heal,
+    Mark,
     Measure,
     Message,
     NeedState,
@@ -33,6 +34,7 @@ from grapevine.calls.messages import (
     Shards,
     Status,
     View,
+    Whole,
     decode,
     encode,
     join,
@@ -52,6 +54,7 @@ DONOR_SECONDS: Final = 60.0
 TEAM_SECONDS: Final = 1.0
 #: A further process of a machine rests after so many training calls if no call is worth sharing.
 REST_AFTER: Final = 8
+APART: Final = "machines {} and {} have different {}. They share no call now, so each has the result of its own script"
 
 
 class Reduce(NamedTuple):
@@ -114,6 +117,7 @@ class Member:
         self._askers: dict[int, Position] = {}  # machines that need the state, and from where on
         self._facts = Facts()
         self._notices: deque[Notice] = deque(maxlen=32)
+        self._apart: set[int] = set()  # the machines that a notice has named
 
     # events
 
@@ -147,7 +151,7 @@ class Member:
                     request.fact = message
                 case Offer():
                     self._offer(message)
-                case Notice():
+                case Notice() | Mark():
                     self.outbox += [(machine, message) for machine in self.peers.links]
         if ask.is_exact:
             self._replica.pass_by(ask.position)
@@ -228,6 +232,14 @@ class Member:
             case Compute(position, division, shards) if set(shards) <= division.keys() and min(division.values()) > 0:
                 if request.waits_for(position):
                     request.compute = message
+            case Whole(position):
+                if request.waits_for(position):
+                    request.compute = message
+            case Heal(position):
+                if request.waits_for(position):
+                    request.heal = message
+            case Mark():
+                self._compare(peer, message)
             case Result(None, None, data) if isinstance(entry := decode(data), Entry):
                 self._replica.log.add(entry)
             case Result(Close() as close, Route() as route, data) if routes.is_valid(route, close):
@@ -273,6 +285,20 @@ class Member:
         elif can_take_part:
             self._reducing.add(entry.position)
         self.actions.append(Reduce(entry.position, close, route, can_take_part))
+
+    def _compare(self, peer: int, mark: Mark) -> None:
+        """Name a machine whose whole call differs. Only the first input counts, because the others can be drifted results of a model."""
+        entry = self._replica.log.get(mark.position)
+        if entry is None or entry.fingerprint is None or self.plan.teams or peer in self._apart:
+            return
+        own, other = (
+            each._replace(weights=(), inputs=each.inputs[:1]) for each in (entry.fingerprint, mark.fingerprint)
+        )
+        if cause := own.difference(other):
+            self._apart.add(peer)
+            what = "options of their optimizers" if cause == "settings" else "inputs of the model"
+            for machine in (self.slot, *self.peers.links):
+                self._send(machine, Notice(APART.format(*sorted((self.slot, peer)), what)))
 
     def _learn(self, fact: Fact) -> None:
         decided = self._facts.decide(fact)
@@ -326,7 +352,7 @@ class Member:
         others, leader = self.peers.live(now), self.peers.leader(now)
         statuses = {self.slot: self.status, **others}
         if leader != self.slot:
-            self.leader.plan = self.plan
+            self.leader.follow(self.plan)
         elif is_due:
             self.leader.make_plan(statuses, now)
         self._copy(others, now)
@@ -456,7 +482,7 @@ class Member:
         # Two late machines must not both give up their weights because each counts on those of the other one.
         can_follow = any(each.position > request.ask.position or each.is_resuming for each in donors)
         compute = None if replica.has(request.ask.position) else request.compute
-        messages: list[Message | None] = [*entries, compute, request.fact, *self._notices]
+        messages: list[Message | None] = [*entries, compute, request.heal, request.fact, *self._notices]
         self._notices.clear()
         view = View(
             self.plan,
@@ -478,12 +504,7 @@ class Member:
             stop=self._stop(others),
             data=join(encode(each) for each in messages if each is not None),
         )
-        if (
-            request.ask.until == "entry"
-            and self.status.is_exact
-            and not self.plan.teams
-            and request.ask.position > START
-        ):
+        if self.status.is_exact and request.ask.kind is not None and request.ask.kind not in self.plan.teams:
             # The script computes this call whole, so a machine that gets a plan a moment later must not wait for it.
             self.status = self.status._replace(position=(*request.ask.position, 0))
         is_sum = request.shards is not None and request.shards.size > 0 and compute is None and not request.role

@@ -56,7 +56,7 @@ class Shards(NamedTuple):
 
     is_streamed: the vector is not complete yet. If a machine is missing, nobody computes its shard, and the entry has no sum.
     num_exact: as in `Close.size`. is_half: whether the vector has bfloat16. group_size: how many processes of its host the script can reach
-    with torch.distributed."""
+    with torch.distributed. A call without a division is a veto: this machine can't divide it. obstacle: as in `Whole`."""
 
     position: Position
     name: str
@@ -73,6 +73,7 @@ class Shards(NamedTuple):
     num_exact: Number = 0
     is_half: bool = False
     group_size: Number = 0
+    obstacle: str = ""
     data: Data = b""
 
 
@@ -82,6 +83,26 @@ class Compute(NamedTuple):
     position: Position
     division: Division
     shards: tuple[Number, ...]
+
+
+class Whole(NamedTuple):
+    """The reply of the leader to `Shards`: each machine computes this call whole. obstacle: why a machine refuses its whole kind."""
+
+    position: Position
+    obstacle: str = ""
+
+
+class Heal(NamedTuple):
+    """The request of the leader to broadcast the weights after this step, because a machine has differed at this position."""
+
+    position: Position
+
+
+class Mark(NamedTuple):
+    """The fingerprint of the first call of a step, which the sender has computed whole. To all machines."""
+
+    position: Position
+    fingerprint: Fingerprint
 
 
 class Route(NamedTuple):
@@ -255,7 +276,7 @@ class Ask(NamedTuple):
     made a later optimizer step. "end": no machine needs this script any more. The reply also waits for the answers to `Shards` and `Fact`.
     cached: the last entry that the script has. vector: the file of the vector for a large sum. is_half: whether that has bfloat16.
     saved: the file of the state in `Offer`. data: encoded messages (`join`): the `Entry` of each call that it has computed whole, and
-    `Shards`, `Offer`, `Fact` or `Notice`."""
+    `Shards`, `Offer`, `Fact`, `Mark` or `Notice`. kind: of the call at `position`, if the script is about to compute it."""
 
     position: Position
     until: Literal["", "entry", "step", "end"] = ""
@@ -269,6 +290,7 @@ class Ask(NamedTuple):
     vector: str = ""
     is_half: bool = False
     saved: str = ""
+    kind: Number | None = None
     number: Number = 0
     data: Data = b""
 
@@ -296,7 +318,8 @@ class View(NamedTuple):
     can_resume: whether the script gets the state of a checkpoint as soon as it fast-forwards.
     is_needed: whether a machine may need the state of this one. save_after: one needs it at this position or later.
     has_vector: the sum is in the vector. role: in a sum that begins now. offer, state: a state of another machine, and its file. stop: why
-    this script can't stay in the cluster. data: encoded messages: each next `Entry`, and `Compute`, `Fact` or `Notice`."""
+    this script can't stay in the cluster. data: encoded messages: each next `Entry`, and `Compute`, `Whole`, `Heal`, `Fact` or
+    `Notice`."""
 
     plan: Plan = Plan()
     frontier: Position = ()
@@ -321,7 +344,9 @@ class View(NamedTuple):
 
 _Exchanging: TypeAlias = Entry | Shards | Compute | Result | Plan | Status
 _Copying: TypeAlias = Fetch | Entries | NeedState | Offer
-Message: TypeAlias = _Exchanging | _Copying | Fact | Measure | Probe | Notice | Ask | View | Progress
+Message: TypeAlias = (
+    _Exchanging | _Copying | Fact | Measure | Probe | Notice | Ask | View | Progress | Whole | Heal | Mark
+)
 _HEADERS: Final = Encoding[Message](Message)
 
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from grapevine.calls.messages import Ask, Compute, Entry, Fact, Position, Role, Shards
+from grapevine.calls.messages import Ask, Compute, Entry, Fact, Heal, Position, Role, Shards, Whole
 
 
 class Request:
     """at: since when it waits. is_open: it has no reply yet. shards, fact: what the script has sent for the leader. compute: the leader's
-    request for further shards. sent_to: the leader that has the shards or the fact. role: as in `View`.
+    request for further shards, or for the whole call. heal: its request for the weights.
+    sent_to: the leader that has the shards or the fact. role: as in `View`.
     needs_in_team: a machine with little memory that gets the state which this request has saved."""
 
     def __init__(self, ask: Ask, at: float, *, is_open: bool = True) -> None:
@@ -15,7 +16,8 @@ class Request:
         self.at = at
         self.is_open = is_open
         self.shards: Shards | None = None
-        self.compute: Compute | None = None
+        self.compute: Compute | Whole | None = None
+        self.heal: Heal | None = None
         self.fact: Fact | None = None
         self.sent_to: int | None = None
         self.role: Role = ""

@@ -167,9 +167,13 @@ class Links:
                 rates = (max(new - old, 1) / max(end - start, 1e-6) for (start, old), (end, new) in pairwise(marks))
                 self._rates[machine] = median(rates)
 
+    def rate(self, machine: int) -> float:
+        """Return the bytes per second of the link to a machine. Infinite: it is not measured."""
+        return self._rates.get(machine, math.inf)
+
     def seconds(self, machine: int, num_elements: int) -> float:
         """Return how long the machine needs at least to send a gradient with 8 bits for each value. 0: its link is not known to be slow."""
-        rate = self._rates.get(machine, math.inf)
+        rate = self.rate(machine)
         return num_elements / rate if rate < SLOW_BYTES else 0.0
 
     def forget(self, machine: int) -> None:

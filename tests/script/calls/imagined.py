@@ -60,6 +60,9 @@ class Imagined(Exchanges):
         sources = {shard: shard for shard in shards.division}
         return Entry(shards.position, shards.name, None, shards.division, sources, data=data)
 
+    def veto(self, *_: Any) -> None:
+        return None
+
     def add_up(self, total: Sum) -> Tensor | None:
         self.num_sums += 1
         vectors = torch.zeros(2, total.size, dtype=total.dtype, device="cpu")

@@ -24,14 +24,18 @@ from grapevine.calls.messages import (
     Compute,
     Division,
     Entry,
+    Heal,
+    Mark,
     Message,
     Notice,
     Position,
     Role,
     Shards,
+    Whole,
     encode,
     join,
 )
+from grapevine.script.calls.drift import Drift, is_slight
 from grapevine.script.calls.gain import Activity, Gain
 from grapevine.script.calls.link import REPORT_SECONDS, Link
 from grapevine.script.daemon_connection import ClusterError
@@ -46,12 +50,22 @@ MAX_STRIKES: Final = 3
 HEALED_CALLS: Final = 100
 #: A machine that has no memory for a call waits so long for the result of another one.
 OTHERS_SECONDS: Final = 30.0
+#: Whole calls are compared with those of the other machines after so many seconds.
+MARK_SECONDS: Final = 1.0
 
+UNLIKE_GPUS: Final = "Unlike GPUs draw different random numbers from one seed; in that case draw them on the CPU"
 DIFFERENT: Final = {
     "settings": "other options of its optimizer, such as the learning rate",
-    "weights": "different weights; it may have other labels or options, a faulty device, or a checkpoint that the others lack",
-    "inputs": "different data in a call of the model; use the same script, options, data and seed on all machines, or --split loader",
-    "labels": "a different loss or other labels; use the same script, options and data on all machines",
+    "weights": (
+        "different weights; it may have been cut off, or have other labels or options, a faulty device, or a checkpoint of its own"
+    ),
+    "start": f"different weights at the start; it may have another seed, or a checkpoint that the others lack. {UNLIKE_GPUS}",
+    "inputs": (
+        "different data in a call of the model; use the same script, options, data and seed on all machines, or --split loader. "
+        f"{UNLIKE_GPUS}"
+    ),
+    "results": f"different inputs in a call of the model, from its data or from the results of an earlier call. {UNLIKE_GPUS}",
+    "labels": f"a different loss or other labels; use the same script, options and data on all machines. {UNLIKE_GPUS}",
     "nan": "weights that are NaN or infinite; it may have a faulty device",
 }
 OTHER_TRAINING: Final = (
@@ -107,6 +121,7 @@ class Exchanges:
         self.slot = slot
         self.link = Link(connection, self._lose)
         self.gain = Gain(slot)
+        self.drift = Drift()
         self.position: Position = (0, 0)
         self.is_exact = True
         self.settings: tuple[float, ...] = ()
@@ -119,6 +134,7 @@ class Exchanges:
         self._scopes: list[Position] = []  # of the calls that are open, each with the number of its last event
         self._num_sums = 0  # since the last event
         self._strikes: list[int] = []
+        self._marked_at = -math.inf
 
     # where the script is
 
@@ -167,31 +183,40 @@ class Exchanges:
     # requests
 
     def ask(
-        self, until: Literal["", "entry", "step", "end"], position: Position, *messages: Message, saved: str = ""
+        self,
+        until: Literal["", "entry", "step", "end"],
+        position: Position,
+        *messages: Message,
+        saved: str = "",
+        kind: int | None = None,
     ) -> list[Message]:
         """Send a request to the daemon, and return the answers to the messages. Raises ClusterError and Needless."""
         costs, totals = self.gain.report()
         ask = self.status._replace(
-            position=position, until=until, is_exact=self.is_exact, costs=costs, totals=totals, saved=saved
+            position=position, until=until, is_exact=self.is_exact, costs=costs, totals=totals, saved=saved, kind=kind
         )
         answers, view = self.link.ask(ask, *messages), self.link.view
         if view.stop == "needless":
             raise Needless(0)
         if view.stop == "forgotten":
             self.leave("has come too late: the log of the others no longer reaches back to where its script is")
+        if self.drift.source is None and any(isinstance(each, Heal) for each in answers):
+            self.drift.source = self.slot
         self.gain.see(view)
         self.on_reply()
         return answers
 
-    def lookup(self, position: Position, *, will_exchange: bool = False) -> Entry | None:
-        """Return the entry at this position, or the first one inside the call there. None: there is none, or none yet."""
+    def lookup(self, position: Position, *, will_exchange: bool = False, kind: int | None = None) -> Entry | None:
+        """Return the entry at this position, or the first one inside the call there. None: there is none, or none yet.
+
+        kind: as in `Ask`."""
         link = self.link
         if link.is_open and (
             link.is_due(will_exchange=will_exchange and self.is_exact)
             or (not self._knows(position) and (not self.is_exact or link.view.head >= position))
         ):
             with self.inside("requests"):
-                self.ask("entry", position)
+                self.ask("entry", position, kind=kind)
                 while link.view.state and not self._knows(position):
                     self.ask("entry", position)
             if not self.is_exact and not self._knows(position):
@@ -221,6 +246,13 @@ class Exchanges:
         """Log a call that this machine has computed by itself."""
         if self.is_exact and self.link.is_open:
             self.link.outbox.append(encode(entry._replace(gap=self.gain.gap())))
+            if (
+                entry.fingerprint
+                and not self.drift.has_whole_call
+                and time.monotonic() > self._marked_at + MARK_SECONDS
+            ):
+                self._marked_at = time.monotonic()
+                self.link.outbox.append(encode(Mark(entry.position, entry.fingerprint)))
 
     def begin(self, mark: Fingerprint, name: str) -> None:
         """Wait for the other machines before the first training call, and compare the fingerprints."""
@@ -241,7 +273,7 @@ class Exchanges:
         self.fall_behind()
         self.ask("", START)
 
-    def gather(self, shards: Shards, compute: Callable[[int, Division], tuple[bytes, bool]]) -> Entry | None:
+    def gather(self, shards: Shards, compute: Callable[[int, Division], tuple[bytes, bool]]) -> Entry | Whole | None:
         """Return the entry of a divided call. compute: returns the results of a shard, and whether they are free of NaN."""
 
         def contribute(own: Shards) -> Shards:
@@ -252,10 +284,17 @@ class Exchanges:
 
         return self._exchange(shards, contribute, "results")
 
+    def veto(self, position: Position, kind: int, obstacle: str) -> Entry | Whole | None:
+        """Make all machines compute a call of the plan whole. Return its entry if they have divided it already. obstacle: as in `Whole`."""
+        return self._exchange(Shards(position, "", Fingerprint(), kind, obstacle=obstacle), lambda own: own, "results")
+
     def add_up(self, total: Sum) -> Tensor | None:
         """Return the sum of the vectors of all machines. It is valid until the next sum. None: it is unknown, because this machine
         fast-forwards."""
-        position, is_small = self._next_sum(), 4 * total.size <= SMALL_BYTES
+        return self.add_up_at(self._next_sum(), total)
+
+    def add_up_at(self, position: Position, total: Sum) -> Tensor | None:
+        is_small = 4 * total.size <= SMALL_BYTES
         entry = self.lookup(position, will_exchange=True)
         vector = None if is_small else self._shared_vector(total)
         if vector is None:
@@ -273,7 +312,8 @@ class Exchanges:
         has_vector, filled = False, set[int]()
         if self.is_open(position) or (entry is not None and self.is_exact and not is_small):
             shards = total.shards(position) if entry is None else total.shards(position)._replace(division={})
-            entry = self._exchange(shards, contribute, "gradients" if total.are_gradients else "results")
+            answer = self._exchange(shards, contribute, "gradients" if total.are_gradients else "results")
+            entry = answer if isinstance(answer, Entry) else None
             has_vector = self.link.view.has_vector
         if entry is not None and self._accepts_sum(entry, total, has_sum=has_vector or bool(entry.data)):
             if has_vector:
@@ -321,7 +361,7 @@ class Exchanges:
 
     def _exchange(
         self, shards: Shards, contribute: Callable[[Shards], Shards], waits_for: Literal["results", "gradients"]
-    ) -> Entry | None:
+    ) -> Entry | Whole | None:
         request: Compute | None = Compute(
             shards.position, shards.division, (self.slot,) if self.slot in shards.division else ()
         )
@@ -334,6 +374,8 @@ class Exchanges:
             asked = time.monotonic()
             answers = self.ask("", shards.position, own._replace(seconds=seconds + asked - began))
             self.gain.add_wait(waits_for, time.monotonic() - asked)
+            if (whole := next((each for each in answers if isinstance(each, Whole)), None)) is not None:
+                return whole
             request, seconds = next((each for each in answers if isinstance(each, Compute)), None), 0.0
         self.gain.gap()
         entry = self.link.entry(shards.position)
@@ -342,16 +384,34 @@ class Exchanges:
     # machines that differ
 
     def accepts(self, entry: Entry, name: str, mark: Callable[[], Fingerprint], *, is_training: bool) -> bool:
-        """Return whether an entry belongs to the present call. If a training call differs, this machine copies the state or leaves."""
+        """Return whether an entry belongs to the present call. If a training call differs, this machine is repaired or leaves."""
         if not self.is_exact or entry.fingerprint is None:
             return entry.name == name
         own = mark()
         cause: str = own.difference(entry.fingerprint) or ("inputs" if entry.name != name else "")
+        if is_training and entry.is_sum and not (cause or self.status.stepped):
+            self.drift.see_agreement()
+        source = min(entry.sources.values(), default=self.slot)
+        if cause == "weights" and not is_training and source != self.slot and is_slight(own, entry.fingerprint):
+            self.drift.source = source  # such as a moving average, which no training call compares
         if not (cause and is_training):
             return not cause
-        is_first, has_copied = entry.position == START, bool(self.status.loaded)
+        is_first, has_copied = entry.position == START, bool(self.status.loaded) or self.drift.was_healed
+        if self.drift.source == self.slot:  # it is no longer in the majority
+            self.drift.source = None
+        if not is_first and entry.name == name and self.drift.explains(own, entry.fingerprint):
+            if source != self.slot and self.status.stepped:
+                self.drift.source = source
+            elif self.link.view.can_copy:
+                self.drift.is_copying = bool(entry.sources)
+                self.fall_behind()
+            return True
         heals = (cause == "weights" and (self._adopts or not is_first) and entry.name == name) or has_copied
         cause = "nan" if not own.is_finite else "labels" if cause == "inputs" and entry.is_sum else cause
+        if is_first:
+            cause = "start" if cause == "weights" else cause
+        elif cause == "inputs" and entry.name == name and self.drift.has_whole_call:
+            cause = "results"
         self._strikes = [at for at in self._strikes if at + HEALED_CALLS > self.position[0]] + [self.position[0]]
         if heals and self.link.view.can_copy and len(self._strikes) <= MAX_STRIKES:
             if not is_first:

@@ -16,6 +16,7 @@ from torch.optim import Optimizer
 from grapevine.calls.messages import Offer, Position
 from grapevine.script.calls.digests import settings_of
 from grapevine.script.calls.exchanges import OTHER_BEGINNING, OTHER_TRAINING, Exchanges
+from grapevine.script.calls.healing import heal
 from grapevine.script.calls.state import Training, read_state, restore_state
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.optimizer_state import StateError, parameters_of
@@ -86,8 +87,8 @@ class FastForward:
         view, position = self._exchanges.link.view, self._exchanges.position
         if view.state:
             self._state = _read(Path(view.state))
-        if view.can_resume:
-            self._began = None  # a line has named the checkpoint
+        if view.can_resume or self._exchanges.drift.is_copying:
+            self._began = None  # a line has named the checkpoint, and drift needs none
         if self._began is not None and (seconds := time.monotonic() - self._began[0]) > MEASURED_SECONDS and view.head:
             behind, gaining = (
                 view.head[0] - position[0],
@@ -123,6 +124,7 @@ class FastForward:
         exchanges, self._final = self._exchanges, None
         for parameter, gradient in self._hidden:
             parameter.grad = gradient
+        heal(exchanges, self.training, optimizer)
         self._hidden, position = [], exchanges.next_position()
         if not exchanges.is_exact:
             # If this is the last step, the script must not reach its last lines without the weights.
@@ -216,6 +218,9 @@ class FastForward:
         exchanges.gain.begin()
         if exchanges.link.view.can_resume:
             self.on_resume(state["values"])
+        if exchanges.drift.is_copying:
+            exchanges.drift.is_copying = False
+            return
         source = "its checkpoint" if exchanges.link.view.can_resume else "the others"
         print_notice(
             f"this machine has fast-forwarded to step {exchanges.gain.steps}, and has the weights of {source} now"

@@ -251,11 +251,23 @@ class PendingGradients:
         name = f"{GRADIENTS} {number_of([(one.kind.number, one.rows) for one in passes], layout.stops)}"
         mark = fingerprint(self._exchanges.settings, (), [seed for one in passes for seed in one.seeds])
         division, kind, num_flags = dict(sorted(rows.items())), passes[0].kind.number, len(layout.parameters)
-        return Sum(name, kind, mark, division, layout.size, fill, seconds, True, num_flags, layout.dtype)
+        return Sum(
+            name,
+            kind,
+            self._exchanges.drift.widen(mark),
+            division,
+            layout.size,
+            fill,
+            seconds,
+            True,
+            num_flags,
+            layout.dtype,
+        )
 
     def _end(self, layout: Layout, began: float | None = None, computing: float = 0.0) -> None:
         """Record that `.grad` has the sum of all passes. began: when its buckets began. computing: the seconds of a pass since then."""
         passes, num_bytes = self._passes, layout.size * layout.dtype.itemsize
+        self._exchanges.drift.see_sum(layout.parameters)
         for one in passes:
             one.kind.costs.num_sums += 1 / len(passes)
             one.kind.costs.gradient_bytes += num_bytes / len(passes)

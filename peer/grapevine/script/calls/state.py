@@ -143,7 +143,7 @@ def _groups(training: Training, loaded: Iterable[Tensor] = ()) -> dict[str, dict
     shapes, seen = {each.shape for group in trained for each in group}, {each.data_ptr() for each in loaded}
 
     def new(tensors: Iterable[tuple[Any, Tensor]]) -> dict[str, Tensor]:
-        found = {str(name): each for name, each in tensors if _can_travel(each) and each.data_ptr() not in seen}
+        found = {str(name): each for name, each in tensors if can_travel(each) and each.data_ptr() not in seen}
         seen.update(each.data_ptr() for each in found.values())
         return found
 
@@ -194,7 +194,7 @@ def _trained(training: Training) -> list[list[Tensor]]:
     ]
 
 
-def _can_travel(tensor: Tensor) -> bool:
+def can_travel(tensor: Tensor) -> bool:
     return (
         type(tensor) in (Tensor, nn.Parameter)
         and tensor.dtype in DTYPES
@@ -213,7 +213,7 @@ def _is_mirror(container: Any, wanted: Sequence[Counter[torch.Size]], seen: set[
     if type(first) not in (Tensor, nn.Parameter):
         return False
     values = _values(container)
-    if not all(type(each) in (Tensor, nn.Parameter) and _can_travel(each) for each in values) or all(
+    if not all(type(each) in (Tensor, nn.Parameter) and can_travel(each) for each in values) or all(
         each.data_ptr() in seen for each in values
     ):
         return False

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from grapevine.calls.fingerprints import Fingerprint
-from grapevine.calls.messages import Division, Entry, Position, Shards, join
+from grapevine.calls.messages import Division, Entry, Position, Shards, Whole, join
 from grapevine.calls.planning import divide_rows
 from grapevine.script.calls.exchanges import LAST, Exchanges
 from grapevine.script.calls.kinds import Kind
@@ -52,7 +52,7 @@ class Work(ABC):
 
     @cached_property
     def mark(self) -> Fingerprint:
-        return self._fingerprint()
+        return self.exchanges.drift.widen(self._fingerprint())
 
     @abstractmethod
     def _fingerprint(self) -> Fingerprint: ...
@@ -125,14 +125,14 @@ def carry_out(work: Work, position: Position) -> Any:
 
 def _carry_out(work: Work, position: Position) -> Any:
     exchanges, kind = work.exchanges, work.kind
-    entry = exchanges.lookup(position, will_exchange=kind.number in exchanges.link.view.plan.teams)
+    entry = exchanges.lookup(position, will_exchange=kind.number in exchanges.link.view.plan.teams, kind=kind.number)
     team = exchanges.link.view.plan.teams.get(kind.number)
     if team and exchanges.is_exact:
         _ = work.mark  # this waits for the earlier work of the device, which is no time of the call
     if entry is not None or team:
         with exchanges.inside("shards"):
             if team and exchanges.is_open(position):
-                entry = _divide(work, team)
+                entry = _share(work, team)
             if entry is not None and entry.position == position and (result := _take(work, entry)) is not MISSING:
                 return result
     is_inside = entry is not None and entry.position != position
@@ -151,6 +151,7 @@ def _carry_out(work: Work, position: Position) -> Any:
     kind.whole_seconds += seconds
     exchanges.gain.add_rows(work.rows, work.rows, is_training=work.is_training)
     if data is None:
+        exchanges.drift.see_whole_call()
         return _log(work, position, result)
     kind.costs.add_whole(work.work, seconds)
     is_marked = position[0] <= FIRST_MARKED or not position[0] % MARKED_EVERY or seconds > MARKED_SECONDS
@@ -163,10 +164,24 @@ def _carry_out(work: Work, position: Position) -> Any:
             data=join([data]),
         )
     )
+    exchanges.drift.see_whole_call()
     return result
 
 
-def _divide(work: Work, team: dict[int, float]) -> Entry | None:
+def _share(work: Work, team: dict[int, float]) -> Entry | None:
+    """Return the entry of a call that the plan shares. If one machine can't divide it, none does, and all adopt its obstacle."""
+    exchanges, kind = work.exchanges, work.kind
+    answer = _divide(work, team)
+    if answer is None and exchanges.is_open(work.position):
+        answer = exchanges.veto(work.position, kind.number, kind.recipe.obstacle if kind.recipe else "")
+    if not isinstance(answer, Whole):
+        return answer
+    if answer.obstacle and kind.recipe is not None and not kind.recipe.obstacle:
+        kind.refuse(answer.obstacle)
+    return exchanges.lookup(work.position)  # a machine that has passed the call can have an entry of an earlier leader
+
+
+def _divide(work: Work, team: dict[int, float]) -> Entry | Whole | None:
     """Exchange the shards of a call, if it can be divided."""
     exchanges, kind = work.exchanges, work.kind
     if kind.recipe is None or kind.recipe.obstacle or kind.is_whole or not work.is_pure:
