@@ -3,8 +3,9 @@
 `install()` changes torch for the whole process, and must come before the first backward pass. So only a process of its own may call it.
 This module is then also `torch.get_device_module("fake")`.
 
-The values are in main memory, and the kernels of the CPU compute them at once. Only time is asynchronous: `work` and copies add seconds to
-a stream, and a synchronisation sleeps until they have passed. Each direction of copies has one engine.
+The values are in main memory, and the kernels of the CPU compute them at once, with the rounding of a GPU (rounding.py). Only time is
+asynchronous: `work` and copies add seconds to a stream, and a synchronisation sleeps until they have passed. Each direction of copies
+has one engine.
 
 A race has the same result however fast the device is, because only synchronisations order the host and the streams:
 
@@ -34,6 +35,8 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import torch
 import torch.utils._device
 from torch import Tensor
+
+from tests.devices import rounding
 
 NAME: Final = "fake"
 HOST: Final = torch.device("cpu")
@@ -529,7 +532,7 @@ def _kernel(operator: Any, *args: Any, **options: Any) -> Any:
     if schema.name in _SYNCHRONOUS or has_mask:
         current_stream().synchronize()
     with _own_generator() if schema.is_random else nullcontext():
-        computed = operator(*on_host, **options)
+        computed = rounding.compute(operator, *on_host, **options)
     for values, tensor in launch.changed:
         if (values.shape, values.stride()) != (tensor.shape, tensor.stride()):  # the kernel has resized it
             launch.store(values, tensor)

@@ -48,7 +48,6 @@ def check(name: str, device: torch.device) -> None:
 def main(placement: str, names: Sequence[str]) -> None:
     warnings.simplefilter("ignore")
     device = open_device()
-    torch.backends.cudnn.allow_tf32 = False  # it rounds to 10 bits
     with device if placement == "default" else DeviceOfScript(device):
         for name in names:
             try:

@@ -46,7 +46,6 @@ class Model(nn.Module):
 
 def main() -> None:
     device = open_device()
-    torch.backends.cudnn.allow_tf32 = False
     torch.manual_seed(0)
     model = Model().to(device, memory_format=torch.channels_last)  # type: ignore[call-overload]
     x = torch.randn(STEPS * ROWS, 2, 3, 3)
