@@ -17,6 +17,7 @@ import pytest
 from tests import forks
 from tests.ports import free_address
 from tests.script.calls.imagined import SCRIPTS, habits
+from tests.script.group_of_one import torchrun_agent
 from tests.script.machines import Machine, Start
 from tests.script.scripts.open_end import OpenEnd
 
@@ -91,6 +92,19 @@ def test_two_processes_share_the_work_and_have_the_result_of_one(script: str, ma
     if second:  # it is stopped when the first process has ended
         assert_same(second[script], alone[script])
     assert first[script]["rows"] <= MOST_ROWS * alone[script]["rows"]
+
+
+@pytest.mark.parametrize("script", ["trainer_accumulation", "trainer_rows", "accelerate_loop", "lightning_ddp"])
+def test_frameworks_share_the_work_with_the_variables_of_torchrun(script: str, machine: Start, tmp_path: Path) -> None:
+    path = str(SCRIPTS / f"{script}.py")
+    with torchrun_agent() as variables:
+        alone = results(start_in(machine, tmp_path / "alone", path, PAUSE="0", **variables).finish())
+    shared = start_in(machine, tmp_path / "shared", *RUN, "--local", "2", "--torchrun", path, PAUSE="0.02")
+    found = results(shared.finish(seconds=LIMIT_SECONDS))
+    assert alone
+    for name, expected in alone.items():
+        assert_same(found[name], expected)
+        assert found[name]["rows"] < expected["rows"]
 
 
 @pytest.mark.parametrize("group", range(NUM_GROUPS))

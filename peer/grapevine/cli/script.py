@@ -89,6 +89,14 @@ ResumeChanged = Annotated[
         hidden=True,
     ),
 ]
+Torchrun = Annotated[
+    bool | None,
+    switch(
+        "--torchrun",
+        "The script is written for torchrun. The result is that of torchrun --nproc-per-node 1",
+        rich_help_panel=SHARING,
+    ),
+]
 
 
 @with_typed_options(HELP)
@@ -107,6 +115,7 @@ def run(
     port: places.Port = None,
     join: Join = None,
     module: Annotated[bool, switch("-m", "SCRIPT is a module, as in python -m")] = False,
+    torchrun: Torchrun = None,
     log_dir: LogDir = None,
     split: Split = None,
     min_batch_norm: MinBatchNorm = None,
@@ -119,7 +128,7 @@ def run(
     step = None if has_hosts or join else slurm.find_step(os.environ)
     has_tasks = step is not None and step.num_tasks > 1
     typed |= {"split": split, "min_batch_norm": min_batch_norm}
-    typed |= {"full_precision": full_precision, "resume_changed": resume_changed}
+    typed |= {"full_precision": full_precision, "resume_changed": resume_changed, "torchrun": torchrun}
     options = read_options(typed, file, counts_peers=not join)
     places.check_place({**context.params, **options.given}, has_hosts=has_hosts, has_tasks=has_tasks)
     slurm.hide_ranks()
@@ -159,6 +168,10 @@ def _check_cluster(options: ScriptOptions, addresses: Sequence[str], num_loops: 
 def _check_words(words: Sequence[str], typed: Mapping[str, Any], hosts: str | None, *, is_module: bool) -> None:
     """Raise ConfigError if the first word after the options is obviously not the script."""
     script = words[0]
+    if script in ("torchrun", "torch.distributed.run", "torch.distributed.launch"):
+        raise ConfigError(
+            f"{script} starts processes that share no work; write `grapevine run --torchrun SCRIPT` instead"
+        )
     if is_module and not script.startswith("-"):
         return
     if not os.path.isfile(script) and _is_script(folder := str(typed.get("checkpoint", ""))):

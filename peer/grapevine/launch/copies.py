@@ -22,6 +22,7 @@ from typing import IO, Final
 from grapevine.launch.door import Door
 from grapevine.launch.gpus import find_gpus
 from grapevine.launch.terminals import hidden_terminal
+from grapevine.launch.torchrun import torchrun_variables
 from grapevine.launch.workplaces import Workplaces, temporary_folder
 from grapevine.options.request import ClusterRequest
 from grapevine.sharing.channel import CLUSTER, CORES, FILES, FIRST, PRIVATE, STARTED, VARIABLE, WARNINGS
@@ -96,7 +97,7 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
         stack.enter_context(Signals(interrupt, interrupt))
         warnings = Warnings(Path(files, "warnings"))
         gpus = find_gpus()
-        _print_notices(gpus.notice(request.num_loops))
+        _print_notices(request, gpus.notice(request.num_loops))
         places, started_at = Workplaces(request, words, Path(files), stopped.is_set), time.time()
         stack.callback(places.close)
         await asyncio.to_thread(places.prepare)
@@ -108,6 +109,7 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
                 number, request, ["module" if is_module else "path", *(place.words(own) if place else own)]
             )
             variables = {**shared, **_resources(number, request.num_loops), **gpus.of(number, request.num_loops)}
+            variables |= torchrun_variables() if request.torchrun else {}
             variables |= {} if number else {WARNINGS: str(warnings.path)}
             variables |= {STARTED: str(started_at)} if any(places.copies) else {}
             variables |= {PRIVATE: str(place.folder)} if place else {}
@@ -145,8 +147,8 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
     return code if code >= 0 else 128 - code
 
 
-def _print_notices(of_gpus: str | None) -> None:
-    if os.environ.get("WORLD_SIZE", "1") != "1":
+def _print_notices(request: ClusterRequest, of_gpus: str | None) -> None:
+    if os.environ.get("WORLD_SIZE", "1") != "1" and not request.torchrun:
         print_notice(
             "the script does not get the variables RANK and WORLD_SIZE, because it must run as a single process"
         )

@@ -36,6 +36,8 @@ def request_of_join(addresses: list[str], file: str | None, typed: Mapping[str, 
         if not host or not port.isdecimal() or int(port) >= 1 << 16:
             raise ConfigError(f"{each!r} is not an address; write HOST:PORT")
     request = read_options(typed, None if file is None else Path(file)).request(addresses)
+    if request.torchrun:
+        raise ConfigError("--torchrun: only `grapevine run` can set the variables of a script; leave it out")
     if request.checkpoint is not None:
         if not request.is_gossip:
             raise ConfigError("--checkpoint: with shared-batch, only `grapevine run` can save and continue a script")

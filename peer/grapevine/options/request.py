@@ -41,6 +41,7 @@ class ClusterRequest(NamedTuple):
     resumes_changed: bool = False
     words: Sequence[str] = ()
     run_seed: int | None = None
+    torchrun: bool = False
 
     @property
     def is_gossip(self) -> bool:

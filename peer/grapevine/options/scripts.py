@@ -46,7 +46,7 @@ OF_GOSSIP: Final = (
 )
 SCRIPT_OPTIONS: Final = tuple(name for name in OPTIONS if name in (*OF_ALL, *OF_GOSSIP))
 #: The options that no task has.
-ONLY_OF_SCRIPTS: Final = ("split", "min_batch_norm", "full_precision", "resume_changed")
+ONLY_OF_SCRIPTS: Final = ("split", "min_batch_norm", "full_precision", "resume_changed", "torchrun")
 
 _OWN_STEP: Final = "needs the gradients and makes the step itself, but a script has its own optimizer; use dpsgd"
 #: The algorithms that can't work with the optimizer of a script, and why.
@@ -133,6 +133,7 @@ class ScriptOptions:
             min_batch_norm=given.get("min_batch_norm", MIN_BATCH_NORM),
             full_precision=given.get("full_precision", False),
             resumes_changed=given.get("resume_changed", False),
+            torchrun=given.get("torchrun", False),
         )
 
     def _size(self, total: int | None, *, is_open: bool) -> dict[str, int]:
@@ -159,7 +160,9 @@ def read_options(typed: Mapping[str, Any], file: Path | None = None, *, counts_p
 
     typed: those of the command or call, where None means not set. counts_peers: whether a launcher knows the number of all processes."""
     typed = {name: value for name, value in typed.items() if value is not None}
-    in_file = {name: value for name, value in (from_file(file) if file else {}).items() if name not in typed}
+    in_file = {
+        name: value for name, value in (from_file(file, ONLY_OF_SCRIPTS) if file else {}).items() if name not in typed
+    }
     given = without_removed({**in_file, **typed})
     # `grapevine init` writes these values, so they are no error where they have no effect.
     unchanged = {name for name in in_file if name in OPTIONS and _is_default(name, in_file[name])}
@@ -241,6 +244,9 @@ def _refusals(config: Config, given: Mapping[str, Any]) -> Iterator[str]:
         yield f"--partition: {config.partition} needs the labels of a task; use iid, or own with a data set on each machine"
     if given.get("split") not in (None, "calls", "loader"):
         yield f"--split: use calls or loader, not {given['split']!r}"
+    for name in ("full_precision", "resume_changed", "torchrun"):
+        if not isinstance(given.get(name, False), bool):
+            yield f"{flag(name)}: use true or false, not {given[name]!r}"
     if not isinstance(size := given.get("min_batch_norm", 1), int) or size < 1:
         yield f"--min-batch-norm: use at least 1, not {size!r}"
 

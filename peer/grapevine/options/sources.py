@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 
 from grapevine.options.config import OPTIONS, REMOVED_OPTIONS, Config, flag, validated
@@ -69,8 +69,8 @@ def without_removed(given: Mapping[str, object]) -> dict[str, object]:
     return {name: value for name, value in given.items() if name not in REMOVED_OPTIONS}
 
 
-def from_file(path: Path) -> dict[str, object]:
-    """Return the options in a config file, before their validation. Raise ConfigError."""
+def from_file(path: Path, further: Collection[str] = ()) -> dict[str, object]:
+    """Return the options in a config file, before their validation. Raise ConfigError. further: valid names besides those of `Config`."""
     try:
         values = parse_toml(read_text(path))
     except OSError as error:
@@ -80,11 +80,11 @@ def from_file(path: Path) -> dict[str, object]:
     for name, value in values.items():
         if isinstance(value, dict) and name not in Scenario.model_fields:
             raise ConfigError(f"{path}: the options must not be in a table; delete the line with [{name}]")
-        if name in OPTIONS or name in REMOVED_OPTIONS:
+        if name in OPTIONS or name in REMOVED_OPTIONS or name in further:
             continue
         if name in Scenario.model_fields:
             raise ConfigError(f"{path}: {name!r} belongs in the file of a scenario; set scenario to its path")
-        raise ConfigError(f"{path}: unknown option {name!r}; {suggest(name, OPTIONS)}")
+        raise ConfigError(f"{path}: unknown option {name!r}; {suggest(name, (*OPTIONS, *further))}")
     return values
 
 

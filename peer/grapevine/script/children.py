@@ -93,7 +93,7 @@ class Children:
             or self._cluster.is_used
             or options.get("shell")
             or options.get("executable")
-            or "WORLD_SIZE" in variables
+            or variables.get("WORLD_SIZE", "1") != "1"
             or not words
             or not _is_this_python(shutil.which(words[0], path=variables.get("PATH")))
             or not _is_awaited()

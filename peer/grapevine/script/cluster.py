@@ -24,6 +24,7 @@ from grapevine.script.constants import forget_constants, record_constants
 from grapevine.script.daemon_connection import ClusterError, DaemonConnection, connect
 from grapevine.script.folders import common_order, sorted_order
 from grapevine.script.gossip.gossip_loop import GossipLoop
+from grapevine.script.group_of_one import group_of_one
 from grapevine.script.optimizer_state import parameters_of
 from grapevine.script.patching import outside_compiler
 from grapevine.script.progress import ProgressReporter
@@ -102,6 +103,7 @@ class Cluster:
         has_seed = torch.initial_seed() < 2**32  # torch's own first seed has 64 random bits
         self._builds_same_models = has_seed or self._optimizers is None
         self._patches.callback(forget_constants)
+        self._patches.enter_context(group_of_one())
         report = outside_compiler(ProgressReporter(self._daemon.send).after_step)
         self._patches.callback(register_optimizer_step_post_hook(report).remove)
         if not has_seed:

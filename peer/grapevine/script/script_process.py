@@ -47,6 +47,7 @@ from grapevine.script.folders import original_order
 from grapevine.script.progress import counted_steps
 from grapevine.script.split.batches import TrainingComplete
 from grapevine.script.split.passes import OWN_FOLDER
+from grapevine.script.torchrun_hint import TORCHRUN_HINT, needs_torchrun
 from grapevine.sharing.channel import CORES, FILES, FOR_LIFE, PRIVATE, STARTED, STEPS, UNUSED, VARIABLE, WARNINGS
 from grapevine.system.mirror import OUTSIDE
 from grapevine.system.own_process import on_warning, print_notice
@@ -181,6 +182,10 @@ def main() -> NoReturn:
             if cluster is not None and cluster.has_trained and not int(number):
                 cluster.reached().save(folder)
 
+    def hint(error: BaseException) -> None:
+        if not ClusterRequest.from_json(request).torchrun and needs_torchrun(error):
+            print_notice(TORCHRUN_HINT)
+
     with ExitStack() as stack:
         try:
             daemon = None if unused else connect(variable, int(number) + FOR_LIFE)
@@ -214,6 +219,7 @@ def main() -> NoReturn:
                 print_notice("this process ends here, because the first one needs it no longer")
             elif not isinstance(ended.code, int | None):
                 print(ended.code, file=sys.stderr)  # noqa: T201
+            hint(ended)
         except KeyboardInterrupt:
             print_notice("interrupted")
             code = ExitCode.INTERRUPTED
@@ -222,6 +228,7 @@ def main() -> NoReturn:
                 code = 0
             else:
                 print_error(error)
+                hint(error)
                 if cluster is not None and cluster.is_first_part:
                     print_notice(FIXED_SIZE)
         if children is not None:

@@ -34,6 +34,7 @@ def named_weights(trained: Iterable[Tensor]) -> dict[str, Tensor]:
     for module in sorted(outermost_modules(gc.get_objects()), key=lambda each: -len([*each.parameters()])):
         if not left.isdisjoint(own := {*map(id, module.parameters())}):
             left, model = left - own, getattr(module, ORIGINAL_MODULE, module)
+            model = model.module if isinstance(model, nn.parallel.DistributedDataParallel) else model
             name = type(model).__name__
             models[f"{name}{len(models) + 1}" if name in models else name] = model
     weights = {}

@@ -45,7 +45,7 @@ def _find(path: str) -> Any:
 def _member(path: str) -> str:
     """Return the name of an attribute of a class or a module."""
     _find(path)
-    return path.rpartition(".")[2]
+    return path.replace(":", ".").rpartition(".")[2]
 
 
 def _field(path: str) -> str:
@@ -186,9 +186,26 @@ _find("torch.utils.data._utils.fetch:_IterableDatasetFetcher.fetch")
 
 # torch.distributed, which some builds lack
 
+_DDP: Final = "torch.nn.parallel:DistributedDataParallel"
+REGISTER_BUILTIN_HOOK: Final = _member(f"{_DDP}._register_builtin_comm_hook")
+_COMMUNICATION_HOOKS: Final = _field(f"{_DDP}._comm_hooks")
+_logging_data: Final = methodcaller(_member(f"{_DDP}._get_ddp_logging_data"))
+if torch.distributed.is_available():
+    Reducer: Final[type] = _find("torch.distributed:Reducer")
+    START_REDUCER: Final = _member("torch.distributed:Reducer.prepare_for_backward")
+    CREATE_STORE: Final = _member("torch.distributed.rendezvous:_create_c10d_store")
+    #: Gets args, kwargs, a device, and whether to use another stream. Returns ((args,), (kwargs,)).
+    move_arguments: Final[Callable[..., Any]] = _find("torch.distributed.utils:_to_kwargs")
 if torch.distributed.is_available() and torch.distributed.is_gloo_available():
     _find("torch.distributed:ProcessGroupGloo._Options._devices")
     _find("torch.distributed:ProcessGroupGloo._Options._timeout")
+
+
+def communication_hook_of(ddp: Any) -> object:
+    """Return the communication hook of a DDP: a function, the name of one in C++, or None."""
+    if hooks := getattr(ddp, _COMMUNICATION_HOOKS, None):
+        return hooks[-1][0]
+    return (ddp.logger and _logging_data(ddp).get("comm_hook")) or None
 
 
 def gloo_options(backend: Any, address: str) -> Any:

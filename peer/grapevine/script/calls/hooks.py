@@ -36,6 +36,7 @@ from grapevine.script.calls.transfers import fetch
 from grapevine.script.calls.trees import Opaque, Tree, take_apart
 from grapevine.script.calls.unread import UnreadCalls
 from grapevine.script.calls.work import Work, carry_out
+from grapevine.script.group_of_one import refuse_other_parallelism
 from grapevine.script.patching import Method, outside_compiler, patched, replaced_code
 from grapevine.system.torch_internals import ORIGINAL_MODULE, UNSCALE_GRADIENTS, loaded_compiler, tree_map_only
 
@@ -159,6 +160,7 @@ class Hooks:
             return None
         exchanges, _, forward = self.parts
         if id(owner) not in self._kinds:
+            refuse_other_parallelism(model or owner)
             weakref.finalize(owner, self._kinds.pop, id(owner), None)
         forward.modules.add(model or owner)
         label = type(getattr(owner, ORIGINAL_MODULE, owner)).__name__

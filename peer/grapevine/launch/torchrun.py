@@ -1,0 +1,25 @@
+"""`grapevine run --torchrun`: the environment that `torchrun --nproc-per-node 1` gives a script."""
+
+from __future__ import annotations
+
+import socket
+
+from grapevine.launch.addresses import free_address
+
+
+def torchrun_variables() -> dict[str, str]:
+    """Return the variables for one process. Its group has no other member, so its backend listens only on the loopback interface."""
+    variables = {
+        **dict.fromkeys(("RANK", "LOCAL_RANK", "GROUP_RANK", "ROLE_RANK"), "0"),
+        **dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_WORLD_SIZE", "ROLE_WORLD_SIZE"), "1"),
+        **dict.fromkeys(("TORCHELASTIC_RESTART_COUNT", "TORCHELASTIC_MAX_RESTARTS"), "0"),
+        "ROLE_NAME": "default",
+        "TORCHELASTIC_RUN_ID": "none",
+        "TORCHELASTIC_USE_AGENT_STORE": "False",
+        "MASTER_ADDR": "127.0.0.1",
+        "MASTER_PORT": free_address().rpartition(":")[2],  # for a script that opens a store itself
+    }
+    for _, name in socket.if_nameindex():
+        if name in ("lo", "lo0"):
+            variables |= {"GLOO_SOCKET_IFNAME": name, "NCCL_SOCKET_IFNAME": name}
+    return variables

@@ -1,0 +1,153 @@
+"""Lets a script that uses torch.distributed run as a group of one process, in which DistributedDataParallel only calls its module.
+
+DDP's reducer would take the backward passes of trials and shards for those of the script. In a group of one it changes no gradient, so it
+stays idle, as inside `no_sync`. A DDP with a communication hook or a larger group keeps its reducer, and its calls are computed whole.
+"""
+
+from __future__ import annotations
+
+import gc
+import re
+import weakref
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from functools import wraps
+from importlib import import_module
+from typing import Any, Final
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+from grapevine.script.daemon_connection import ClusterError
+from grapevine.script.patching import Method, patched
+from grapevine.system import torch_internals
+from grapevine.system.exit_codes import ExitCode
+from grapevine.system.torch_internals import call_module, communication_hook_of
+
+#: Classes and hooks with such names take the gradients of a model during its backward pass, or replace its parameters.
+OTHER_PARALLELISM: Final = re.compile(
+    r"torch\.distributed\.(fsdp|tensor|\w+\.replicate)|deepspeed\.runtime\.engine|(apex|fairscale|megatron)\..*DataParallel"
+)
+#: This communication hook changes nothing in a group of one.
+PLAIN_HOOK: Final = "torch.distributed.algorithms.ddp_comm_hooks.default_hooks.allreduce_hook"
+LIGHTNING: Final = ("lightning", "pytorch_lightning")
+
+_working: set[int] = set()  # the ids of the wrappers whose reducer works, and of these reducers
+
+
+@contextmanager
+def group_of_one() -> Iterator[None]:
+    """Inside a `with` block, a group of one has its store in memory, and a transparent DDP."""
+    with ExitStack() as stack:
+        if dist.is_available():
+            ddp: Any = DistributedDataParallel
+            for owner, name, make in (
+                (import_module("torch.distributed.rendezvous"), torch_internals.CREATE_STORE, _in_memory),
+                (ddp, "__init__", _examining),
+                (ddp, "__setstate__", _examining),
+                (ddp, "register_comm_hook", _examining),
+                (ddp, torch_internals.REGISTER_BUILTIN_HOOK, _examining),
+                (ddp, "forward", _forwarding),
+                (torch_internals.Reducer, torch_internals.START_REDUCER, _only_if_working),
+                (nn.Module, "register_forward_pre_hook", _refusing),
+            ):
+                stack.enter_context(patched(owner, name, make))
+            ddp.__call__ = call_module  # the call that machines share is that of the module inside
+            stack.callback(delattr, ddp, "__call__")
+            for each in gc.get_objects() if dist.is_initialized() else ():  # `grapevine.join` comes after the model
+                if issubclass(type(each), ddp):
+                    _examine(each)
+        yield
+
+
+def refuse_other_parallelism(model: nn.Module) -> None:
+    """Raise ClusterError if FSDP or a similar wrapper manages a part of a model."""
+    for kind in {base for layer in model.modules() for base in type(layer).__mro__}:
+        _refuse(kind)
+
+
+def _refuse(code: object) -> None:
+    if found := OTHER_PARALLELISM.match(_full_name(code)):
+        raise ClusterError(
+            f"the model uses {found[0]}, with which machines can't share its work; use DistributedDataParallel or the plain model",
+            ExitCode.CONFIG,
+        )
+
+
+def _refusing(register: Method) -> Method:
+    """`fully_shard` changes a model in place, perhaps after its first call."""
+
+    @wraps(register)
+    def new(module: nn.Module, hook: Method, **options: Any) -> Any:
+        if not torch.compiler.is_compiling():
+            _refuse(hook)
+        return register(module, hook, **options)
+
+    return new
+
+
+def _full_name(code: object) -> str:
+    return f"{getattr(code, '__module__', '')}.{getattr(code, '__name__', '')}"
+
+
+def _in_memory(create: Method) -> Method:
+    """torch's store would listen on all addresses, and on the same port in all processes if the script sets one."""
+
+    def new(hostname: str, port: int, rank: int, world_size: int, *args: Any, **options: Any) -> Any:
+        if world_size == 1 and hasattr(dist, "HashStore"):  # Windows lacks it
+            return dist.HashStore()
+        return create(hostname, port, rank, world_size, *args, **options)
+
+    return new
+
+
+def _examining(method: Method) -> Method:
+    @wraps(method)
+    def new(ddp: DistributedDataParallel, *args: Any, **options: Any) -> None:
+        method(ddp, *args, **options)
+        _examine(ddp)
+
+    return new
+
+
+def _examine(ddp: Any) -> None:
+    """Let the reducer work if it can change gradients."""
+    if id(ddp) in _working or not hasattr(ddp, "process_group"):
+        return
+    hook = communication_hook_of(ddp)
+    if ddp.process_group.size() == 1 and (hook is None or _full_name(hook) == PLAIN_HOOK):
+        return
+    ids = id(ddp), id(getattr(ddp, "reducer", ddp))
+    _working.update(ids)
+    weakref.finalize(ddp, _working.difference_update, ids)
+    for parameter in ddp.parameters():
+        if parameter.requires_grad:  # no call with hooks is divided, but those of the reducer are invisible
+            parameter.register_post_accumulate_grad_hook(lambda _: None)
+
+
+def _only_if_working(prepare: Method) -> Method:
+    """With manual optimization, Lightning starts the reducer itself."""
+
+    def new(reducer: object, *args: Any) -> None:
+        if id(reducer) in _working:
+            prepare(reducer, *args)
+
+    return new
+
+
+def _forwarding(reducing: Method) -> Method:
+    def forward(self: Any, *inputs: Any, **kwargs: Any) -> Any:
+        if _working and id(self) in _working:
+            return reducing(self, *inputs, **kwargs)
+        if self.device_ids and (inputs or kwargs):
+            device = torch.device(self.device_type, self.device_ids[0])
+            (inputs,), (kwargs,) = torch_internals.move_arguments(inputs, kwargs, device, False)
+        module = self.module
+        # Lightning passes its whole `training_step` off as `forward`, with logs and perhaps steps. Only the calls in it may be tried.
+        if not torch.compiler.is_compiling() and _full_name(vars(module).get("forward")).startswith(LIGHTNING):
+            return call_module(module, *inputs, **kwargs)
+        return module(*inputs, **kwargs)
+
+    return forward
