@@ -123,6 +123,7 @@ services:
     environment:
       <<: *options
       GRAPEVINE_DEVICE: cuda
+    tmpfs: ["/tmp:size=1g,mode=1777,exec"] # torch.compile builds libraries there, and loads them
     networks: {default: {aliases: [peer]}}
     deploy:
       replicas: ${GRAPEVINE_PEERS:-4}

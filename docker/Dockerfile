@@ -44,6 +44,11 @@ ENV PATH=/opt/grapevine/bin:/opt/venv/bin:$PATH PYTHONPATH=/opt/grapevine \
     PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1 HOME=/tmp MPLCONFIGDIR=/tmp/matplotlib
 COPY --from=build /usr/bin/tini-static /usr/bin/tini
 COPY --from=build /opt/venv /opt/venv
+# The builds of PyTorch for GPUs come with Triton. With them, `torch.compile` needs a compiler for C and C++ at run time.
+# hadolint ignore=DL3008
+RUN if python -c "import importlib.util, sys; sys.exit(not importlib.util.find_spec('triton'))"; then \
+        apt-get update && apt-get install -y --no-install-recommends g++ && rm -rf /var/lib/apt/lists/*; \
+    fi
 COPY --from=build /opt/grapevine /opt/grapevine
 # A new volume gets the owner of the folder where it is mounted. The peers store the secret of their cluster in /secret.
 # A package of the user could hide the name `docker`, so script.py runs under another one.

@@ -1,6 +1,7 @@
 """Removes files that Grapevine does not need from the virtual environment of the Docker image: slim.py FOLDER.
 
-These are the tests of the packages, PyTorch's C++ headers and test programs, and the debug symbols of its libraries.
+These are the tests of the packages, PyTorch's C++ headers and test programs, and the debug symbols of its libraries. A build for GPUs keeps
+the headers, because `torch.compile` needs them for the operations that stay on the CPU.
 """
 
 from __future__ import annotations
@@ -11,7 +12,6 @@ import sys
 from pathlib import Path
 
 TORCH = (
-    "include",
     "share",
     "test",
     "bin/*_api",
@@ -39,6 +39,8 @@ def remove(path: Path) -> None:
 
 
 def slim(packages: Path) -> None:
+    if not (packages / "triton").is_dir():
+        remove(packages / "torch" / "include")
     for pattern in (*TORCH, *TORCH_TESTS):
         for found in list((packages / "torch").glob(pattern)):
             remove(found)

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import os
 import re
+import runpy
 import shutil
 import subprocess
 import sys
@@ -71,6 +72,20 @@ def hadolint() -> str:
 def test_the_linter_accepts_the_dockerfile() -> None:
     done = run(hadolint(), str(DOCKERFILE))
     assert done.returncode == 0, done.stdout
+
+
+@pytest.mark.parametrize("has_triton", [False, True])
+def test_only_an_image_for_gpus_has_what_torch_compile_needs(has_triton: bool, tmp_path: Path) -> None:
+    for folder in ("torch/include", *["triton"] * has_triton):
+        (tmp_path / folder).mkdir(parents=True)
+    runpy.run_path(str(ROOT / "docker" / "slim.py"))["slim"](tmp_path)
+    assert (tmp_path / "torch" / "include").exists() is has_triton
+    (step,) = re.findall(r"^RUN (.*g\+\+.*)", DOCKERFILE.read_text().replace("\\\n", ""), re.MULTILINE)
+    for name, line in {"apt-get": 'echo "$@"', "rm": "", "python": f'exec "{sys.executable}" -S "$@"'}.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{line}\n")
+        (tmp_path / name).chmod(0o755)
+    output = subprocess.check_output(["/bin/sh", "-c", step], cwd=tmp_path, env={"PATH": str(tmp_path)}, text=True)
+    assert ("g++" in output) is has_triton
 
 
 def test_the_linter_finds_mistakes(tmp_path: Path) -> None:
