@@ -9,7 +9,6 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.utils._pytree import tree_leaves
 
 from grapevine.calls.fingerprints import Fingerprint
 from grapevine.calls.messages import GRADIENTS
@@ -17,6 +16,7 @@ from grapevine.script.calls.digests import number_of
 from grapevine.script.calls.exchanges import LAST, Exchanges, Sum
 from grapevine.script.calls.state import Training, can_travel
 from grapevine.script.optimizer_state import parameters_of
+from grapevine.system.torch_internals import tree_leaves
 
 
 def heal(exchanges: Exchanges, training: Training, stepped: Optimizer) -> None:
