@@ -20,9 +20,6 @@ from grapevine.system.torch_internals import NEWEST, OLDEST
 
 MODULE = Path(torch_internals.__file__)
 SOURCE, ROOT = MODULE.parents[1], Path(__file__).parents[2]
-NOT_CONVERTED = [
-    f"script/calls/{name}.py" for name in ("trial", "observing", "watch", "shards", "module_call", "divided")
-]
 #: The names of Python and of tqdm that begin with an underscore.
 OF_OTHERS = {
     *("_replace", "_asdict", "_fields", "_make", "_exit", "_getframe", "_instances", "_target", "_args", "_fd"),
@@ -56,7 +53,7 @@ def private_names(source: str) -> Iterator[str]:
 
 @pytest.mark.slow
 def test_no_other_module_has_private_names_of_torch() -> None:
-    paths = set(SOURCE.rglob("*.py")) - {MODULE, *(SOURCE / name for name in NOT_CONVERTED)}
+    paths = set(SOURCE.rglob("*.py")) - {MODULE}
     assert not {(path.name, name) for path in paths for name in private_names(path.read_text())}
 
 

@@ -80,6 +80,13 @@ is_traceable_wrapper_subclass: Final[Callable[[object], bool]] = _find(
 #: Inside this context, torch does not call the `__torch_function__` of subclasses.
 as_plain_tensors: Final[Callable[[], AbstractContextManager[Any]]] = _find("torch:_C.DisableTorchFunctionSubclass")
 
+# random numbers
+
+#: The bytes of the first word of the Mersenne Twister in `torch.get_rng_state()`. After a seed, this word is the seed.
+FIRST_TWISTER_WORD: Final = slice(24, 32)
+if int.from_bytes(torch.Generator().manual_seed(77).get_state()[FIRST_TWISTER_WORD].tolist(), sys.byteorder) != 77:
+    raise _missing("the known layout of torch.get_rng_state")
+
 # nested containers
 
 tree_leaves: Final[Callable[..., list[Any]]] = _find("torch.utils._pytree:tree_leaves")

@@ -2,7 +2,10 @@
 
 The forward pass computes this machine's shards, each with a graph of its own. The backward pass gets the gradients of the whole results,
 which are the same on all machines, and goes back through these graphs. Any other shard can be computed again at any time, because the
-call keeps its whole arguments and its random seed."""
+call keeps its whole arguments and its random seed.
+
+If one result depends on another one, the script's graph has an edge between the two. It carries nothing, unless the script looks at the
+gradient of the earlier result. Then each machine computes all shards."""
 
 from __future__ import annotations
 
@@ -18,10 +21,12 @@ from grapevine.calls.messages import Division
 from grapevine.script.calls.exchanges import Exchanges, Sum
 from grapevine.script.calls.gradient_layout import Gradients
 from grapevine.script.calls.gradients import Backward, PendingGradients, add_zeros, captured
+from grapevine.script.calls.graphs import backward
 from grapevine.script.calls.kinds import Kind
+from grapevine.script.calls.rows import take_rows
 from grapevine.script.calls.shards import Shard, Shards
 from grapevine.script.calls.surroundings import has_hooks
-from grapevine.script.calls.trial import backward, narrow
+from grapevine.system.torch_internals import backward_keeps_graph, backward_pass_id, backward_reaches_all_leaves
 
 
 class Output(NamedTuple):
@@ -36,15 +41,32 @@ class Output(NamedTuple):
 _Seeds = Sequence[tuple[Output, Tensor]]
 
 
+class _Pass:
+    """One backward pass of the script. seeds: the gradients of results so far. shards, aliases: of `_whole`, if it was needed."""
+
+    def __init__(self, number: int) -> None:
+        self.number = number
+        self.seeds: list[tuple[Output, Tensor]] = []
+        self.shards: list[Shard] = []
+        self.aliases: list[Tensor] = []
+
+
 class DividedCall:
-    """sources: the machine that has computed each shard, by its rows; none if the results come from a whole call in the log.
-    large_results: each `Later` of this call."""
+    """sources: the machine that has computed each shard, by its rows; none if each machine needs all shards.
+    pieces: the rows of all shards. large_results: each `Later` of this call."""
 
     def __init__(
-        self, exchanges: Exchanges, pending: PendingGradients, kind: Kind, shards: Shards, sources: Mapping[range, int]
+        self,
+        exchanges: Exchanges,
+        pending: PendingGradients,
+        kind: Kind,
+        shards: Shards,
+        sources: Mapping[range, int],
+        pieces: Sequence[range],
     ) -> None:
         self.exchanges, self.kind, self.shards, self.sources = exchanges, kind, shards, sources
-        self.seeds: list[tuple[Output, Tensor]] = []
+        self.pieces = pieces
+        self._pass = _Pass(-1)
         self.large_results: list[weakref.ref[Any]] = []
         self._pending = pending
         self._rows: Division = {}
@@ -70,7 +92,7 @@ class DividedCall:
                 ):
                     if value is not None:
                         whole = part.view(each.shape)
-                        (whole if dim < 0 else narrow(whole, dim, rows, self.shards.size)).add_(
+                        (whole if dim < 0 else take_rows(whole, dim, rows, self.shards.size)).add_(
                             value.detach().as_subclass(Tensor).to("cpu", torch.float32)
                         )
 
@@ -90,7 +112,7 @@ class DividedCall:
                 self.kind.costs.num_exchanges += 1
                 self.kind.costs.result_bytes += 4 * sum(sizes)
             elif self.exchanges.is_exact:
-                write([range(self.shards.size)], total := torch.empty(sum(sizes), dtype=torch.float32, device="cpu"))
+                write(self.pieces, total := torch.empty(sum(sizes), dtype=torch.float32, device="cpu"))
             else:
                 total = None
             if total is None:
@@ -100,24 +122,54 @@ class DividedCall:
                 for part, each in zip(total.split_with_sizes(sizes), like, strict=True)
             ]
             return [
-                part.view(each.shape).to(each.device, each.dtype, copy=True)
-                for part, each in zip(parts, like, strict=True)
+                self.shards.in_order(part.view(each.shape), dim, self.pieces).to(each.device, each.dtype, copy=True)
+                for part, each, dim in zip(parts, like, dims, strict=True)
             ]
 
     # the backward pass
 
+    @property
+    def present(self) -> _Pass:
+        """`autograd.grad` can end a pass before it reaches the call."""
+        if self._pass.number != backward_pass_id():
+            self._pass = _Pass(backward_pass_id())
+        return self._pass
+
+    def inner_gradient(self, inputs: Sequence[Tensor], output: Output, value: Tensor) -> Tensor | None:
+        """Return the gradient that a result gets from the later results, if the script can see it."""
+        present = self.present
+        if not present.seeds or (_is_ordinary() and not (value.retains_grad or has_hooks((), [value]))):
+            return None
+        self.kind.is_whole = True
+        if not self.exchanges.is_exact:
+            return 0 * value
+        with self.exchanges.inside("shards"):
+            with torch.enable_grad():
+                inner = [output.select(shard) for shard in self._whole(inputs, present)]
+            found = self._differentiate(present, inner, retains=True)
+        parts = [torch.zeros_like(like) if each is None else each for each, like in zip(found, inner, strict=True)]
+        if output.dim >= 0:
+            gradient = self.shards.in_order(torch.cat(parts, output.dim), output.dim, self.pieces)
+        else:
+            gradient = torch.stack(parts).sum(0) / sum(output.weights.get(rows, 1.0) for rows in self.pieces)
+        # It now takes the way through the script's graph, so the way inside the shards must not count.
+        present.seeds.append((output, -gradient))
+        return gradient
+
     def backward(self, inputs: Sequence[Tensor]) -> list[Tensor | None]:
         """Return the gradients of the differentiable arguments, and then those of the trained parameters. In an ordinary backward pass,
         the latter are None, and reach `.grad` with the next all-reduce."""
-        seeds, self.seeds, exchanges, trained = self.seeds, [], self.exchanges, self.shards.trained
-        is_ordinary = torch.autograd._is_checkpoint_valid() and not torch.is_grad_enabled()  # type: ignore[no-untyped-call]
+        present, self._pass = self.present, _Pass(-1)
+        seeds, exchanges, trained, is_ordinary = present.seeds, self.exchanges, self.shards.trained, _is_ordinary()
         self.kind.is_whole |= not is_ordinary
         if not seeds:
             return [None] * (len(inputs) + len(trained))
-        if not (is_ordinary and self.sources) or has_hooks((), trained):  # the script can add hooks after the call
+        # The script can add hooks after the call.
+        if self.kind.is_whole or not self.sources or has_hooks((), trained):
             if exchanges.is_exact:
                 with exchanges.inside("shards"):
-                    return self._backward_whole(inputs, seeds)
+                    self._whole(inputs, present)
+                    return self._differentiate(present, present.aliases, retains=False)
             if is_ordinary:
                 add_zeros(trained)
             return [*(0 * each for each in inputs), *(None if is_ordinary else 0 * each for each in trained)]
@@ -150,7 +202,7 @@ class DividedCall:
         for output, seed in seeds:
             weight = output.weights.get(shard.rows, 1.0)
             gradients.append(
-                narrow(seed, output.dim, shard.rows, self.shards.size)
+                self.shards.part_of(seed, output.dim, shard.rows)
                 if output.dim >= 0
                 else seed * weight
                 if weight
@@ -166,31 +218,50 @@ class DividedCall:
             backward(*self._gradients_for(shard, seeds))
         return [each.grad for each in shard.inputs]
 
-    def _backward_whole(self, inputs: Sequence[Tensor], seeds: _Seeds) -> list[Tensor | None]:
+    def _whole(self, inputs: Sequence[Tensor], present: _Pass) -> list[Shard]:
         """Compute all shards on this machine, so that the gradients are whole at once and can be differentiated again."""
-        creates_graph, results, gradients = torch.is_grad_enabled(), list[Tensor](), list[Tensor]()
-        with torch.enable_grad():
-            # The gradients of these aliases contain only the paths through this call.
-            aliases = [each.view_as(each) for each in (*inputs, *self.shards.trained)]
-            for rows in self.sources or [range(self.shards.size)]:
-                shard = self.shards.compute(rows, aliases)
-                for result, gradient in zip(*self._gradients_for(shard, seeds), strict=True):
-                    if gradient is not None and result.requires_grad:
-                        results.append(result)
-                        gradients.append(gradient)
+        if not present.shards:
+            with torch.enable_grad():
+                # The gradients of these aliases contain only the paths through this call.
+                present.aliases = [each.view_as(each) for each in (*inputs, *self.shards.trained)]
+                present.shards = [self.shards.compute(rows, present.aliases) for rows in self.pieces]
+        return present.shards
+
+    def _differentiate(self, present: _Pass, wanted: Sequence[Tensor], *, retains: bool) -> list[Tensor | None]:
+        """Return the gradients of tensors in the graphs of `_whole`."""
+        results, gradients, creates = list[Tensor](), list[Tensor](), torch.is_grad_enabled()
+        for shard in present.shards:
+            for result, gradient in zip(*self._gradients_for(shard, present.seeds), strict=True):
+                if gradient is not None and result.requires_grad:
+                    results.append(result)
+                    gradients.append(gradient)
         if not results:
-            return [None] * len(aliases)
-        return list(torch.autograd.grad(results, aliases, gradients, create_graph=creates_graph, allow_unused=True))
+            return [None] * len(wanted)
+        return [*torch.autograd.grad(results, wanted, gradients, retains or creates, creates, allow_unused=True)]
 
-    def token(self, inputs: Sequence[Tensor]) -> Tensor | None:
-        """Return a tensor that depends on the arguments and parameters, and on which all results depend. None: there is no gradient."""
-        return _Call.apply(self, len(inputs), *inputs, *self.shards.trained) if self.shards.records else None  # type: ignore[no-untyped-call]
+    # the script's graph
 
-    def attach(self, token: Tensor | None, output: Output, value: Tensor) -> Tensor:
-        """Return a whole result as a tensor of the script's graph."""
-        if token is None or not torch.is_grad_enabled() or not value.is_floating_point():
+    def token(self, inputs: Sequence[Tensor]) -> list[Tensor]:
+        """Return a tensor that depends on the arguments and parameters, and on which all results depend; none without gradients."""
+        return [_Call.apply(self, len(inputs), *inputs, *self.shards.trained)] if self.shards.records else []  # type: ignore[no-untyped-call]
+
+    def attach(self, tokens: Sequence[Tensor], output: Output, value: Tensor) -> Tensor:
+        """Return a whole result as a tensor of the script's graph. tokens: that of the call, and those of earlier results."""
+        if not tokens or not torch.is_grad_enabled() or not value.is_floating_point():
             return value
-        return _Result.apply(token, self, output, [value])  # type: ignore[no-untyped-call,no-any-return]
+        return _Result.apply(self, output, [value], *tokens)  # type: ignore[no-untyped-call,no-any-return]
+
+    def token_of(self, token: Sequence[Tensor], output: Output, value: Tensor) -> list[Tensor]:
+        """Return a tensor on which the results depend that are computed from this one. token: that of the call."""
+        if not (token and value.requires_grad):
+            return []
+        with torch.enable_grad():
+            return [_Inner.apply(self, token[0].grad_fn, output, value)]  # type: ignore[no-untyped-call]
+
+
+def _is_ordinary() -> bool:
+    """Return whether the present backward pass only accumulates the gradients of all leaves."""
+    return backward_reaches_all_leaves() and not torch.is_grad_enabled()
 
 
 def _call_of(context: Any) -> DividedCall:
@@ -200,7 +271,7 @@ def _call_of(context: Any) -> DividedCall:
         raise RuntimeError(
             "Trying to backward through the graph a second time; specify retain_graph=True in the first backward pass"
         )
-    if not torch._C._autograd._get_current_graph_task_keep_graph():
+    if not backward_keeps_graph():
         context.call = None
     return call
 
@@ -221,7 +292,7 @@ class _Call(torch.autograd.Function):
 
 class _Result(torch.autograd.Function):
     @staticmethod
-    def forward(context: Any, token: Tensor, call: DividedCall, output: Output, value: list[Tensor]) -> Tensor:
+    def forward(context: Any, call: DividedCall, output: Output, value: list[Tensor], *tokens: Tensor) -> Tensor:
         context.call, context.output = call, output
         context.set_materialize_grads(False)
         return value.pop()
@@ -232,5 +303,21 @@ class _Result(torch.autograd.Function):
         if context.call is None:
             context.output = None
         if gradient is not None:
-            call.seeds.append((output, gradient))
-        return torch.zeros((), device="cpu"), None, None, None
+            call.present.seeds.append((output, gradient))
+        return None, None, None, *[torch.zeros((), device="cpu")] * (len(context.needs_input_grad) - 3)
+
+
+class _Inner(torch.autograd.Function):
+    """Its backward pass runs after those of all results that depend on this one."""
+
+    @staticmethod
+    def forward(context: Any, call: DividedCall, node: Any, output: Output, value: Tensor) -> Tensor:
+        context.call, context.held = call, (node, output, value)
+        return torch.zeros((), device="cpu")
+
+    @staticmethod
+    def backward(context: Any, _: Tensor) -> tuple[Tensor | None, ...]:
+        call, (node, output, value) = _call_of(context), context.held
+        if context.call is None:
+            context.held = None
+        return None, None, None, call.inner_gradient(node.inputs, output, value)

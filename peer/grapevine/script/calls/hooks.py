@@ -30,6 +30,7 @@ from grapevine.script.calls.later import Later
 from grapevine.script.calls.logged import log
 from grapevine.script.calls.module_call import ModuleCall
 from grapevine.script.calls.recipe import ARGUMENTS, Recipe
+from grapevine.script.calls.replays import Replays
 from grapevine.script.calls.surroundings import is_transformed
 from grapevine.script.calls.trainer import TrainerStep, is_worth_dealing
 from grapevine.script.calls.transfers import fetch
@@ -57,7 +58,7 @@ class Hooks:
         self._connect, self._group = connect, group
         self._parts: tuple[Exchanges, PendingGradients, FastForward] | None = None
         self._kinds: dict[int, dict[object, Kind]] = {}  # by the id of their module or trainer
-        self._unread = UnreadCalls()
+        self._unread, self._replays = UnreadCalls(), Replays()
         self._weights: bytes | None = None  # samples, after the last backward pass
         self._is_new = False  # the kind of the last call
         self._loss: Tensor | None = None
@@ -142,11 +143,13 @@ class Hooks:
         ) is None:
             return None
         exchanges, pending, _ = self.parts
-        work = ModuleCall(exchanges, pending, self._unread, kind, module, given, arguments, is_training=is_training)
+        work = ModuleCall(
+            exchanges, pending, self._unread, self._replays, kind, module, given, arguments, is_training=is_training
+        )
         kind.costs.num_calls += 1
         if arguments is None:
             kind.recipe = Recipe(ARGUMENTS)
-        elif kind.costs.num_calls >= kind.due:
+        elif kind.costs.num_calls >= kind.due and not kind.is_whole:
             self._begin(work)
             work.run_trial()
         return work
@@ -208,6 +211,7 @@ class Hooks:
             pending.is_eager |= self._weights is not None and self._weights != self._sample_weights()
             self._weights = None
             pending.step()
+            self._replays.step()
             self._unread.before_step(each for group in optimizer.param_groups for each in group["params"])
             if not forward.optimizers.all():
                 exchanges.gain.steps = 0

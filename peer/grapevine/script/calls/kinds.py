@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections import deque
 from typing import Final
 
 from grapevine.calls.messages import Cost
-from grapevine.script.calls.recipe import ONE_ROW, Recipe
+from grapevine.script.calls.doubts import Doubts
+from grapevine.script.calls.recipe import ARGUMENTS, MIXES, ONE_ROW, Recipe
 from grapevine.sharing.medians import median
 
 #: Rates are those of so many last calls.
@@ -23,8 +25,6 @@ FOR_RATE, FOR_SECONDS = 2, 5
 HIDDEN, FAST_ENOUGH = 0.25, 1e12
 #: If they were too slow for sharing, they are tried again after so many times their duration.
 RETRY: Final = 200
-#: The trial of a call with more operators takes seconds, so every second one is left out.
-MANY_OPERATORS: Final = 1000
 #: Before it is measured, a backward pass counts as so many forward passes.
 BACKWARD: Final = 2.0
 
@@ -124,7 +124,9 @@ class Costs:
 
 class Kind:
     """number: identifies it on all machines. label: names it for the user. recipe: None before the first trial. due: the number of the call
-    with the next trial. is_whole: whether its backward pass needs all rows on each machine. whole_seconds: the time of its whole calls."""
+    with the first trial, or with the next one after an obstacle. doubts: they cause the trials of divided calls. is_whole: whether its
+    backward pass needs all rows on each machine. whole_seconds: the time of its whole calls. untried_step: that of the first divided call
+    since the last trial. draws: as in its first recipe with a form, on which all machines agree."""
 
     def __init__(self, number: int, label: str, first_step: int, *, backward: float = 0.0) -> None:
         self.number = number
@@ -132,18 +134,25 @@ class Kind:
         self.first_step = self.last_step = first_step
         self.costs = Costs(backward)
         self.recipe: Recipe | None = None
-        self.due = 1
+        self.due: float = 1
+        self.doubts = Doubts()
+        self.untried_step: int | None = None
+        self.draws: bool | None = None
+        self._pause = 1  # in calls, after the next obstacle
         self.is_whole = False
         self.whole_seconds = 0.0
 
     def learn(self, recipe: Recipe) -> None:
-        """Record the result of a trial. Later ones follow at growing intervals."""
-        factor = 2 if recipe.obstacle else 4
-        factor = 32 if recipe.obstacle == ONE_ROW else factor**2 if recipe.num_operators > MANY_OPERATORS else factor
-        self.recipe, self.due = recipe, self.costs.num_calls * factor
+        """Record the result of a trial. An obstacle that can vanish, such as the filling of a cache, is tried again at growing intervals.
+        Samples that have depended on each other once can do so again, unseen."""
+        self.recipe, self.due = recipe, math.inf
+        if recipe.obstacle not in ("", MIXES, ONE_ROW, ARGUMENTS):
+            self.due, self._pause = self.costs.num_calls + self._pause, 4 * self._pause
+        if self.draws is None and recipe.form is not None:
+            self.draws = recipe.draws
 
     def refuse(self, obstacle: str) -> None:
         """Divide no call until the next trial, because a shard has contradicted the last one."""
         assert self.recipe is not None
-        self.recipe = self.recipe._replace(obstacle=obstacle)
-        self.due = max(self.due, 4 * self.costs.num_calls)
+        if not self.recipe.obstacle:
+            self.learn(self.recipe.refused(obstacle))

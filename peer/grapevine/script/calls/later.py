@@ -5,7 +5,7 @@ Views, casts, reductions inside a row and `cross_entropy` work on the shards. So
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 import torch
@@ -15,7 +15,6 @@ from torch import Tensor
 from grapevine.script.calls.divided import DividedCall, Output
 from grapevine.script.calls.shards import Shard
 from grapevine.script.calls.surroundings import Precision
-from grapevine.script.calls.trial import narrow
 from grapevine.system.own_process import print_notice
 from grapevine.system.torch_internals import (
     as_plain_tensors,
@@ -68,12 +67,25 @@ SMALL_BYTES: Final = 1 << 17
 ZEROS: Final = "large results of the model are zeros during a fast-forward, so figures that the script computes from them are wrong"
 
 
+class _Alias(torch.autograd.Function):
+    """Gives a second tensor the place of the first one in the graph."""
+
+    @staticmethod
+    def forward(context: Any, plain: Tensor, value: list[Tensor]) -> Tensor:
+        return value.pop()
+
+    @staticmethod
+    def backward(context: Any, gradient: Tensor) -> tuple[Tensor, None]:
+        return gradient, None
+
+
 class Later(Tensor):
-    """A tensor whose rows are on several machines."""
+    """A tensor whose rows are on several machines. tokens: those on which functions of it depend in the script's graph."""
 
     call: DividedCall
     output: Output
-    _token: Tensor | None
+    tokens: list[Tensor]
+    _plain: Tensor  # it stands in the graph, and gets the values when they are gathered
     _kept: Mapping[range, Shard]
     _whole: Tensor | None
     _gathered: Tensor | None
@@ -83,7 +95,7 @@ class Later(Tensor):
     @staticmethod
     def make(
         call: DividedCall,
-        token: Tensor | None,
+        tokens: Sequence[Tensor],
         output: Output,
         like: Tensor,
         device: torch.device,
@@ -92,13 +104,12 @@ class Later(Tensor):
         """like: a tensor with the shape and the type of the whole result."""
         empty = make_wrapper_subclass(Later, like.shape, dtype=like.dtype, device=device)
         with as_plain_tensors():
-            later: Any = call.attach(token, output, empty)
-        later.call, later.output, later._token, later._kept = (
-            call,
-            output,
-            token,
-            dict(call.shards.kept) if parent is None else parent._kept,
-        )
+            plain = torch.empty_strided(like.shape, [0] * like.dim(), dtype=like.dtype, device=device)
+            plain = call.attach(tokens, output, plain)
+            later: Any = _Alias.apply(plain, [empty]) if plain.requires_grad else empty  # type: ignore[no-untyped-call]
+        later.call, later.output, later._plain = call, output, plain
+        later.tokens = [*tokens[:1], *call.token_of(tokens, output, plain)]
+        later._kept = dict(call.shards.kept) if parent is None else parent._kept
         call.large_results.append(weakref.ref(later))
         later._whole = later._gathered = later._origin = None
         return later  # type: ignore[no-any-return]
@@ -125,11 +136,12 @@ class Later(Tensor):
     def whole(self) -> Tensor:
         """Return an ordinary tensor that stands for this one from now on."""
         if self._whole is None:
-            with torch.set_grad_enabled(self.requires_grad):
+            with torch.inference_mode(self._plain.is_inference()), torch.set_grad_enabled(self.requires_grad):
                 if self._origin is not None and self._origin[0].is_gathered:
                     self._whole = self._origin[1](self._origin[0].whole())
                 else:
-                    self._whole = self.call.attach(self._token, self.output, self.whole_values().detach())
+                    self._plain.data = self.whole_values()
+                    self._whole = self._plain
         return self._whole
 
     @property
@@ -154,27 +166,34 @@ class Later(Tensor):
         if not like.dim() or like.shape[0] % size or not like.numel():
             return None
 
+        if like is source:
+            return self
+        key = object()
+
         def apply(shard: Shard) -> Tensor:
             with precision.restored():
-                return (on_shard or function)(select(shard))
+                value = shard.derived[key] if key in shard.derived else (on_shard or function)(select(shard))
+            return shard.derived.setdefault(key, value) if shard.keeps_all else value
 
-        output, token = Output(apply, 0), self._token if like.requires_grad else None
-        shares_memory = like is source or is_view(like)
+        output, tokens = Output(apply, 0), self.tokens if like.requires_grad else []
+        shares_memory = is_view(like)
         if like.nbytes <= SMALL_BYTES and not shares_memory:
-            return self.call.attach(token, output, self._gather(output, like, self.device))
-        later = Later.make(self.call, token, output, like, self.device, self)
+            return self.call.attach(tokens, output, self._gather(output, like, self.device))
+        later = Later.make(self.call, tokens, output, like, self.device, self)
         later._origin = (self, function) if shares_memory else None
         return later
 
     def _cross_entropy(self, target: Tensor, options: dict[str, Any]) -> Tensor:
-        size, precision, select, key = self.call.shards.size, Precision(self.device), self.output.select, object()
+        shards, precision, select, key = self.call.shards, Precision(self.device), self.output.select, object()
         target, is_mean = target.detach().clone(), options["reduction"] == "mean"
         options = options | {"reduction": "sum"} if is_mean else options
 
         def apply(shard: Shard) -> Tensor:
             if key not in shard.derived:
                 with precision.restored():
-                    shard.derived[key] = F.cross_entropy(select(shard), narrow(target, 0, shard.rows, size), **options)
+                    shard.derived[key] = F.cross_entropy(
+                        select(shard), shards.part_of(target, 0, shard.rows), **options
+                    )
             return shard.derived[key]
 
         is_each, dtype = options["reduction"] == "none", torch.float32 if precision.casts else self.dtype
@@ -182,7 +201,7 @@ class Later(Tensor):
             Output(apply, 0 if is_each else -1),
             torch.empty(target.shape if is_each else (), dtype=dtype, device="meta"),
         )
-        loss = self.call.attach(self._token, output, self._gather(output, like, self.device))
+        loss = self.call.attach(self.tokens, output, self._gather(output, like, self.device))
         return loss / (target != options["ignore_index"]).sum() if is_mean else loss
 
     def _on_shards(self, function: Any, args: tuple[Any, ...], options: dict[str, Any]) -> Tensor | None:

@@ -1,185 +1,224 @@
-"""Runs a call for a trial: without random numbers, without the statistics of the batch, and without leaving a trace in a tensor."""
+"""Sees each operator of a call in a trial. It removes random numbers and the statistics of the batch, and stops the call before it writes
+into a tensor of the script."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from functools import cache
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, NoReturn
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
-from torch.utils._python_dispatch import TorchDispatchMode
 
+from grapevine.script.calls.recipe import HOOKS, KEEPS, Contradicted
+from grapevine.script.calls.rounding import jitter, roundoff_of
+from grapevine.script.calls.without_chance import replace_draw
+from grapevine.system import torch_internals as internals
+
+#: The default generators have this seed in a trial. A generator with another one belongs to the script.
+SEED: Final = 0x6772_6170
 #: The value of the argument `reduction` that means "mean".
 MEAN: Final = 1
-#: The arguments with the probability of dropout in fused operators.
+#: The arguments with the probability of dropout in fused operators and their backward operators.
 DROPOUT: Final = ("dropout_p", "dropout")
-
-
-class Keeps(Exception):
-    """A call has done more than to compute its results."""
+#: The order of the sums in these operators can depend on the shape.
+SUMMING: Final = re.compile(r"mm$|mv$|matmul|linear|conv(?!ert)|attention|attn|rnn|transformer")
+COMPARING: Final = ("eq", "ne", "gt", "ge", "lt", "le")
+T: Final[Any] = Tensor
 
 
 class _Facts(NamedTuple):
-    """What the schema of an operator says. written: the arguments that it changes. draws: whether it uses a random generator."""
+    """What the schema of an operator says. written: the arguments that it changes. draws: whether it uses a random generator.
+    dropout: the argument with its probability. is_view: whether it computes nothing. is_usual: whether no rule below applies to it."""
 
     name: str
-    arguments: list[str]
-    defaults: dict[str, Any]
-    written: list[str]
-    draws: bool
+    arguments: Sequence[str] = ()
+    defaults: dict[str, Any] = {}  # noqa: RUF012
+    written: Sequence[str] = ()
+    draws: bool = False
+    dropout: str | None = None
+    sums: bool = True
+    is_view: bool = False
+    is_usual: bool = True
 
 
 @cache
 def _facts_of(operator: Any) -> _Facts:
-    declared = operator._schema.arguments
-    return _Facts(
-        operator.overloadpacket.__name__.rstrip("_"),
-        [each.name for each in declared],
-        {each.name: each.default_value for each in declared if each.name in ("reduction", "ignore_index")},
-        [each.name for each in declared if each.alias_info is not None and each.alias_info.is_write],
-        torch.Tag.nondeterministic_seeded in operator.tags,
-    )
+    if not hasattr(operator, "overloadpacket"):  # it takes functions, as flex_attention does
+        return _Facts(operator.name())
+    name, declared = operator.overloadpacket.__name__.rstrip("_"), internals.schema_of(operator).arguments
+    arguments, draws = [each.name for each in declared], torch.Tag.nondeterministic_seeded in operator.tags
+    written = [each.name for each in declared if each.alias_info is not None and each.alias_info.is_write]
+    defaults = {each.name: each.default_value for each in declared if each.name in ("reduction", "ignore_index")}
+    dropout = next((each for each in DROPOUT if each in arguments), None)
+    is_named = name in (*COMPARING, "div", "reciprocal", "mean", "sort", internals.ITEM_OPERATOR)
+    is_usual = not (written or draws or dropout or defaults or is_named or "running_mean" in arguments)
+    is_view = operator.is_view and name.partition("_")[0] not in ("lift", "to", "reshape", "contiguous", "flatten")
+    return _Facts(name, arguments, defaults, written, draws, dropout, bool(SUMMING.search(name)), is_view, is_usual)
 
 
-def _tensors(values: Iterable[Any]) -> Iterator[Tensor]:
+def _tensors(values: Iterable[Any]) -> list[Tensor]:
+    found = []
     for value in values:
         if isinstance(value, Tensor):
-            yield value
-        elif isinstance(value, list | tuple):
-            yield from _tensors(value)
+            found.append(value)
+        elif isinstance(value, list | tuple) and value and type(value[0]) is not int:
+            found += _tensors(value)
+    return found
 
 
-class Observer(TorchDispatchMode):
-    """statistics: the running statistics of normalization layers, which may change. inputs: the tensors with the rows.
+class Seen:
+    """What a call has done.
 
-    denominators: the numbers by which the call has divided, also inside a mean. compared: the whole numbers with which it has compared
-    tensors. draws: whether it has drawn random numbers. normalizes: whether it has used BatchNorm on its batch. has_written: whether it has
-    changed a tensor that it has not made. is_half: whether it has computed with 16 bits."""
+    denominators: the numbers by which it has divided, also inside a mean. compared: the whole numbers with which it has compared tensors.
+    draws: whether it has drawn random numbers. decides: whether it has drawn a single one. normalizes: whether it has used BatchNorm on its
+    batch. path: a hash of its operators and their shapes. roundoff: of its least precise sums. scalar_roundoff: of its reduced values."""
 
-    def __init__(self, statistics: Sequence[Tensor], inputs: Sequence[Tensor]) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
+    def __init__(self) -> None:
         self.denominators: list[float] = []
         self.compared: set[int] = set()
-        self.num_operators = 0
-        self.draws = self.normalizes = self.has_written = self.is_half = False
-        self._statistics = {_memory(each) for each in statistics}
-        self._saved = [(each, each.clone()) for each in statistics]
-        self._made: set[int] = set()
-        self._of_rows = {_memory(each) for each in inputs}  # the tensors that depend on the inputs
+        self.draws = self.decides = self.normalizes = False
+        self.path = 0
+        self.roundoff = self.scalar_roundoff = 0.0
+
+
+class Observer(internals.TorchDispatchMode):
+    """statistics: the copies of running statistics, which the call may change. inputs: the tensors with the rows. single: the value of a
+    single random number. jitters: whether to add rounding errors. obstacle: why it has stopped the call, which may have caught that."""
+
+    supports_higher_order_operators = True
+
+    def __init__(self, statistics: Sequence[Tensor], inputs: Sequence[Tensor], single: float, jitters: bool) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self.seen, self.obstacle = Seen(), ""
+        self._single, self._jitters = single, jitters
+        self._made = set(map(_memory, statistics))
+        self._of_rows = set(map(_memory, inputs))  # the tensors that depend on the inputs
 
     def has_made(self, tensor: Tensor) -> bool:
         return _memory(tensor) in self._made
 
     @contextmanager
-    def active(self) -> Iterator[None]:
-        """Undo the writes to other tensors after a `with` block. Compiled code runs as Python there."""
-        stance: Any = getattr(torch.compiler, "set_stance", None)
-        try:
-            with stance("force_eager") if stance else nullcontext():
-                yield
-        finally:
-            for tensor, old in reversed(self._saved):
-                tensor.data.copy_(old)
-
-    @contextmanager
     def observing(self) -> Iterator[None]:
-        """Observe each operator inside a `with` block, which makes it much slower."""
-        with _WithoutBatchNorm(self), self:
+        with _Functions(self), self:
             yield
 
-    def normalize(self, running: Sequence[Tensor | None]) -> None:
-        # If a checkpoint repeats the layer in the backward pass, each machine would update the running statistics with its own shard.
-        self.has_written |= torch._C._current_graph_task_id() >= 0
-        self.normalizes = True
-        self.has_written |= any(each is not None and _memory(each) not in self._statistics for each in running)
+    def stop(self, obstacle: str) -> NoReturn:
+        self.obstacle = obstacle
+        raise Contradicted(obstacle)
+
+    def before_write(self, *written: Any) -> None:
+        if not all(map(self.has_made, _tensors(written))):
+            self.stop(KEEPS)
+
+    def before_read(self, tensor: Tensor) -> None:
+        """A float that leaves torch usually goes to a log, and nothing could take it out again."""
+        if tensor.is_floating_point() and _memory(tensor) in self._of_rows:
+            self.stop(KEEPS)
 
     def __torch_dispatch__(self, operator: Any, types: Any, args: Any = (), options: Any = None) -> Any:
-        facts, args, options = _facts_of(operator), list(args), dict(options or {})
-        named = facts.defaults | dict(zip(facts.arguments, args, strict=False)) | options
-        given = set(map(_memory, _tensors(named.values())))
-        self.num_operators += 1
+        facts, options, seen = _facts_of(operator), options or {}, self.seen
+        if facts.is_view and type(args[0]) in (Tensor, torch.nn.Parameter):
+            return operator(*args, **options)
+        given = set(map(_memory, _tensors((*args, *options.values()))))
         is_of_rows = not self._of_rows.isdisjoint(given)
-        if facts.name == "_local_scalar_dense" and is_of_rows and args[0].is_floating_point():
-            raise Keeps  # such a number usually goes to a log, and nothing could take it out again
-        for name in facts.written:
-            self._before_write(named.get(name))
-        result = self._without_chance(operator, args, options, named) if facts.draws else operator(*args, **options)
-        for each in _tensors([result]):
+        result = operator(*args, **options) if facts.is_usual else self._run(operator, facts, [*args], {**options})
+        results, is_forward = _tensors((result,)), internals.backward_pass_id() < 0
+        for each in results:
             memory = _memory(each)
             (self._of_rows.add if is_of_rows else self._of_rows.discard)(memory)
-            self.is_half |= each.is_floating_point() and each.itemsize < 4
-            if memory not in given or facts.name == "lift_fresh":
+            # The memory of an array of numpy can't be resized, and may belong to the script.
+            if memory not in given or (facts.name == "lift_fresh" and each.untyped_storage().resizable()):
                 self._made.add(memory)
-        self._note_division(facts.name, args, named, result)
+        if is_of_rows and results and (first := results[0]).is_floating_point() and not first.is_nested:
+            if is_forward:
+                seen.path = hash((seen.path, facts.name, first.shape))
+            if not first.dim():
+                seen.scalar_roundoff = max(seen.scalar_roundoff, torch.finfo(first.dtype).eps / 2)
+            if facts.sums and first.layout is torch.strided:
+                seen.roundoff = max(seen.roundoff, roundoff := roundoff_of(first))
+                if self._jitters and self.has_made(first):
+                    jitter(first, roundoff)
         return result
 
-    def _before_write(self, written: Any) -> None:
-        for each in _tensors([written]):
-            if each.numel() and not self.has_made(each) and _memory(each) not in self._statistics:
-                self.has_written = True
-                self._saved.append((each, each.clone()))
-
-    def _without_chance(self, operator: Any, args: list[Any], options: dict[str, Any], named: dict[str, Any]) -> Any:
-        """Run a random operator so that each row gets the same result in any batch."""
-        name, names = operator.overloadpacket.__name__, [each.name for each in operator._schema.arguments]
-        if (generator := named.get("generator")) is not None and generator is not torch.default_generator:
-            self.has_written = True
-            options["generator"] = None
-        if name == "native_dropout":
-            self.draws = True
-            return args[0].clone(), torch.ones_like(args[0], dtype=torch.bool)
-        if (dropout := next((each for each in DROPOUT if each in names), None)) is not None:
-            if named.get(dropout):
-                self.draws = True
-                if dropout in options:
-                    options[dropout] = 0.0
-                else:
-                    args[names.index(dropout)] = 0.0
-            return operator(*args, **options)
-        self.draws, result = True, operator(*args, **options)
-        if isinstance(result, Tensor) and name != "randperm":  # a permutation mixes the rows, which the trial then sees
-            result.fill_(1 if "bernoulli" in name else 0.5 if result.is_floating_point() else named.get("low", 0))
-        elif name == "randperm":
-            result.copy_(torch.arange(len(result)).roll(1))
+    def _run(self, operator: Any, facts: _Facts, args: list[Any], options: dict[str, Any]) -> Any:
+        name, named = facts.name, facts.defaults | dict(zip(facts.arguments, args, strict=False)) | options
+        if name == internals.ITEM_OPERATOR:
+            self.before_read(args[0])
+        self.before_write(*map(named.get, facts.written))
+        if named.get("training") or named.get("use_input_stats"):  # their schemas hide this write
+            self.before_write(named.get("running_mean"), named.get("running_var"))
+        if (generator := named.get("generator")) is not None and generator.initial_seed() != SEED:
+            self.stop(KEEPS)
+        if facts.dropout and named.get(facts.dropout):
+            self.seen.draws |= named.get("train", True)
+            if facts.dropout in options:
+                options[facts.dropout] = 0.0
+            else:
+                args[facts.arguments.index(facts.dropout)] = 0.0
+        result = operator(*args, **options)
+        if facts.draws and not facts.dropout and named.get("train", named.get("training")) is not False:
+            is_single = isinstance(result, Tensor) and result.numel() == 1 and result.dim() < 2
+            self.seen.draws, self.seen.decides = True, self.seen.decides or is_single
+            replace_draw(name, named, result, self._single if is_single else 0.5)
+        elif name == "sort" and self.seen.draws and _memory(args[0]) not in self._of_rows:  # a random permutation
+            result[1].copy_(result[1].roll(1, named.get("dim", -1)))
+        elif internals.backward_pass_id() < 0:
+            self._note_division(name, args, named, result)
         return result
 
     def _note_division(self, name: str, args: list[Any], named: dict[str, Any], result: Any) -> None:
+        seen = self.seen
         if name in ("nll_loss_forward", "nll_loss2d_forward"):
-            self.compared.add(named["ignore_index"])
+            seen.compared.add(named["ignore_index"])
             if named["reduction"] == MEAN:
-                self.denominators.append(float(result[1]) if named["weight"] is None else float("nan"))
-        elif name in ("eq", "ne", "gt", "ge", "lt", "le") and type(args[1]) is int:
-            self.compared.add(args[1])
+                seen.denominators.append(float(result[1]) if named["weight"] is None else float("nan"))
+        elif name in COMPARING and type(args[1]) is int:
+            seen.compared.add(args[1])
         elif name in ("div", "reciprocal"):
             divisor = args[name == "div"]
             if isinstance(divisor, int | float) or (isinstance(divisor, Tensor) and not divisor.dim()):
-                self.denominators.append(float(divisor.detach() if isinstance(divisor, Tensor) else divisor))
+                seen.denominators.append(float(divisor.detach() if isinstance(divisor, Tensor) else divisor))
         elif (name == "mean" or named.get("reduction") == MEAN) and isinstance(result, Tensor) and not result.dim():
-            self.denominators.append(float(args[0].numel()))
+            seen.denominators.append(float(args[0].numel()))
 
 
-class _WithoutBatchNorm(TorchFunctionMode):
-    """Normalizes each row by itself instead."""
+class _Functions(TorchFunctionMode):
+    """Sees what no operator shows. Instead of BatchNorm, it normalizes each row by itself."""
+
+    _READING = frozenset({T.tolist, T.numpy, T.__array__, T.__repr__})
+    _HOOKING = frozenset({T.register_hook, T.register_post_accumulate_grad_hook})
+    _ASSIGNING = frozenset({T.data.__set__, T.grad.__set__})
 
     def __init__(self, observer: Observer) -> None:
         self._observer = observer
 
     def __torch_function__(self, function: Callable[..., Any], types: Any, args: Any = (), options: Any = None) -> Any:
-        options = options or {}
+        options, observer = options or {}, self._observer
+        if function in self._READING:
+            observer.before_read(args[0])
+        elif function in self._HOOKING:
+            observer.stop(HOOKS)
+        elif function in self._ASSIGNING:
+            observer.before_write(args[0])
         if function is not F.batch_norm or not options.get("training"):
             return function(*args, **options)
-        self._observer.normalize(args[1:3])
-        x, shape = args[0], (-1, *[1] * (args[0].dim() - 2))
-        x = x * (x.square().flatten(1).mean(1) + 1).rsqrt().view(-1, *[1] * (x.dim() - 1)).to(x.dtype)
-        if options.get("weight") is not None:
-            x = x * options["weight"].view(shape).to(x.dtype)
-        return x if options.get("bias") is None else x + options["bias"].view(shape).to(x.dtype)
+        observer.before_write(args[1:3])
+        # A checkpoint repeats the layer in the backward pass, where each machine would update the statistics with its own shard.
+        if internals.backward_pass_id() >= 0:
+            observer.stop(KEEPS)
+        observer.seen.normalizes = True
+        x, weight, bias, ones = args[0], options.get("weight"), options.get("bias"), [1] * (args[0].dim() - 2)
+        norm = torch.linalg.vector_norm(x, dim=[*range(1, x.dim())], keepdim=True).float()
+        scale = (norm.square() * (len(x) / x.numel()) + 1).rsqrt()
+        x = x * (scale if weight is None else scale * weight.view(-1, *ones)).to(x.dtype)
+        return x if bias is None else x.add_(bias.view(-1, *ones))
 
 
 def _memory(tensor: Tensor) -> int:
     """Return a number that views of the same memory have in common."""
-    return tensor.untyped_storage()._cdata if torch._C._has_storage(tensor) else id(tensor)
+    return internals.storage_id(tensor.untyped_storage()) if internals.has_storage(tensor) else id(tensor)

@@ -21,17 +21,20 @@ from grapevine.script.calls.gradient_layout import Gradients
 from grapevine.script.calls.gradients import Backward, PendingGradients, add_zeros, captured
 from grapevine.script.calls.kinds import Kind
 from grapevine.script.calls.packing import describe, on_host, pack, unpack
-from grapevine.script.calls.recipe import HOOKS, KEEPS, Recipe
+from grapevine.script.calls.recipe import HOOKS, KEEPS, Contradicted, Recipe
 from grapevine.script.calls.surroundings import has_hooks, own_random
 from grapevine.script.calls.transfers import synchronize
 from grapevine.script.calls.watch import Watch
-from grapevine.script.calls.work import MISSING, Contradicted, Work, rows_of, size_of
+from grapevine.script.calls.work import MISSING, Work, rows_of, size_of
 from grapevine.system.torch_internals import tree_leaves
 
 #: A trainer collects figures for its log in attributes whose names contain one of these words. Their changes travel with the loss.
 FIGURES: Final = ("metric", "total_train_tokens")
 #: Micro-batches are dealt if there are so many, or if there are as many as each has rows. Otherwise their rows are divided.
 MANY: Final = 8
+
+#: The first step often fills a cache, so the second one is a trial too.
+FIRST_TRIALS: Final = 2
 
 #: (the keys that lead to a figure, "add", "extend", "set" or "mirror", the value). A mirror is a list with the value of a counter.
 Change = tuple[list[str], str, Any]
@@ -86,7 +89,7 @@ class TrainerStep(Work):
             name for name, value in vars(trainer).items() if any(word in name for word in FIGURES) and _is_figure(value)
         ]
         self._own: dict[range, Gradients] = {}
-        self._is_trial = kind.recipe is None or (bool(kind.recipe.obstacle) and kind.costs.num_calls >= kind.due)
+        self._is_trial = kind.costs.num_calls >= kind.due
         self._model.train()
 
     def _fingerprint(self) -> Fingerprint:
@@ -101,7 +104,8 @@ class TrainerStep(Work):
 
     @property
     def has_parts(self) -> bool:
-        return not self.is_pure
+        # The calls inside need no trial if the first steps show that micro-batches can be dealt.
+        return not self.is_pure and self.kind.costs.num_calls > FIRST_TRIALS
 
     def _watch(self) -> Watch:
         return Watch(list(self._model.modules()), objects=[self._trainer], ignored=self._names)
@@ -161,7 +165,7 @@ class TrainerStep(Work):
             loss, changes = self._compute(rows)
             keeps = watch.has_changed() or not self._has_figures()
         if keeps:
-            watch.restore()
+            watch.undo_shard()
             raise Contradicted(KEEPS)
         (packed,) = on_host([describe(loss, travels=True)])
         return pack([packed], changes), packed.value is not None and not packed.value.isnan()

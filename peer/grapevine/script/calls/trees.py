@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import enum
 from collections import UserDict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, MutableMapping, Sequence
 from dataclasses import is_dataclass
 from typing import Any, Final, NamedTuple
 
@@ -132,3 +132,17 @@ class Form(NamedTuple):
 
 def tensors_of(tree: Tree) -> list[Tensor]:
     return [leaf for leaf in tree.leaves if isinstance(leaf, Tensor)]
+
+
+def is_filled(arguments: Any, result: Any) -> bool:
+    """Return whether a call has returned the dict that is its first argument, as the modules of sentence-transformers do."""
+    return isinstance(result, MutableMapping) and bool(arguments[0]) and result is arguments[0][0]
+
+
+def has_changed(given: Tree, arguments: Any) -> bool:
+    """Return whether a call has changed the containers of its arguments."""
+    try:
+        now = take_apart(arguments)
+    except Opaque:
+        return True
+    return now.shape != given.shape or any(a is not b for a, b in zip(now.leaves, given.leaves, strict=False))

@@ -1,85 +1,79 @@
 """The trial: finds out by experiment whether a kind of call can be divided, and how the results of the shards give the whole ones.
 
-It computes a few rows at once and in two unequal pieces, and compares results and gradients. It leaves no trace."""
+1. A few rows go forward and backward. This shows side effects, and the form of the results.
+2. The real batch is computed at once and in two pieces, without gradients.
+3. The few rows are computed in two pieces too, with gradients. These show a dependence that the results hide, as behind a layer of zeros.
+
+Results that differ between shapes must pass two more tests. At the same shape, where a device rounds in the same way, rows must not depend
+on the other rows. And the difference must not exceed the measured effect of rounding (rounding.py)."""
 
 from __future__ import annotations
 
+import math
 import warnings
-from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
-from contextlib import nullcontext
-from typing import Any, Final, NamedTuple, TypeAlias
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
 
 from grapevine.script.calls import counts
-from grapevine.script.calls.gradients import captured
-from grapevine.script.calls.observing import Keeps, Observer
-from grapevine.script.calls.recipe import ARGUMENTS, HOOKS, KEEPS, MIXES, ONE_ROW, RESULTS, UNCLEAR, Join, Recipe
-from grapevine.script.calls.surroundings import Precision, has_hooks, own_random, statistics_of
-from grapevine.script.calls.trees import Form, Opaque, Tree, take_apart, tensors_of
-from grapevine.script.calls.watch import Watch
+from grapevine.script.calls.joins import EQUAL, Pieces, is_telling, weight_of
+from grapevine.script.calls.recipe import (
+    ARGUMENTS,
+    HOOKS,
+    IMPURE,
+    MIXES,
+    ONE_ROW,
+    RESULTS,
+    SHAPES,
+    UNCLEAR,
+    Contradicted,
+    Recipe,
+    raising,
+)
+from grapevine.script.calls.rounding import SMALL_COUNT, error_of
+from grapevine.script.calls.rows import cut_rows, take_rows
+from grapevine.script.calls.sandbox import How, Run, Sandbox
+from grapevine.script.calls.surroundings import has_hooks
+from grapevine.script.calls.trees import Tree
 
-NUM_ROWS: Final = 5
-#: The relative errors that rounding may cause in results and in gradients, with 32 bits and with 16 bits.
-TOLERANCES: Final = {False: (1e-4, 2e-3), True: (2e-2, 5e-2)}
-#: So many elements of each gradient are compared.
-NUM_COMPARED: Final = 256
-
-
-class _Run(NamedTuple):
-    results: list[Tensor]
-    form: Form
-    seen: Observer
-    gradients: list[Tensor]
-    fills: bool
-
-
-#: Returns the gradient of each result of a run.
-_Seeds: TypeAlias = Callable[[list[Tensor]], Sequence[Tensor | None]]
+#: An error may be so many times the measured one.
+MARGIN: Final = 3.0
+#: Gradients with a smaller relative error are equal.
+EQUAL_GRADIENTS: Final = 1e-3
+#: Rounding can switch a ReLU, and change the gradient of a few rows by much. So gradients must differ for so many sets of rows.
+NUM_SETS: Final = 3
+#: A call that draws a single random number is also tried with these values, because it may take another branch.
+EXTREMES: Final = (1e-4, 1 - 1e-4)
 
 
 class Trial:
-    """The trial of one call. compute: calls the module with (args, kwargs)."""
+    """The trial of one call. compute: calls the module with (args, kwargs). min_batch_norm: the rows of a shard with BatchNorm."""
 
-    def __init__(self, module: nn.Module, arguments: Tree, compute: Callable[[Any], Any]) -> None:
-        self._layers = list(module.modules())
-        self._parameters = list(module.parameters())
-        self._arguments = arguments
-        self._compute = compute
-        self._precision = Precision(self._parameters[0].device)
-        # Without autocast, smaller errors can be seen.
-        self._autocast = any(
-            each.is_floating_point() and each.itemsize < 4 for each in (*tensors_of(arguments), *self._parameters)
-        )
+    def __init__(
+        self, module: nn.Module, arguments: Tree, compute: Callable[[Any], Any], min_batch_norm: int = 1
+    ) -> None:
+        self._arguments, self._min_batch_norm = arguments, min_batch_norm
+        self._sandbox = Sandbox(module, arguments, compute)
 
     def run(self, before: Recipe | None = None, first_rows: Sequence[int] = ()) -> Recipe:
-        """Return what this trial and the one before show. first_rows: rows that it must use."""
-        if has_hooks(self._layers, self._parameters):
+        """Return what this trial and the one before show. first_rows: rows that must be among the few."""
+        sandbox, found = self._sandbox, list[Recipe]()
+        if has_hooks(sandbox.layers, sandbox.parameters):
             return Recipe(HOOKS)
-        found = Recipe(ARGUMENTS)
-        for cuts, size in self._candidates(before):
-            spread = (number * (size - 1) // (NUM_ROWS - 1) for number in range(NUM_ROWS))
-            rows = torch.tensor([*dict.fromkeys([*first_rows, *spread])][:NUM_ROWS])
-            leaves = [
-                leaf.index_select(cuts[place], rows.to(leaf.device)) if place in cuts else leaf
-                for place, leaf in enumerate(self._arguments.leaves)
-            ]
-            try:
-                with warnings.catch_warnings(action="ignore"):
-                    recipe = self._try(leaves, cuts, len(rows), before)
-            except Keeps:
-                return Recipe(KEEPS)
-            except Opaque:
-                return Recipe(RESULTS)
-            except Exception:  # the module does not accept these rows
-                continue
-            if recipe.obstacle in ("", ONE_ROW):
-                is_same = before is not None and (before.cuts, before.joins) == (recipe.cuts, recipe.joins)
-                switches = Watch(self._layers).switches(self._arguments.leaves)
-                return recipe._replace(switches=frozenset({switches, *(before.switches if before and is_same else ())}))
-            found = recipe if found.obstacle == ARGUMENTS else found
-        return found
+        with warnings.catch_warnings(action="ignore"), sandbox.opened():
+            for cuts, size in self._candidates(before):
+                ways = before.counts if before is not None and before.cuts == cuts else {}
+                recipe = self._try(_Comparison(self._run, self._arguments.leaves, cuts, size, first_rows), ways)
+                if recipe.obstacle in ("", ONE_ROW, *IMPURE):
+                    return recipe._replace(counters=frozenset(sandbox.counters))
+                found.append(recipe)
+        return found[0] if found else Recipe(ARGUMENTS)
+
+    def _run(self, leaves: Sequence[Any], how: How) -> Run:
+        return self._sandbox.run(leaves, how)
 
     def _candidates(self, before: Recipe | None) -> Iterator[tuple[dict[int, int], int]]:
         """Yield the ways to cut the arguments, each with its number of rows."""
@@ -93,276 +87,252 @@ class Trial:
             if size > 0 and (size == 1 or size not in self._arguments.lengths):
                 fitting = {place: leaf.shape[:2] for place, leaf in tensors.items() if size in leaf.shape[:2]}
                 # An argument with this size in two dimensions can be a mask for all rows.
-                found.append(
-                    (
-                        {
-                            place: dim if shape[dim : dim + 1] == (size,) else shape.index(size)
-                            for place, shape in fitting.items()
-                        },
-                        size,
-                    )
-                )
+                dims = (dim if shape[dim : dim + 1] == (size,) else shape.index(size) for shape in fitting.values())
+                found.append((dict(zip(fitting, dims, strict=True)), size))
         # A batch of one can be the second dimension of a sequence.
         yield from sorted(found, key=lambda each: before is None or each[0] != before.cuts)
 
-    def _try(self, leaves: list[Any], cuts: dict[int, int], size: int, before: Recipe | None) -> Recipe:
-        whole = self._run(leaves)
-        recipe = Recipe(ONE_ROW if size < 2 else MIXES, whole.form, whole.seen.draws, whole.seen.normalizes, cuts)
-        on_host = (number for number, each in enumerate(whole.results) if each.is_cpu > self._parameters[0].is_cpu)
-        recipe = recipe._replace(fills=whole.fills, on_host=frozenset(on_host), num_operators=whole.seen.num_operators)
-        for split in range(1, min(size // 2, 2) + 1):
-            halves = range(split), range(split, size)
-            try:
-                pieces = [self._run(cut_rows(leaves, cuts, rows)) for rows in halves]
-            except (Keeps, Opaque):
-                raise
-            except Exception:
-                continue
-            if not all(piece.form.matches(whole.form) for piece in pieces):
-                return Recipe(RESULTS)
-            found = self._join(recipe._replace(min_rows=split), leaves, halves, whole, pieces, before)
-            if found.obstacle != MIXES:
-                return found
-        return recipe
-
-    def _join(
-        self,
-        recipe: Recipe,
-        leaves: list[Any],
-        halves: Sequence[range],
-        whole: _Run,
-        pieces: Sequence[_Run],
-        before: Recipe | None,
-    ) -> Recipe:
-        """Return the recipe with the joins, or with the obstacle."""
-        runs, cuts = (whole, *pieces), recipe.cuts
-        ways = counts.explain(
-            leaves, cuts, len(halves[0]), [run.seen.denominators for run in runs], whole.seen.compared
-        )
-        if ways is not None and before is not None and before.cuts == cuts:
-            ways = counts.narrow(before.counts, ways)
-        shares = None
-        if ways is not None:
-            weights, _ = counts.weights_of(ways, leaves, cuts)
-            shares = [float(weights[rows.start : rows.stop].sum()) for rows in halves]
-        tolerance, gradient_tolerance = TOLERANCES[whole.seen.is_half]
-        columns = list(zip(*(run.results for run in runs), strict=True))
-        joins = [_find_join(result, parts, halves, shares, tolerance) for result, *parts in columns]
-        if None in joins:
-            return recipe
-        if not any(_is_telling(column[0], join) for column, join in zip(columns, joins, strict=True)):
-            return recipe._replace(obstacle=UNCLEAR)
-        found = recipe._replace(
-            obstacle="",
-            joins=tuple(each for each in joins if each is not None),
-            counts=(ways or {}) if "mean" in joins else {},
-        )
-        if self._precision.records and not self._has_same_gradients(
-            found, leaves, halves, shares, whole, gradient_tolerance
-        ):
-            return recipe
-        return found
-
-    def _has_same_gradients(
-        self,
-        recipe: Recipe,
-        leaves: list[Any],
-        halves: Sequence[range],
-        shares: Sequence[float] | None,
-        whole: _Run,
-        tolerance: float,
-    ) -> bool:
-        """This also shows a dependence that the results hide, for instance behind a layer that begins with zeros."""
-        seeds = [
-            torch.arange(1, each.numel() + 1, device=each.device).sin().view(each.shape).to(each.dtype)
-            for each in whole.results
-        ]
-        expected, found = self._run(leaves, lambda _: seeds).gradients, []
-        for number, rows in enumerate(halves):
-            weights = [
-                weight_of(join, shares[number] if shares else 0.0, len(rows) / halves[-1].stop) for join in recipe.joins
-            ]
-            own = [
-                narrow(seed, join, rows, halves[-1].stop)
-                if isinstance(join, int)
-                else seed * weight
-                if weight
-                else None
-                for seed, join, weight in zip(seeds, recipe.joins, weights, strict=True)
-            ]
-            found.append(self._run(cut_rows(leaves, recipe.cuts, rows), lambda _, own=own: own).gradients)  # type: ignore[misc]
-        largest = max((float(each.norm()) for each in expected), default=0.0)
-        return all(
-            float((a + b - each).norm()) <= tolerance * (float(each.norm()) + 0.01 * largest)
-            for each, a, b in zip(expected, *found, strict=True)
-        )
-
-    def _run(self, leaves: list[Any], seeds: _Seeds | None = None) -> _Run:
-        """Compute the call once, and undo all that it has changed. Raises Keeps, Opaque, and the errors of the module."""
-        inputs = [
-            leaf.detach().clone().requires_grad_(leaf.requires_grad) if isinstance(leaf, Tensor) else leaf
-            for leaf in leaves
-        ]
-        statistics, trained = statistics_of(self._layers), [each for each in self._parameters if each.requires_grad]
-        watch, gradients = Watch(self._layers, statistics), dict[Tensor, Tensor]()
-        arguments = self._arguments.build([leaf.clone() if isinstance(leaf, Tensor) else leaf for leaf in inputs])
-        given, unfilled = take_apart(arguments), take_apart(unfilled_of(arguments))
-        first = torch._C._autograd._get_sequence_nr()
-        seen = Observer(statistics, [each for each in tensors_of(given) if each.dim()])
+    def _try(self, comparison: _Comparison, ways: counts.Counts) -> Recipe:
+        recipe, is_cpu = Recipe(ARGUMENTS), self._sandbox.parameters[0].is_cpu
         try:
-            with captured(trained, gradients), own_random(self._parameters[0].device, 0), seen.active():
-                with self._precision.restored(autocast=self._autocast), seen.observing():
-                    result = self._compute(arguments)
-                tree, fills = take_apart(result, objects=True), is_filled(arguments, result)
-                results = tensors_of(tree)
-                if seen.has_written or watch.has_changed():
-                    raise Keeps
-                if has_changed(unfilled, unfilled_of(arguments)) if fills else has_changed(given, arguments):
-                    raise Keeps
-                if any(each.layout is not torch.strided or each.is_nested or each.is_quantized for each in results):
-                    raise Opaque
-                if _uses_foreign(results, [*trained, *tensors_of(given)], first, seen):
-                    raise Keeps
-                if seeds is not None:
-                    # Scripts go back outside of autocast too. Activation checkpointing repeats parts of the call there.
-                    repeating = seen.observing() if seen.draws or seen.normalizes else nullcontext()
-                    with self._precision.restored(autocast=False), repeating:
-                        backward(results, seeds(results))
-                    if seen.normalizes and seen.has_written:
-                        raise Keeps
-        finally:
-            watch.restore()
-        if (gradients and seeds is None) or any(each.is_sparse or each.is_complex() for each in gradients.values()):
-            raise Keeps
-        samples = [_sample(gradients.get(each), each) for each in trained] if seeds is not None else []
-        return _Run([each.detach().as_subclass(Tensor) for each in results], Form.of(tree), seen, samples, fills)
+            run = comparison.begin()
+            on_host = frozenset(number for number, each in enumerate(run.results) if each.is_cpu > is_cpu)
+            recipe = Recipe("", run.form, run.seen.draws, run.seen.normalizes, comparison.cuts, counts=ways)
+            recipe = recipe._replace(fills=run.fills, on_host=on_host, depends=run.depends, twins=run.twins)
+            if comparison.size < 2:
+                return recipe.refused(ONE_ROW)
+            if recipe.normalizes and comparison.size < 2 * self._min_batch_norm:
+                return recipe  # a batch that is large enough gets its own trial
+            return comparison.complete(recipe)
+        except Contradicted as error:
+            return recipe.refused(error.args[0])
+        except Exception as error:
+            return recipe.refused(raising(error))
 
 
-def cut_rows(leaves: Sequence[Any], cuts: Mapping[int, int], rows: range) -> list[Any]:
-    """Return the arguments for some rows. Those of the first dimension keep their memory format."""
-    cut = list(leaves)
-    for place, dim in cuts.items():
-        part = leaves[place].narrow(dim, rows.start, len(rows))
-        cut[place] = part.contiguous() if dim else part
-    return cut
+class _Comparison:
+    """Compares the results of whole batches with those of their pieces, for one way to cut the arguments. Its methods raise Contradicted,
+    and the errors of the module."""
 
+    def __init__(
+        self,
+        run: Callable[[Sequence[Any], How], Run],
+        leaves: list[Any],
+        cuts: Mapping[int, int],
+        size: int,
+        first_rows: Sequence[int],
+    ) -> None:
+        self.cuts, self.size = cuts, size
+        self._run, self._leaves, self._first_rows = run, leaves, first_rows
+        self._recipe = Recipe("")
+        self._noise: list[float] = []  # the measured rounding of each result
+        self._gradient_noise: Tensor | None = None
+        self._independent: set[int] = set()  # the results that have passed the test at the same shape
 
-def narrow(tensor: Tensor, dim: int, rows: range, size: int) -> Tensor:
-    """Return the part of a result that belongs to some of `size` rows. Each row can have several elements in this dimension."""
-    each = tensor.shape[dim] // size
-    return tensor.narrow(dim, rows.start * each, len(rows) * each)
+    def begin(self, count: int = 0, shift: int = 0) -> Run:
+        """Choose a few rows, and compute them with gradients."""
+        count = min(count or (3 if self.size >= 8 else 2), self.size)
+        spread = ((number * (self.size - 1) // max(count - 1, 1) + 2 * shift) % self.size for number in range(count))
+        rows = sorted([*dict.fromkeys([*self._first_rows, *spread])][:count])
+        self._few, self._num_few = cut_rows(self._leaves, self.cuts, torch.tensor(rows, device="cpu")), count
+        self._of_few = self._run(self._few, How(seeds=_seeds))
+        return self._of_few
 
+    def complete(self, recipe: Recipe) -> Recipe:
+        """Return the recipe with its joins."""
+        self._recipe, size = recipe._replace(num_rows=self.size), self.size
+        while True:
+            try:
+                self._compare_batch(size)
+                break
+            except (torch.OutOfMemoryError, MemoryError):
+                if size <= self._num_few:
+                    raise
+                size = max(size // 2, self._num_few)
+        try:
+            self._compare_few(1)
+        except Exception as error:  # `squeeze` and others treat a single row differently
+            if self.size < 4 or (isinstance(error, Contradicted) and error.args[0] != SHAPES):
+                raise
+            self.begin(5)
+            self._compare_few(2)
+        return self._recipe if "mean" in self._recipe.joins else self._recipe._replace(counts={})
 
-def weight_of(join: Join, share: float, fraction: float) -> float:
-    """Return the weight of a shard's result. share: its weight in a mean. fraction: of the rows."""
-    return share if join == "mean" else fraction if join == "same" else 1.0
+    def _compare_batch(self, size: int) -> None:
+        leaves = cut_rows(self._leaves, self.cuts, range(size))
+        whole = self._of_few if self._num_few == self.size else self._run(leaves, How())
+        split = size // 2 if size < 7 else max(3 * size // 8, 2) | 1  # an odd number divides groups of rows
+        self._compare(leaves, whole, [How(self.cuts, rows) for rows in (range(split), range(split, size))])
+        if not any(map(is_telling, whole.results, self._recipe.joins)):
+            raise Contradicted(UNCLEAR)
 
+    def _compare_few(self, split: int) -> None:
+        halves = range(split), range(split, self._num_few)
+        self._recipe = self._recipe._replace(min_rows=split)
+        if self._num_few == self.size and not (self._of_few.gradients or self._of_few.seen.decides):
+            return
+        for number in range(1, NUM_SETS + 1):
+            hows = [How(self.cuts, rows, partial(self._seeds_of, rows)) for rows in halves]
+            if self._has_same_gradients(self._compare(self._few, self._of_few, hows)):
+                break
+            if number == NUM_SETS:
+                raise Contradicted(MIXES)
+            self.begin(self._num_few, number)
+        for single in EXTREMES if self._of_few.seen.decides else ():
+            if (whole := self._run(self._few, How(single=single))).seen.path != self._of_few.seen.path:
+                self._compare(self._few, whole, [How(self.cuts, rows, single=single) for rows in halves])
 
-def backward(results: Sequence[Tensor], gradients: Sequence[Tensor | None]) -> None:
-    pairs = [
-        (result, each)
-        for result, each in zip(results, gradients, strict=True)
-        if each is not None and result.requires_grad
-    ]
-    if pairs:
-        torch.autograd.backward(
-            [result.as_subclass(Tensor) if type(result) is not Tensor else result for result, _ in pairs],
-            [each for _, each in pairs],
-        )
-
-
-def is_filled(arguments: Any, result: Any) -> bool:
-    """Return whether a call has returned the dict that is its first argument, as the modules of sentence-transformers do."""
-    return isinstance(result, MutableMapping) and bool(arguments[0]) and result is arguments[0][0]
-
-
-def unfilled_of(arguments: Any) -> Any:
-    """Return the arguments that even such a call must not change."""
-    return arguments[0][1:], arguments[1]
-
-
-def has_changed(given: Tree, arguments: Any) -> bool:
-    """Return whether a call has changed the containers of its arguments."""
-    try:
-        now = take_apart(arguments)
-    except Opaque:
-        return True
-    return now.shape != given.shape or any(a is not b for a, b in zip(now.leaves, given.leaves, strict=False))
-
-
-def _uses_foreign(results: Sequence[Tensor], own: Sequence[Tensor], first: int, seen: Observer) -> bool:
-    """Return whether gradients would flow to a tensor that is neither a parameter of the module nor an argument. first: the number of the
-    first node of autograd in the call."""
-    known, ends = {id(each) for each in own}, {each.grad_fn for each in own}
-    nodes = list({each.grad_fn for each in results} - ends - {None})
-    found = set(nodes)
-    for node in nodes:
-        if (variable := getattr(node, "variable", None)) is not None:
-            if id(variable) not in known and not seen.has_made(variable):
-                return True
-        elif node._sequence_nr() < first:  # type: ignore[union-attr]
-            return True
-        following = {each for each, _ in node.next_functions} - found - ends - {None}  # type: ignore[union-attr]
-        found |= following
-        nodes += following
-    return False
-
-
-def _sample(gradient: Tensor | None, parameter: Tensor) -> Tensor:
-    """Return sums over the elements of a gradient."""
-    count = min(parameter.numel(), NUM_COMPARED)
-    if gradient is None or not count:
-        return torch.zeros(count, device="cpu")
-    flat = gradient.reshape(-1)
-    return flat[: len(flat) // count * count].view(-1, count).sum(0, dtype=torch.float32).cpu()
-
-
-def _is_close(found: Tensor, expected: Tensor, tolerance: float) -> bool:
-    if found.shape != expected.shape or not (expected.is_floating_point() or expected.is_complex()):
-        return found.shape == expected.shape and torch.equal(found.to(expected.dtype), expected)
-    # Masks make logits very small or infinite.
-    is_usual = expected.abs() < torch.finfo(expected.dtype).max / 4
-    error = torch.where(is_usual, found - expected, 0).norm()
-    return bool(
-        torch.equal(found.abs() < torch.finfo(expected.dtype).max / 4, is_usual)
-        and error <= tolerance * torch.where(is_usual, expected, 0).norm()
-        and not expected.isnan().any()
-    )
-
-
-def _find_join(
-    whole: Tensor, parts: Sequence[Tensor], halves: Sequence[range], shares: Sequence[float] | None, tolerance: float
-) -> Join | None:
-    if any(part.dim() != whole.dim() or part.dtype != whole.dtype for part in parts):
-        return None
-    dims = {dim for part in parts for dim in range(whole.dim()) if part.shape[dim] != whole.shape[dim]}
-    if dims:
-        dim, size = min(dims), halves[-1].stop
-        fits = len(dims) == 1 and not whole.shape[dim] % size
-        return (
-            dim
-            if fits
-            and all(
-                _is_close(part, narrow(whole, dim, rows, size), tolerance)
-                for part, rows in zip(parts, halves, strict=True)
+    def _compare(self, leaves: list[Any], whole: Run, hows: Sequence[How]) -> list[Run]:
+        """Compute two pieces, and compare their results with the whole ones. The first comparison finds the joins."""
+        if any(each.is_floating_point() and each.numel() and each.max().isnan() for each in whole.results):
+            raise Contradicted(UNCLEAR)
+        runs, recipe = [self._run(leaves, how) for how in hows], self._recipe
+        halves = [how.rows for how in hows if isinstance(how.rows, range)]
+        if not all(run.form.matches(self._of_few.form) for run in (whole, *runs)):
+            raise Contradicted(RESULTS)
+        denominators = [run.seen.denominators for run in (whole, *runs)]
+        ways = counts.explain(leaves, self.cuts, len(halves[0]), denominators, whole.seen.compared)
+        ways = None if ways is None else counts.narrow(recipe.counts, ways)
+        pieces = Pieces(halves, None if ways is None else [self._share(ways, leaves, rows) for rows in halves])
+        columns = [(each, [run.results[number] for run in runs]) for number, each in enumerate(whole.results)]
+        if any(part.dim() != each.dim() for each, parts in columns for part in parts):
+            raise Contradicted(SHAPES)
+        joins = recipe.joins or tuple(pieces.best_join(*column) for column in columns)
+        self._recipe = recipe._replace(joins=joins, counts=recipe.counts if ways is None else ways)
+        errors = [pieces.error(join, *column) for join, column in zip(joins, columns, strict=True)]
+        del columns
+        runs = [run._replace(results=[]) for run in runs]
+        if unequal := {number: error for number, error in enumerate(errors) if error > EQUAL}:
+            is_rounding = (
+                max(errors) < 1
+                and self._are_independent(unequal.keys() - self._independent, leaves, whole, halves[1].stop)
+                and self._are_rounded(unequal, leaves, whole)
             )
-            else None
-        )
-    if all(torch.equal(part, whole) for part in parts) and (
-        not whole.any() or (not whole.requires_grad and whole.dim())
-    ):
-        return "same"
-    if whole.dtype is not torch.bool and _is_close(parts[0] + parts[1], whole, tolerance):
-        return "sum"
-    if shares and whole.is_floating_point():
-        mean = sum((share * part for share, part in zip(shares, parts, strict=True) if share), torch.zeros_like(whole))
-        if _is_close(mean, whole, tolerance):
-            return "mean"
-    return "same" if all(torch.equal(part, whole) for part in parts) else None
+            if not is_rounding:
+                raise Contradicted(MIXES)
+        return runs
+
+    def _share(self, ways: counts.Counts, leaves: list[Any], rows: range) -> float:
+        return float(counts.weights_of(ways, leaves, self.cuts)[0][rows.start : rows.stop].sum())
+
+    # the same shape
+
+    def _are_independent(self, numbers: set[int], leaves: list[Any], whole: Run, size: int) -> bool:
+        """Return whether these results pass the tests at the same shape. Each test runs once, for all results of its kind."""
+        joins, errors = self._recipe.joins, dict[int, float]()
+        if any(isinstance(joins[number], int) for number in numbers):
+            errors |= self._errors_of_kept_rows(leaves, whole, size)
+        if not all(isinstance(joins[number], int) for number in numbers):
+            errors |= self._errors_of_pairs()
+        self._independent |= errors.keys()
+        if max(errors.values(), default=0.0) <= EQUAL:
+            return True
+        # A kernel that adds with atomics has other results each time. Then only the measured rounding is a limit.
+        again = self._run(leaves, How()).results
+        return max(errors.values()) <= MARGIN**2 * max(map(error_of, again, whole.results))
+
+    def _errors_of_kept_rows(self, leaves: list[Any], whole: Run, size: int) -> dict[int, float]:
+        """Keep a quarter of the rows, and replace the others by the last kept one. Rows that are sorted by length stay so."""
+        kept = range(-(-size // 4))
+        run = self._run(leaves, How(self.cuts, torch.arange(size, device="cpu").clamp(max=kept[-1])))
+        # If the data decide about the shapes inside, as with a mixture of experts, this is no comparison at the same shape.
+        errors = {}
+        for number, join in enumerate(self._recipe.joins):
+            if isinstance(join, int):
+                found, expected = (take_rows(each.results[number], join, kept, size) for each in (run, whole))
+                errors[number] = error_of(found, expected) if run.seen.path == whole.seen.path else 0.0
+        return errors
+
+    def _errors_of_pairs(self) -> dict[int, float]:
+        """For a sum over independent rows, f(a, b) + f(b, a) = f(a, a) + f(b, b)."""
+        numbers = [number for number, join in enumerate(self._recipe.joins) if not isinstance(join, int)]
+        shares = counts.weights_of(self._recipe.counts, self._few, self.cuts)[0]
+        terms, paths = {number: list[Tensor]() for number in numbers}, set()
+        for pair in torch.tensor([[0, 1], [1, 0], [0, 0], [1, 1]], device="cpu"):
+            run = self._run(self._few, How(self.cuts, pair))
+            paths.add(run.seen.path)
+            for number in numbers:
+                weight = weight_of(self._recipe.joins[number], float(shares[pair].sum()), 1.0)
+                terms[number].append(weight * run.results[number].float().nan_to_num())
+            del run
+        errors = dict.fromkeys(numbers, 0.0)
+        for number, (ab, ba, aa, bb) in terms.items() if len(paths) == 1 else ():
+            result, roundoff = self._of_few.results[number], self._of_few.seen.scalar_roundoff
+            roundoff = max(roundoff, torch.finfo(result.dtype).eps if result.is_floating_point() else 0.0)
+            errors[number] = error_of(ab + ba, aa + bb, float(aa.norm() + bb.norm())) - MARGIN * roundoff
+        return errors
+
+    # measured rounding
+
+    def _are_rounded(self, errors: Mapping[int, float], leaves: list[Any], whole: Run) -> bool:
+        """Return whether rounding explains these errors. It is measured with the few rows, and if necessary with these."""
+
+        def explains() -> bool:
+            floors = [whole.seen.roundoff if each.is_floating_point() else 0.0 for each in whole.results]
+            if max(self._noise) > EQUAL:  # a comparison of rounded floats can give another whole number
+                floors = [floor or 1 / SMALL_COUNT / MARGIN for floor in floors]
+            return all(error <= MARGIN * max(self._noise[number], floors[number]) for number, error in errors.items())
+
+        if not self._noise:
+            self._measure(self._few, self._of_few)
+        for _ in range(2):  # one measurement of a single number can be small by chance
+            if not explains():
+                self._measure(leaves, whole)
+        return explains()
+
+    def _measure(self, leaves: list[Any], plain: Run) -> None:
+        run = self._run(leaves, How(seeds=_seeds if plain.gradients else None, jitters=True))
+        noise = [each if each < math.inf else 0.0 for each in map(error_of, run.results, plain.results)]
+        self._noise = [*map(max, noise, self._noise or noise)]
+        if plain.gradients:
+            errors = _gradient_errors(torch.stack(run.gradients), torch.stack(plain.gradients))
+            # The error of a gradient with few elements can be small by chance.
+            errors = errors.clamp(min=max(float(errors.mean()), plain.seen.roundoff))
+            self._gradient_noise = errors if self._gradient_noise is None else errors.maximum(self._gradient_noise)
+
+    # gradients
+
+    def _seeds_of(self, rows: range, _: list[Tensor]) -> list[Tensor | None]:
+        """Return the gradients of a piece's results that belong to those of the few rows."""
+        share, seeds = self._share(self._recipe.counts, self._few, rows), list[Tensor | None]()
+        for seed, join in zip(_seeds(self._of_few.results), self._recipe.joins, strict=True):
+            weight = weight_of(join, share, len(rows) / self._num_few)
+            if seed is None or not weight:
+                seeds.append(None)
+            else:
+                seeds.append(take_rows(seed, join, rows, self._num_few) if isinstance(join, int) else weight * seed)
+        return seeds
+
+    def _has_same_gradients(self, pieces: Sequence[Run]) -> bool:
+        if not self._of_few.gradients:
+            return True
+        expected, first, second = (torch.stack(run.gradients) for run in (self._of_few, *pieces))
+        if not expected.isfinite().all():
+            raise Contradicted(UNCLEAR)
+        errors = _gradient_errors(first + second, expected)
+
+        def explains() -> bool:
+            noise = 0.0 if self._gradient_noise is None else self._gradient_noise
+            return bool((errors <= EQUAL_GRADIENTS + MARGIN * noise).all())
+
+        if not explains():
+            self._measure(self._few, self._of_few)
+        return explains()
 
 
-def _is_telling(result: Tensor, join: Join | None) -> bool:
-    """Return whether a result would have shown that rows depend on each other."""
-    if isinstance(join, int):
-        return bool((result != result.narrow(join, 0, 1)).any()) if result.numel() else False
-    return join != "same"
+def _seeds(results: list[Tensor]) -> list[Tensor | None]:
+    """Return irregular gradients of about the same norm for all results."""
+    seeds: list[Tensor | None] = []
+    for number, each in enumerate(results):
+        count, seed = each.numel(), None
+        if count and each.is_floating_point():
+            pattern = torch.arange(min(count, 1021), device=each.device).add(number + 1).square().sin() / count**0.5
+            seed = pattern.to(each.dtype).repeat(-(-count // len(pattern)))[:count].view(each.shape)
+        seeds.append(seed)
+    return seeds
+
+
+def _gradient_errors(found: Tensor, expected: Tensor) -> Tensor:
+    """Return the relative error of each gradient. One that is almost zero is compared with the largest one."""
+    norms = expected.norm(dim=1)
+    return (found - expected).norm(dim=1) / (norms + 0.01 * norms.max() + 1e-30)  # type: ignore[no-any-return]

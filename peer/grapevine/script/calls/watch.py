@@ -9,11 +9,12 @@ import os
 import random
 import sys
 from collections import deque
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Hashable, Iterable, Sequence
 from contextlib import suppress
 from functools import cache, lru_cache, partial
 from itertools import chain, compress, filterfalse
 from operator import is_
+from pathlib import Path
 from types import CellType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, Final, cast
 
@@ -21,15 +22,27 @@ import numpy
 import torch
 from torch import Tensor, nn
 
+from grapevine.script.calls.contents import KINDS, Contents
 from grapevine.script.calls.trees import PLAIN
+from grapevine.script.daemon_connection import ClusterError
+from grapevine.system.exit_codes import ExitCode
+from grapevine.system.torch_internals import own_buffers, own_children, own_parameters
 
 #: Containers are watched down to this depth. Of larger ones, only the length is watched.
 MAX_DEPTH: Final = 3
 MAX_ITEMS: Final = 2000
-#: Tensors with at most so many elements are copied, so that a change can be undone.
-MAX_ELEMENTS: Final = 1 << 14
 MAX_CLASSES: Final = 1024
-LIBRARIES: Final = (os.path.dirname(os.__file__), os.path.dirname(torch.__path__[0]))
+LIBRARIES: Final = (
+    os.path.dirname(os.__file__),
+    os.path.dirname(torch.__path__[0]),
+    f"{Path(__file__).parents[2]}{os.sep}",
+)
+#: The layers of this package keep scratch values of their kernels in objects, and replace them in each call.
+SCRATCH: Final = "bitsandbytes."
+SPOILED: Final = (
+    "the model has begun to change a parameter or a large buffer during its call, after this call was divided; "
+    "make this change outside the call, or use --split loader"
+)
 _CONTAINERS: Final = (dict, list, set, deque)
 _SWITCHES: Final = frozenset({bool, int, float, str, type(None)})
 _MISSING: Final = object()
@@ -53,32 +66,33 @@ class Watch:
             (vars(each), name, value) for each in objects for name, value in vars(each).items() if name not in ignored
         ]
         self._num_attributes = len(self._variables)
-        self._versions: list[tuple[Tensor, int, Tensor | None]] = []
+        self._held: list[Any] = [random, numpy.random]
         self._functions: set[FunctionType] = set()
         self._seen = {id(each) for each in changing}
-        self._random = random.getstate(), _numpy_state()
         for layer in layers:
             self._add_layer(layer)
         for _, _, value in self._variables[: self._num_attributes]:
             self._add(value, 1)
         for kind in {type(each) for each in (*layers, *objects)}:
             self._add_class(kind, 0)
+        self._inside = Contents(self._held)
+        self._own = [each for each in layers if _own_classes(cast(type, type(each)))]
         # Large models have thousands of containers, so the usual case is checked without a loop in Python.
         self._views = [dict.values(each) if isinstance(each, dict) else each for each, _ in self._copies]
         self._sizes, self._contents = [*map(len, self._views)], [*chain.from_iterable(self._views)]
 
     def _add_layer(self, layer: nn.Module) -> None:
         self._add_attributes(layer, _USUAL, 0)
-        self._copies += (layer._parameters, dict(layer._parameters)), (layer._modules, dict(layer._modules))
-        self._copies.append((layer._buffers, dict(layer._buffers)))
-        for buffer in layer._buffers.values():
-            self._add(buffer, 2)
+        parameters, children, buffers = own_parameters(layer), own_children(layer), own_buffers(layer)
+        self._copies += (parameters, dict(parameters)), (children, dict(children)), (buffers, dict(buffers))
+        for tensor in (*parameters.values(), *buffers.values()):
+            self._add(tensor, 2)
 
     def _add_class(self, kind: type, depth: int) -> None:
         """Watch the attributes and methods of a class that the script has written, except its constructor."""
         for each in _own_classes(kind):
             for name, value in vars(each).items():
-                if isinstance(value, _CONTAINERS) and not name.startswith("__"):
+                if isinstance(value, (*_CONTAINERS, *KINDS)) and not name.startswith("__"):
                     self._add(value, 1)
                 elif name != "__init__" and isinstance(method := getattr(value, "__wrapped__", value), FunctionType):
                     self._add_variables(method, depth)
@@ -94,10 +108,8 @@ class Watch:
         if _is_skipped(cast(type, type(value))) or id(value) in self._seen or depth > MAX_DEPTH:
             return
         self._seen.add(id(value))
-        if isinstance(value, Tensor):
-            if not (value.is_inference() or isinstance(value, nn.Parameter)):
-                is_small = value.numel() <= MAX_ELEMENTS and type(value) is Tensor
-                self._versions.append((value, value._version, value.detach().clone() if is_small else None))
+        if isinstance(value, KINDS):
+            self._held.append(value)
         elif isinstance(value, FunctionType):
             self._add_variables(value, depth)
         elif isinstance(value, MethodType | partial):
@@ -113,7 +125,9 @@ class Watch:
                 self._copies.append((value, dict(value) if isinstance(value, dict) else list(value)))
             for item in list(value.values() if isinstance(value, dict) else value):
                 self._add(item, depth + 1)
-        elif depth == 1 and isinstance(getattr(value, "__dict__", None), dict) and not isinstance(value, ModuleType):
+        elif isinstance(value, ModuleType) or not (depth == 1 or _own_classes(cast(type, type(value)))):
+            return
+        elif isinstance(getattr(value, "__dict__", None), dict):
             self._add_attributes(value, (), depth)
 
     def _add_variables(self, function: FunctionType, depth: int) -> None:
@@ -121,10 +135,11 @@ class Watch:
         if function in self._functions or depth > MAX_DEPTH or not _is_own(function.__code__.co_filename):
             return
         self._functions.add(function)
-        places: list[tuple[Any, str]] = [
-            (function.__globals__, name) for name in _names(function.__code__) if name in function.__globals__
-        ]
-        for place, name in (*places, *((cell, "") for cell in function.__closure__ or ())):
+        names, spaces = _names(function.__code__), [function.__globals__]
+        modules = (each for each in map(function.__globals__.get, names) if type(each) is ModuleType)
+        spaces += [vars(each) for each in modules if _is_own(vars(each).get("__file__") or LIBRARIES[0])]
+        places: list[tuple[Any, str]] = [(space, name) for space in spaces for name in names if name in space]
+        for place, name in (*places, *zip(function.__closure__ or (), function.__code__.co_freevars, strict=True)):
             value = _read(place, name)
             self._variables.append((place, name, value))
             if isinstance(value, FunctionType):
@@ -132,13 +147,23 @@ class Watch:
             else:
                 self._add(value, 1)
 
-    def switches(self, arguments: Iterable[object]) -> int:
+    def switches(self, arguments: Iterable[object], counters: Collection[str]) -> int:
         """Return a number for the options among the watched values and these arguments: truth values, texts, and which numbers are zero.
         Code often takes another branch if one of them changes."""
         attributes = chain.from_iterable([old.values() for _, old in self._copies if type(old) is dict])
-        values = (*arguments, *attributes, *[variable[2] for variable in self._variables])
+        values = (*arguments, *attributes, *[value for _, name, value in self._variables if name not in counters])
         options = compress(values, map(_SWITCHES.__contains__, map(type, values)))
         return hash(tuple([each if type(each) is str else not each for each in options]))
+
+    def numbers(self, counters: Collection[str]) -> dict[Hashable, object]:
+        """Return the numbers that the script's own modules can read, such as the epoch."""
+        named = [((id(place), name), value) for place, name, value in self._variables if name not in counters]
+        named += [((id(layer), name), value) for layer in self._own for name, value in vars(layer).items()]
+        return {name: value for name, value in named if type(value) in (int, float)}
+
+    def counters(self) -> set[str]:
+        """Return the names of the variables outside that have changed."""
+        return {name for place, name, old in self._variables if _read(place, name) is not old}
 
     def has_changed(self) -> bool:
         for number, (place, name, old) in enumerate(self._variables):
@@ -148,18 +173,24 @@ class Watch:
             )
             if not (is_counter or _is_same(old, new)):
                 return True
-        now = chain.from_iterable(self._views)
-        is_identical = [*map(len, self._views)] == self._sizes and all(map(is_, now, self._contents))
         return (
-            (not is_identical and any(_differs(container, old) for container, old in self._copies))
+            (not self._is_identical() and any(_differs(container, old) for container, old in self._copies))
             or any(len(container) != length for container, length in self._lengths)
-            or any(tensor._version != version for tensor, version, _ in self._versions)
-            or (random.getstate(), _numpy_state()) != self._random
+            or self._inside.has_changed()
         )
 
-    def restore(self, *, only_modules: bool = False) -> None:
-        """Undo the changes, except those inside large tensors."""
-        for container, old in self._copies:
+    def _is_identical(self) -> bool:
+        now = chain.from_iterable(self._views)
+        return [*map(len, self._views)] == self._sizes and all(map(is_, now, self._contents))
+
+    def undo_shard(self) -> None:
+        """Undo the changes. Raises ClusterError if that is impossible."""
+        if not self.restore():
+            raise ClusterError(SPOILED, ExitCode.REFUSED)
+
+    def restore(self, *, only_modules: bool = False) -> bool:
+        """Undo the changes. Return False if some were inside parameters or large tensors."""
+        for container, old in () if self._is_identical() else self._copies:
             if not _differs(container, old):
                 continue
             if isinstance(container, dict):
@@ -170,10 +201,7 @@ class Watch:
                 container.clear()
                 (container.update if isinstance(container, set) else container.extend)(old)
         if only_modules:
-            return
-        for tensor, version, values in self._versions:
-            if tensor._version != version and values is not None and values.shape == tensor.shape:
-                tensor.data.copy_(values)
+            return True
         for container, length in self._lengths:
             if isinstance(container, list):
                 del container[length:]
@@ -183,17 +211,7 @@ class Watch:
                     place.cell_contents = old
                 else:
                     place[name] = old
-        random.setstate(self._random[0])
-        name, keys, *rest = self._random[1]
-        if name:
-            numpy.random.set_state((name, numpy.frombuffer(keys, numpy.uint32), *rest))
-
-
-def _numpy_state() -> tuple[Any, ...]:
-    state: Any = numpy.random.get_state(legacy=False)
-    if state["bit_generator"] != "MT19937":
-        return "", b""
-    return "MT19937", state["state"]["key"].tobytes(), state["state"]["pos"], state["has_gauss"], state["gauss"]
+        return self._inside.restore()
 
 
 def _read(place: dict[str, Any] | CellType, name: str) -> Any:
@@ -221,7 +239,7 @@ def _is_own(path: str) -> bool:
 
 @lru_cache(MAX_CLASSES)
 def _is_skipped(kind: type) -> bool:
-    return issubclass(kind, (*PLAIN, nn.Module))
+    return issubclass(kind, (*PLAIN, nn.Module)) or str(kind.__module__).startswith(SCRATCH)
 
 
 @lru_cache(MAX_CLASSES)

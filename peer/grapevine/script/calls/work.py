@@ -17,6 +17,7 @@ from grapevine.calls.planning import divide_rows
 from grapevine.script.calls.exchanges import LAST, Exchanges
 from grapevine.script.calls.kinds import Kind
 from grapevine.script.calls.logged import log
+from grapevine.script.calls.recipe import Contradicted
 from grapevine.system.own_process import print_notice
 
 #: `Work.take` returns this if an entry is of no use.
@@ -29,10 +30,6 @@ MARKED_SECONDS: Final = 0.02
 NO_MEMORY: Final = (
     "warning: the device has no memory for {} samples of {}; this machine computes at most {} from now on"
 )
-
-
-class Contradicted(Exception):
-    """A shard has shown that the call can't be divided as the trial said. Its argument is the obstacle."""
 
 
 class Work(ABC):

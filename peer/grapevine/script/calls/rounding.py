@@ -1,0 +1,69 @@
+"""Measures differences between tensors, and how large rounding can make them.
+
+A device orders its sums by their shape, and a deep model amplifies the resulting errors. A trial measures this amplification: it repeats
+a call with a random error of one rounding after each sum (Monte Carlo arithmetic)."""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+import torch
+from torch import Tensor
+
+#: The relative error of a long sum in float32, and of the operands of TF32. A GPU can use TF32 for only some shapes.
+FLOAT32, TF32 = 2.0**-16, 2.0**-11
+#: Tensors are compared in parts of about so many elements, which needs little memory.
+PART: Final = 1 << 18
+#: A count that comes from comparisons of floats can be off by one. Its error is relative to at least this number.
+SMALL_COUNT: Final = 20.0
+#: A gradient is folded into so many sums. It is a prime, so that the rows of a matrix don't cancel each other.
+NUM_SUMS: Final = 251
+
+
+def roundoff_of(result: Tensor) -> float:
+    """Return the relative error of the sums in a result."""
+    may_be_tf32 = result.dtype is torch.float32 and not result.is_cpu
+    return max(torch.finfo(result.dtype).eps / 2, TF32 if may_be_tf32 else FLOAT32)
+
+
+def jitter(result: Tensor, roundoff: float) -> None:
+    for part in _parts(result):
+        part.addcmul_(part, torch.rand_like(part).sub_(0.5), value=2 * roundoff)
+
+
+def _parts(tensor: Tensor) -> tuple[Tensor, ...]:
+    if tensor.numel() <= PART:
+        return (tensor,)
+    count = min(-(-tensor.numel() // PART), 16)
+    return tensor.chunk(count, next((dim for dim, size in enumerate(tensor.shape) if size >= count), 0))
+
+
+def error_of(found: Tensor, expected: Tensor, scale: float = 0.0) -> float:
+    """Return their distance, relative to the norm of the expected tensor or to a larger scale. For whole numbers, return the fraction that
+    differs. The result is infinite if they are not comparable."""
+    if found.shape != expected.shape:
+        return math.inf
+    if torch.equal(found, expected):
+        return 0.0
+    if not (expected.is_floating_point() or expected.is_complex()):
+        if expected.dim():
+            return float((found != expected).sum()) / max(expected.numel(), SMALL_COUNT)
+        return abs(float(found) - float(expected)) / max(abs(float(expected)), SMALL_COUNT)
+    norms, dtype = [], torch.promote_types(expected.dtype, torch.float32)
+    for a, b in zip(_parts(found), _parts(expected), strict=True):
+        is_mask = (a == b) & (b.abs() >= 1e4)  # masks make logits very small or infinite
+        a, b = a.masked_fill(is_mask, 0).to(dtype), b.masked_fill(is_mask, 0).to(dtype)
+        norms.append(torch.stack([(a - b).norm(), b.norm()]))
+    distance, norm = torch.stack(norms).norm(dim=0).tolist()
+    error: float = distance / max(norm, scale, 1e-30)
+    return math.inf if math.isnan(error) else error
+
+
+def folded(gradient: Tensor) -> Tensor:
+    """Return sums over the elements of a gradient [NUM_SUMS]."""
+    flat = gradient.reshape(-1)
+    rest = len(flat) % NUM_SUMS
+    sums = flat[rest:].view(-1, NUM_SUMS).sum(0, dtype=torch.float32)
+    sums[:rest] += flat[:rest]
+    return sums
