@@ -12,7 +12,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from grapevine.script.calls.recipe import KEEPS, MIXES, ONE_ROW, UNCLEAR, Recipe
+from grapevine.script.calls.recipe import HOOKS, KEEPS, MIXES, ONE_ROW, UNCLEAR, Recipe
 from grapevine.script.calls.trees import take_apart
 from grapevine.script.calls.trial import Trial
 
@@ -49,6 +49,18 @@ def test_it_finds_how_each_result_is_joined() -> None:
         (lambda _, z, y: z + z[torch.randperm(len(z))], MIXES),
         (lambda _, z, y: z + (z.mean(0) - z.mean(0).detach()), MIXES),  # only its gradients mix
         (lambda _, z, y: F.cross_entropy(z, y, torch.tensor([1.0, 2.0, 3.0])), MIXES),
+        (lambda _, z, y: z + z[torch.rand(len(z)).argsort()], MIXES),
+        (lambda _, z, y: z + z.flip(0) if torch.rand(()) < 0.1 else z, MIXES),
+        (lambda _, z, y: z * torch.bernoulli(z.mean(0).sigmoid().expand_as(z)), MIXES),
+        (lambda _, z, y: z / len(z), MIXES),
+        (lambda _, z, y: z.sum(1).topk(min(len(z), 8)).values.mean(), MIXES),
+        (lambda _, z, y: F.cross_entropy(z, y) + 0.01 * z.float().mean(0).square().sum(), MIXES),
+        (lambda _, z, y: torch.autograd.grad(z.sin().sum(), z, create_graph=True), ""),
+        (lambda _, z, y: (z.register_hook(torch.neg), z)[1], HOOKS),
+        (lambda self, z, y: self.total.__setattr__("data", z[0].detach().float()) or z, KEEPS),
+        (lambda self, z, y: self.total.numpy().fill(1) or z, KEEPS),
+        (lambda _, z, y: z + torch.rand((), generator=torch.Generator()), KEEPS),
+        (lambda _, z, y: z + torch.rand((), generator=torch.default_generator), ""),
         (lambda _, z, y: 0 * z, UNCLEAR),
         (lambda _, z, y: z * z.sum().item(), KEEPS),
         (lambda _, z, y: z * random.random(), KEEPS),
@@ -89,3 +101,46 @@ def test_it_leaves_no_trace(function: Callable[..., Any]) -> None:
     before = state()
     trial(model)
     assert state() == before
+
+
+@pytest.mark.parametrize("is_training", [False, True])
+def test_dropout_in_inference_mode_overwrites_no_weight(is_training: bool) -> None:
+    model = Model(lambda self, z, y: z + F.dropout(self.layer.bias.expand_as(z), 0.0, is_training))
+    before = model.layer.bias.clone()
+    with torch.inference_mode():
+        recipe = trial(model)
+    assert (recipe.obstacle, recipe.draws) == ("", False)
+    assert torch.equal(model.layer.bias, before)
+
+
+def limited(most: int) -> Model:
+    def function(_: Any, z: Tensor, y: Tensor) -> Tensor:
+        if len(z) > most:
+            raise torch.OutOfMemoryError("the device is full")
+        return z
+
+    return Model(function)
+
+
+def test_it_uses_fewer_rows_without_memory_and_names_an_exception() -> None:
+    assert trial(limited(10), 64).obstacle == ""
+    assert "OutOfMemoryError (the device is full)" in trial(limited(0)).obstacle
+
+
+def test_shards_have_two_rows_if_one_row_is_squeezed() -> None:
+    recipe = trial(Model(lambda _, z, y: z.squeeze()))
+    assert (recipe.obstacle, recipe.min_rows) == ("", 2)
+
+
+@pytest.mark.parametrize(("rows", "min_batch_norm", "steps"), [(2, 1, 3), (4, 1, 2), (64, 1, 1), (30, 16, 0.1)])
+def test_it_costs_few_steps(rows: int, min_batch_norm: int, steps: float) -> None:
+    model, x = nn.Sequential(nn.Linear(4, 3), nn.BatchNorm1d(3)), torch.randn(rows, 4)
+    passes = []
+
+    def compute(arguments: Any) -> Any:
+        passes.append(count := len(result := model(*arguments[0])))
+        result.grad_fn.register_prehook(lambda _: passes.append(2 * count))
+        return result
+
+    assert Trial(model, take_apart(((x,), {})), compute, min_batch_norm).run().obstacle == ""
+    assert sum(passes) <= steps * 3 * rows
