@@ -10,34 +10,26 @@ on the other rows. And the difference must not exceed the measured effect of rou
 from __future__ import annotations
 
 import math
-import warnings
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from grapevine.script.calls import counts
 from grapevine.script.calls.joins import EQUAL, Pieces, is_telling, weight_of
 from grapevine.script.calls.recipe import (
-    ARGUMENTS,
-    HOOKS,
-    IMPURE,
     MIXES,
-    ONE_ROW,
     RESULTS,
     SHAPES,
     UNCLEAR,
     Contradicted,
     Recipe,
-    raising,
 )
 from grapevine.script.calls.rounding import SMALL_COUNT, error_of
 from grapevine.script.calls.rows import cut_rows, take_rows
-from grapevine.script.calls.sandbox import How, Run, Sandbox
-from grapevine.script.calls.surroundings import has_hooks
-from grapevine.script.calls.trees import Tree
+from grapevine.script.calls.sandbox import How, Run
 
 #: An error may be so many times the measured one.
 MARGIN: Final = 3.0

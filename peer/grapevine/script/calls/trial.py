@@ -4,36 +4,27 @@ It tries each way to cut the arguments (comparison.py), and leaves no trace (san
 
 from __future__ import annotations
 
-import math
 import warnings
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import partial
-from typing import Any, Final
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from grapevine.script.calls import counts
-from grapevine.script.calls.joins import EQUAL, Pieces, is_telling, weight_of
+from grapevine.script.calls.comparison import Comparison
 from grapevine.script.calls.recipe import (
     ARGUMENTS,
     HOOKS,
     IMPURE,
-    MIXES,
     ONE_ROW,
-    RESULTS,
-    SHAPES,
-    UNCLEAR,
     Contradicted,
     Recipe,
     raising,
 )
-from grapevine.script.calls.rounding import SMALL_COUNT, error_of
-from grapevine.script.calls.rows import cut_rows, take_rows
 from grapevine.script.calls.sandbox import How, Run, Sandbox
 from grapevine.script.calls.surroundings import has_hooks
 from grapevine.script.calls.trees import Tree
-from grapevine.script.calls.comparison import Comparison
 
 
 class Trial:
@@ -95,5 +86,3 @@ class Trial:
             return recipe.refused(error.args[0])
         except Exception as error:
             return recipe.refused(raising(error))
-
-
