@@ -406,7 +406,7 @@ class Gradients:
             everything = [p for other in self.optimizers for p in _parameters(other)]
             buffers = self._buffers.of(_parameters(optimizer), everything)
             trained.modules = [buffer.module() for buffer in buffers]
-            means = MeanBuffers(buffers, self._buffers.changing)
+            means = MeanBuffers(buffers, self._buffers.changing, trained.vector.buffers if trained.vector else None)
             trained.vector = GradientVector(parameters, means, self._adder, isinstance(optimizer, SparseAdam))
         return trained.vector
 

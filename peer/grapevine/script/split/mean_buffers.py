@@ -30,20 +30,24 @@ MIN_ELEMENTS: Final = 1 << 13
 class MeanBuffers:
     """size: the number of elements in the vector.
 
-    changing: the large buffers that travel. All vectors share this set, and `take_mean` adds to it."""
+    changing: the large buffers that travel. All vectors share this set, and `take_mean` adds to it. earlier: the object that this one
+    replaces. A change that it has not reported yet still counts."""
 
-    def __init__(self, buffers: Sequence[Buffer], changing: set[Buffer]) -> None:
+    def __init__(self, buffers: Sequence[Buffer], changing: set[Buffer], earlier: MeanBuffers | None = None) -> None:
         tensors = {each: tensor for each in buffers if (tensor := each.tensor) is not None}
         floats = [each for each, tensor in tensors.items() if tensor.is_floating_point()]
         self._changing = changing
         self._large = [each for each in floats if tensors[each].numel() >= MIN_ELEMENTS and is_large(tensors[each])]
-        self._constant = [each for each in self._large if each not in changing]
+        self._constant: list[Buffer] = [each for each in self._large if each not in changing]
         self._travelling = [each for each in floats if each in changing or each not in self._large]
         self._num_values = sum(tensors[each].numel() for each in self._travelling)
         self.size = self._num_values + 2 * NUM_BITS * len(self._constant)
         self._own = torch.zeros(self.size, dtype=torch.float32, device="cpu")
         self._checksums = torch.zeros(len(self._constant), dtype=torch.int64, device="cpu")
         self.keep()
+        for number, buffer in enumerate(self._constant):
+            if earlier is not None and buffer in earlier._constant:
+                self._kept_checksums[number] = earlier._kept_checksums[earlier._constant.index(buffer)]
 
     @property
     def is_outdated(self) -> bool:
@@ -54,7 +58,7 @@ class MeanBuffers:
         """Record the present buffers, which are those of all machines."""
         copy_to_host(self.outgoing())
         self._common = self._own[: self._num_values].clone()
-        self._kept_checksums = self._checksums.clone()
+        self._kept_checksums: Tensor = self._checksums.clone()
 
     def reset(self) -> None:
         """Return to the buffers that all machines had last. A forward pass has changed them since then, but its step does not count."""
