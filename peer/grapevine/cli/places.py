@@ -193,7 +193,8 @@ def run_task(context: typer.Context, options: ScriptOptions, words: list[str], s
     request = with_checkpoints(options.request(step.addresses(port), num_loops=num_loops, total=expected), words)
     has_keys = find_keyring(*key_paths(options), os.environ)
     secret_file = slurm.create_step_secret(step)  # its end also shows the other tasks that the first one has ended
-    os.environ.update({CLUSTER: f"{step.nodes[0]}:{port}", FIRST: str(step.task * num_loops)})
+    # A task does not know how many processes the others have, so the tasks take their numbers in turn.
+    os.environ.update({CLUSTER: f"{step.nodes[0]}:{port}", FIRST: f"{step.task}:{step.num_tasks}"})
     request = request._replace(short_seconds=short_seconds(options)).with_options(
         secret_file=request.secret_file if has_keys else str(secret_file),
         metrics_port=request.metrics_port + step.local * num_loops * (request.metrics_port > 0),

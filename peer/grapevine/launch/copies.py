@@ -104,7 +104,7 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
         if stopped.is_set():
             return 128 + signal.SIGINT
         for number, (log, place) in enumerate(zip(logs, places.copies, strict=True)):
-            own = [word.replace(NUMBER, str(int(os.environ.get(FIRST, 0)) + number)) for word in words]
+            own = [word.replace(NUMBER, str(number_in_cluster(number))) for word in words]
             command = _command(
                 number, request, ["module" if is_module else "path", *(place.words(own) if place else own)]
             )
@@ -145,6 +145,12 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
         if not await asyncio.to_thread(places.finish, has_succeeded=not code):
             code = code or 1
     return code if code >= 0 else 128 - code
+
+
+def number_in_cluster(number: int) -> int:
+    """Return the value of `{peer}` for a copy."""
+    first, _, distance = os.environ.get(FIRST, "0").partition(":")
+    return int(first) + number * int(distance or 1)
 
 
 def _print_notices(request: ClusterRequest, of_gpus: str | None) -> None:

@@ -43,7 +43,8 @@ WARNINGS: Final = "GRAPEVINE_WARNINGS"
 PRIVATE: Final = "GRAPEVINE_PRIVATE"
 #: The environment variable with which ssh and Slurm name the cluster, as HOST:PORT. Their machines can have different `--join` addresses.
 CLUSTER: Final = "GRAPEVINE_CLUSTER"
-#: The environment variable with which ssh and Slurm give a machine the number of its first process, for `{peer}`.
+#: The environment variable with which ssh and Slurm give a machine the number of its first process, for `{peer}`. A colon and the
+#: distance between its numbers can follow.
 FIRST: Final = "GRAPEVINE_FIRST"
 #: The environment variable with a file that always has the number of steps of the first script (launch/ssh/agent.py).
 STEPS: Final = "GRAPEVINE_STEPS"
@@ -265,7 +266,8 @@ class Moved(NamedTuple):
 
     steps: all that it has made or skipped. opened: as in the last `Mixed`. has_moved: whether it has written its changed model to the
     vector. is_full: it makes no more steps with this model. leaves: it has left its training loop, and needs the mean of all models.
-    fraction: its samples divided by those of the whole batches. batch_size, min_samples: as in `divide`."""
+    fraction: its samples divided by those of the whole batches. batch_size, min_samples: as in `divide`.
+    num_stepped: how many optimizers have made their part of the last step."""
 
     steps: int = 0
     opened: int = 0
@@ -280,6 +282,7 @@ class Moved(NamedTuple):
     batch_size: int = 0
     min_samples: int = 1
     gain: Gain = Gain()
+    num_stepped: int = 0
 
 
 class Averaged(NamedTuple):
@@ -297,7 +300,7 @@ class Mixed(NamedTuple):
     """opened: identifies the round of the loop's model. has_model: whether the vector has a new one.
 
     position: the loop skips its steps before this one. is_over: it skips all steps of this training loop. state: a file with the state of
-    the optimizers after `state_steps` steps, or empty."""
+    the optimizers after `state_steps` steps, or empty. num_stepped: as in `Moved`, at this position. began_at: when the run has begun."""
 
     opened: int = 0
     has_model: bool = False
@@ -307,6 +310,8 @@ class Mixed(NamedTuple):
     state: str = ""
     state_steps: int = 0
     averaged: Averaged = Averaged()
+    num_stepped: int = 0
+    began_at: float = 0.0
 
 
 class Opened(NamedTuple):

@@ -101,6 +101,31 @@ async def test_all_starts_of_a_gossip_run_have_the_same_size_with_a_slot_for_an_
     assert [each.variables[FIRST] for each in starts] == ["0", "40", "0"]
 
 
+async def test_a_late_host_with_several_gpus_repeats_no_number_of_another_one() -> None:
+    hosts, starts = [Host("late"), Host("b")], list[Start]()
+    job = Job(hosts, None, [], "", 1, [], [], {}, None, None, read_options({}))
+    supervisor = Supervisor(job, cast(Any, SimpleNamespace(follow=id, notify=id)))
+    connection: Any = SimpleNamespace(closed=asyncio.Future(), post=starts.append)
+    for host in (hosts[1], hosts[0], hosts[1]):
+        supervisor._start(host, connection, Ready("", True, True, 4, [f"{host.name}:1"], ""), is_late=bool(starts))
+    assert [each.variables[FIRST] for each in starts] == ["1", "5", "1"]
+
+
+async def test_the_wait_for_a_host_in_a_shared_folder_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("END_SECONDS", "LEVEL_SECONDS"):
+        monkeypatch.setattr(f"grapevine.launch.ssh.launcher.{name}", 0.0)
+    job = Job([Host("a"), Host("b")], None, [], "", 1, [], [], {}, None, None, read_options({}))
+    launcher = Launcher(job, cast(Any, SimpleNamespace(notify=id)))
+    connection: Any = SimpleNamespace(closed=asyncio.Future())
+    ready = Ready("", True, True, 0, [], "")
+    launcher.hosts.attempts = [Attempt(name, connection, ready, begins=False, is_late=False) for name in "ab"]
+    ended, stuck = launcher.hosts.attempts
+    ended.ended.set_result(0)
+    stuck.peer = "1"
+    await asyncio.wait_for(launcher._wait_for_scripts(), 60)
+    assert stuck.is_running
+
+
 async def test_the_hosts_keep_the_checkpoints_of_their_gossip_peers(tmp_path: Path) -> None:
     """The folder of a host that shares it with this machine has only the checkpoints of its own peers."""
     hosts, posted, notices = [Host("a"), Host("b")], list[object](), list[str]()

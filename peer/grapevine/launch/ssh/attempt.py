@@ -17,6 +17,7 @@ JOINED: Final = re.compile(r"(?:joined|started a cluster) .*?as peer (\d+)")
 BEHIND: Final = re.compile(r"this machine .*fast-forward")
 WITHHELD: Final = re.compile(r"not written, because|this machine has ended before it got the weights")
 IDLE, LEFT, INSIDE = "ended without a step", "has left the cluster", "ended inside its training loop"
+STOPPED: Final = "the script was stopped by"
 LAST_LINES, LAST_BYTES = 20, 1 << 14
 
 
@@ -24,8 +25,8 @@ class Attempt:
     """begins: whether it may begin the run. peer: its number in the cluster, after it has joined. was_behind: whether it has
     fast-forwarded. differs: whether it has left the cluster to train alone. withheld: its notices about files that it has not written.
     is_idle: whether its script has ended without a step. is_dropped: whether its output and files count no longer. steps: as in `Ping`.
-    is_early: whether its script has ended normally while the training goes on, as Lightning does after SIGTERM. lacks_mean: whether
-    it has ended without the mean model of gossip."""
+    is_early: whether its script has ended normally while the training goes on. lacks_mean: whether it has ended without the mean
+    model of gossip. is_stopped: whether it has ended normally after a signal, as Lightning does."""
 
     def __init__(self, name: str, connection: Connection, ready: Ready, *, begins: bool, is_late: bool) -> None:
         self.name, self.connection, self.ready, self.begins = name, connection, ready, begins
@@ -35,6 +36,7 @@ class Attempt:
         self.was_behind, self.differs, self.is_dropped, self.withheld = is_late, False, False, ""
         self.is_idle, self.began_at = False, time.monotonic()
         self.steps, self.is_early, self.lacks_mean = 0, False, False
+        self.is_stopped = False
         self._last = b""
 
     @property
@@ -72,6 +74,7 @@ class Attempt:
             self.peer = found[1]
         self.was_behind |= bool(BEHIND.match(sentence))
         self.differs |= sentence.startswith(f"machine {self.peer} ") and LEFT in sentence
+        self.is_stopped |= sentence.startswith(STOPPED)
         self.is_idle |= IDLE in sentence
         self.lacks_mean |= INSIDE in sentence
         if WITHHELD.match(sentence):

@@ -23,7 +23,7 @@ from grapevine.system.exit_codes import ConfigError, ExitCode
 FETCH_SECONDS, FETCH_FACTOR = 5.0, 4
 #: How long the scripts have to end after a signal, or after the first one has ended.
 END_SECONDS: Final = 30.0
-#: A script with as many steps as the one that has ended may be in a long evaluation. It has so many seconds for another step.
+#: A script with as many steps as the one that has ended may be in a long evaluation. It has so many seconds, as has one in a shared folder.
 LEVEL_SECONDS: Final = 3600.0
 
 
@@ -96,15 +96,14 @@ class Launcher:
         self.hosts.changed.clear()
 
     async def _wait_for_scripts(self) -> None:
-        """Give the scripts time to end. One in a shared folder may be the one that writes the results, so it gets as long as it needs."""
+        """Give the scripts time to end. One in a shared folder may be the one that writes the results."""
         until, has_told = time.monotonic() + END_SECONDS, False
         while (running := self.hosts.running) and (self.hosts.is_ending or self._has_results):
             if time.monotonic() > until:
                 steps = max((each.steps for each in self.hosts.finished), default=0)
-                is_patient = time.monotonic() < until + LEVEL_SECONDS
-                level = [each for each in running if each.steps >= steps and not each.differs and is_patient]
+                level = [each for each in running if each.steps >= steps and not each.differs]
                 writing = [each.name for each in running if each.peer and (each.ready.is_shared or each in level)]
-                if self.hosts.is_ending or not writing:
+                if self.hosts.is_ending or not writing or time.monotonic() > until + LEVEL_SECONDS:
                     return
                 if not has_told:
                     has_told = True

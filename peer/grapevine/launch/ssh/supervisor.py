@@ -43,6 +43,7 @@ class Supervisor:
         self._job, self._terminal = job, terminal
         self._addresses: dict[Host, str] = {}
         self._sizes: dict[Host, int] = {}
+        self._numbers: dict[Host, range] = {}  # for `{peer}`
         self._peers: int | None = None  # the size of a gossip run
         self._errors: dict[str, list[str]] = {host.name: [] for host in job.hosts}  # the last line of each
         self._states = dict.fromkeys(job.hosts, "starting")  # or "lost", or "done"
@@ -245,9 +246,12 @@ class Supervisor:
         return attempt
 
     def _first_number(self, host: Host) -> int:
-        """Return how many processes the hosts before this one have. An absent host keeps its numbers."""
-        before = self._job.hosts[: self._job.hosts.index(host)]
-        return sum(self._sizes.get(each, each.slots or 1) for each in before)
+        """Return the number of the first process of a host. An absent host keeps its numbers, and gets new ones if it needs more."""
+        for each in self._job.hosts:
+            if len(self._numbers.get(each, ())) < (size := self._sizes.get(each, each.slots or 1)):
+                start = max((numbers.stop for numbers in self._numbers.values()), default=0)
+                self._numbers[each] = range(start, start + size)
+        return self._numbers[host].start
 
     def _see(self, attempt: Attempt, message: Message, data: bytes) -> None:
         if isinstance(message, Output):
@@ -309,7 +313,8 @@ class Supervisor:
         self.is_ending = is_error and not (
             has_survivor or hopeful or any(last not in self._errors[name] for name in coming)
         )
-        again = not self.is_ending and len(errors) <= MAX_RESTARTS and code not in (ExitCode.CONFIG, ExitCode.REFUSED)
+        is_final = attempt.is_stopped or code in (ExitCode.CONFIG, ExitCode.REFUSED, ExitCode.INCOMPLETE)
+        again = not (self.is_ending or is_final) and len(errors) <= MAX_RESTARTS
         attempt.is_dropped = has_survivor
         sentence = f"the script on {attempt.name} ended with exit code {code}{'; it starts again' * again}"
         if is_error and last.startswith("FileNotFoundError") and not attempt.ready.is_shared:
