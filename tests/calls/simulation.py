@@ -27,7 +27,7 @@ from grapevine.calls.member import Download, Member, Reduce, Reply, Saved
 from grapevine.calls.messages import FAILED, Ask, Message, Position, Probe, Progress, Status, decode, encode
 from grapevine.calls.replica import Replica
 from grapevine.calls.routes import role_of
-from grapevine.script.calls import fast_forward
+from grapevine.script.calls import fast_forward, variables
 from grapevine.script.calls.exchanges import Exchanges, Needless
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.sharing import channel
@@ -118,6 +118,8 @@ class Simulation(io.TextIOBase):
             stack.enter_context(patch("tempfile.tempdir", folder))
             stack.enter_context(patch("time.monotonic", lambda: self.now))
             stack.enter_context(patch.multiple(fast_forward, read_state=read_state, restore_state=restore_state))
+            for module in (fast_forward, variables):  # the search would find the tensors of all machines
+                stack.enter_context(patch.object(module, "small_tensors", dict))
             stack.enter_context(redirect_stderr(self))
             yield
 

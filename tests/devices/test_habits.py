@@ -9,12 +9,11 @@ import pytest
 
 from tests.devices.device import IS_FAKE
 from tests.script.calls.imagined import habits
-from tests.script.calls.test_divided import STALE
 from tests.script.machines import Start
 
 #: The fake device has no sparse tensors, and does not survive the error with which the backward pass of a trial ends.
 IMPOSSIBLE: Final = ["sparse_gradients", "batch_norm_in_a_checkpoint"] if IS_FAKE else []
-ALL: Final = [name for name in habits.HABITS if name not in (*STALE, *IMPOSSIBLE)]
+ALL: Final = [name for name in habits.HABITS if name not in IMPOSSIBLE]
 #: A habit takes a third of a second on the fake device. So `make test` runs one for each place where Grapevine creates or moves tensors.
 USUAL: Final = {
     "explicit": [

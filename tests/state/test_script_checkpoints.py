@@ -61,9 +61,9 @@ def test_only_damaged_checkpoints_are_an_error_and_stay(tmp_path: Path) -> None:
 
 def test_a_later_format_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr(files, "FORMAT", 2)
+        patch.setattr(files, "FORMAT", 99)
         write(tmp_path, 1)
-    with pytest.raises(ConfigError, match=r"has format 2, .* update Grapevine"):
+    with pytest.raises(ConfigError, match=r"has format 99, .* update Grapevine"):
         newest(tmp_path)
 
 

@@ -19,7 +19,7 @@ from grapevine.system.own_process import print_notice
 
 #: The pause between two checkpoints is at least so many times as long as the last one took: by default, and with `--checkpoint-every`.
 COST, CHOSEN_COST = 20.0, 2.0
-#: A log with checkpoints forgets whole entries only beyond so many bytes, which are about a million steps.
+#: A log with checkpoints forgets whole entries only beyond so many bytes, which are about half a million steps.
 LOG_BYTES: Final = 1 << 31
 
 

@@ -160,12 +160,13 @@ class ScriptLink:
     def _with_state(self, reply: Mixed) -> Mixed:
         """Add the state of the optimizers that has come with a snapshot. A script that was in a step has saved it after that step."""
         saved = self._trainer.local_optimizer
-        if saved.state is None or not reply.position:
-            return reply
-        path = channel.make_file()
-        path.write_bytes(saved.state.numpy().data)
-        self._trainer.seek(max(self._trainer.steps, saved.steps))
-        return reply._replace(position=self._trainer.steps, state=str(path), state_steps=saved.steps)
+        if saved.state is not None and reply.position:
+            path = channel.make_file()
+            path.write_bytes(saved.state.numpy().data)
+            self._trainer.seek(max(self._trainer.steps, saved.steps))
+            reply = reply._replace(position=self._trainer.steps, state=str(path), state_steps=saved.steps)
+        position, num_stepped = saved.reached
+        return reply._replace(num_stepped=num_stepped if position == reply.position else 0, began_at=saved.began_at)
 
     def _share(self) -> Share:
         moved, others = self.last, other_loops(self._host.control)

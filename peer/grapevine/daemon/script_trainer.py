@@ -27,21 +27,27 @@ from grapevine.training.trainer import ChunkEvent
 class ScriptOptimizer:
     """What snapshots contain of a script besides its model. The daemon passes it on without reading it.
 
-    names: as in `channel.Model`. state: the packed state of the optimizers after `steps` steps, or None."""
+    names: as in `channel.Model`. state: the packed state of the optimizers after `steps` steps, or None. began_at: when the run
+    has begun. reached: `steps` and `num_stepped` of the last `Moved` in a closed round."""
 
     def __init__(self, names: str) -> None:
         self.names = names
         self.state: Tensor | None = None
-        self.steps = 0
+        self.steps, self.began_at, self.reached = 0, time.time(), (0, 0)
 
     def state_dict(self) -> dict[str, Any]:
-        return {"names": self.names, "state": self.state, "steps": self.steps}
+        run = {"began at": self.began_at, "reached": [*self.reached]}
+        return {"names": self.names, "state": self.state, "steps": self.steps, **run}
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
         state, steps = saved.get("state"), saved.get("steps")
         if not (type(steps) is int and (state is None or (isinstance(state, Tensor) and state.dtype is torch.uint8))):
             raise ValueError("the state of the optimizer is invalid")
-        self.state, self.steps = state, steps
+        match saved.get("began at", 0.0), saved.get("reached", (0, 0)):  # older checkpoints lack them
+            case float(began_at), [int(position), int(num_stepped)]:
+                self.state, self.steps, self.began_at, self.reached = state, steps, began_at, (position, num_stepped)
+            case _:
+                raise ValueError("the state of the script is invalid")
 
     def step(self, gradient: Tensor, samples_clock: int, scale: float = 1.0) -> None:
         raise RuntimeError("this algorithm makes the steps itself, so it can't train a script")
@@ -58,6 +64,7 @@ class _Pending:
     loss_sum: float = 0.0
     staleness: list[int] = field(default_factory=list)
     is_full: bool = False
+    reached: tuple[int, int] = (0, 0)
 
 
 class ScriptTrainer:
@@ -104,6 +111,7 @@ class ScriptTrainer:
             pending.loss_sum += moved.loss * moved.samples
             pending.staleness += [max(self.opened + (not self.is_open) - moved.opened, 0)] * num_steps
             pending.is_full |= is_last
+            pending.reached = moved.steps, moved.num_stepped
         else:
             self._samples["nonfinite"] += moved.samples
         self._base.copy_(self._vector)
@@ -147,6 +155,7 @@ class ScriptTrainer:
     def close(self, round: int, reason: str) -> Accumulated:
         self.is_open, self.position = False, self.steps
         done, self._pending = self._pending, _Pending()
+        self.local_optimizer.reached = max(self.local_optimizer.reached, done.reached)
         if not done.staleness:
             self._front.zero_()
         self._front, self._back = self._back, self._front

@@ -15,6 +15,7 @@ from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 from grapevine.calls.member import REST_AFTER
 from grapevine.calls.messages import Fact
 from grapevine.options.request import NO_CHECKPOINTS, ClusterRequest
+from grapevine.script import stop_signals
 from grapevine.script.calls.exchanges import Exchanges, Needless
 from grapevine.script.calls.group import Group
 from grapevine.script.calls.hooks import Hooks
@@ -44,9 +45,6 @@ T = TypeVar("T")
 RANDOM: Final = 1 << 32
 #: The daemon's messages about other machines are read after each pause.
 NEWS_SECONDS: Final = 0.2
-WITHOUT_WEIGHTS: Final = (
-    "this machine has ended before it got the weights of the others, so what it has printed from the weights is wrong"
-)
 
 _active: Cluster | None = None
 
@@ -297,11 +295,6 @@ class Cluster:
         """Whether the script has just got a part of a batch for the first time."""
         return self._split is not None and self._split.batches.is_first_part
 
-    @property
-    def is_premature(self) -> bool:
-        """As `GossipLoop.is_premature`."""
-        return isinstance(self._split, GossipLoop) and self._split.is_premature
-
     def has_run_out(self, error: BaseException | None) -> bool:
         """Return whether a loop that splits its loader has failed only because the training is complete."""
         return self._split is not None and self._split.has_run_out(error)
@@ -318,32 +311,43 @@ class Cluster:
             *([] if loss is None else [f"the loss of the last step is {loss:.4g}"]),
         ]
 
+    def _failure(self) -> ClusterError | None:
+        """Return why a loop that ends now lacks the result of the training."""
+        if self._split is not None:
+            return self._split.failure if isinstance(self._split, GossipLoop) else None
+        return self._hooks.parts[2].failure if self._hooks.is_connected and not self._number else None
+
     def close(self, *, is_complete: bool = True) -> None:
         """Leave the cluster. The other machines go on. Further calls have no effect. is_complete: whether the loop has ended normally.
-        Then this waits until machines that fast-forward have what they need."""
+        Then this waits until machines that fast-forward have what they need. Raises ClusterError if such a loop lacks the result of
+        the training."""
         global _active
         if os.getpid() != self._pid or _active is not self:
             return
-        _active = None
-        if self._split is not None:
+        _active = failure = None
+        if isinstance(self._split, GossipLoop):
             self._split.close(is_complete=is_complete)
+            failure = self._failure()
+        elif self._split is not None:  # resting machines must not take the model of a stopped script for the final one
+            self._split.close(is_complete=is_complete and not stop_signals.received)
         elif self._hooks.is_connected:
-            exchanges, pending, forward = self._hooks.parts
+            _, pending, forward = self._hooks.parts
             if is_complete and self._optimizers is not None:  # the program goes on, and may read the gradients
                 pending.add_up()
             pending.discard()
             forward.renew()
+            failure = self._failure()
             if is_complete:
                 with suppress(Needless):
                     forward.finish()
-            if not exchanges.is_exact and is_complete and not self._number:
-                print_notice(WITHOUT_WEIGHTS)
         self._sharing.close()
         self._patches.close()
         self._connection.close()
         if is_complete and self._daemon.is_open:
             self._daemon.finish(lambda: None)
         self._daemon.close()
+        if failure is not None and is_complete and not stop_signals.received:
+            raise failure
 
     def __enter__(self) -> Cluster:
         return self
@@ -352,5 +356,8 @@ class Cluster:
         if isinstance(error, KeyboardInterrupt):
             self._daemon.send(channel.Interrupt())
         is_complete = kind is None or issubclass(kind, batches.TrainingComplete) or self.has_run_out(error)
+        failure = self._failure() if isinstance(error, SystemExit) and not error.code else None
         self.close(is_complete=is_complete)
+        if failure is not None:
+            raise failure
         return kind is not None and is_complete

@@ -37,9 +37,11 @@ class JoinedCluster(Cluster):
     daemon: subprocess.Popen[str]
 
     def close(self, *, is_complete: bool = True) -> None:
-        super().close(is_complete=is_complete)
-        if os.getpid() == self._pid:
-            _wait_for(self.daemon)
+        try:
+            super().close(is_complete=is_complete)
+        finally:
+            if os.getpid() == self._pid:
+                _wait_for(self.daemon)
 
 
 def _wait_for(daemon: subprocess.Popen[str]) -> None:

@@ -6,10 +6,10 @@ training: a Trainer of Hugging Face or Lightning, an Engine of Ignite, or else t
 from __future__ import annotations
 
 import gc
-import itertools
 import math
 import os
 import sys
+import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator
@@ -94,17 +94,22 @@ class ProgressReporter:
 
 
 @contextmanager
-def counted_steps(path: str) -> Iterator[None]:
-    """Write the number of steps of all optimizers into a file after each of them."""
-    numbers = itertools.count(1)
+def counted_steps(path: str) -> Iterator[Callable[[int], None]]:
+    """Write the number of steps of all optimizers into a file after each of them. Yield a function that writes another number of steps,
+    for a script without an optimizer."""
+    count, lock = 0, threading.RLock()
     with open(path, "wb", buffering=0) as file:
 
-        def write(*_: object) -> None:
-            with suppress(OSError):  # the disk may be full
-                os.pwrite(file.fileno(), next(numbers).to_bytes(8), 0)
+        def write(steps: int) -> None:
+            with lock, suppress(OSError, ValueError):  # the disk may be full, or the file closed
+                os.pwrite(file.fileno(), (count or steps).to_bytes(8), 0)
 
-        with register_optimizer_step_post_hook(outside_compiler(write)):
-            yield
+        def after_step(*_: object) -> None:
+            nonlocal count
+            write(count := count + 1)
+
+        with register_optimizer_step_post_hook(outside_compiler(after_step)):
+            yield write
 
 
 def _with_subclasses(base: type) -> Iterator[type]:

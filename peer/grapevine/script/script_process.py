@@ -38,6 +38,7 @@ except UntestedTorch as untested:
     sys.exit(untested.code)  # the daemon has the same error, and prints it once for all scripts
 
 from grapevine.options.request import ClusterRequest
+from grapevine.script import stop_signals
 from grapevine.script.calls.exchanges import Needless
 from grapevine.script.children import Children
 from grapevine.script.cluster import Cluster
@@ -102,6 +103,7 @@ def _interrupt_once() -> Callable[[int, FrameType | None], None]:
 
     def interrupt(number: int, frame: FrameType | None) -> None:
         nonlocal last
+        stop_signals.received.add(signal.SIGINT)
         before, last = last, time.monotonic()
         if last - before >= SAME_SIGNAL_SECONDS:
             signal.default_int_handler(number, frame)
@@ -176,11 +178,13 @@ def main() -> NoReturn:
     if WARNINGS in own:
         _record_warnings(own[WARNINGS])
     cluster, children, code, written, reporting = None, None, 1, list[Path](), threading.Lock()
+    count_steps: Callable[[int], object] = id
 
     def report() -> None:
         with reporting:
             if cluster is not None and cluster.has_trained and not int(number):
                 cluster.reached().save(folder)
+                count_steps(cluster.steps)
 
     def hint(error: BaseException) -> None:
         if not ClusterRequest.from_json(request).torchrun and needs_torchrun(error):
@@ -200,11 +204,13 @@ def main() -> NoReturn:
             if not int(number):
                 written = stack.enter_context(recorded_files())
             if STEPS in own and not int(number):
-                stack.enter_context(counted_steps(own[STEPS]))
+                count_steps = stack.enter_context(counted_steps(own[STEPS]))
+                stack.callback(report)
             if started_at:
                 stack.enter_context(common_folders(started_at))
             children = Children(cluster, [number, request], own, folder)
             stack.enter_context(children.watched())
+            stack.enter_context(stop_signals.noticed_signals())
             cluster.activate()
             run(words, is_module=kind == "module")
             code = 0
@@ -235,8 +241,14 @@ def main() -> NoReturn:
             children.take_back()  # accelerate waits without `Popen.wait`
         is_unused = bool(unused and cluster and not cluster.is_used and not (children and children.has_trained))
         if cluster is not None:
-            cluster.close(is_complete=not code and not is_unused)
-            code = code or (ExitCode.CONFIG if cluster.is_premature else 0)
+            try:
+                cluster.close(is_complete=not code and not is_unused)
+            except ClusterError as error:
+                print_notice(str(error))
+                code = error.code
+    if not code and stop_signals.received:
+        code = 128 + (sign := max(stop_signals.received))
+        print_notice(f"the script was stopped by {sign.name}, so its exit code is {code} instead of 0")
     report()
     if unused and is_unused:
         Path(unused).touch()

@@ -28,7 +28,8 @@ if TYPE_CHECKING:
     from grapevine.calls.messages import Entry, Fact, Position
 
 #: Increase it with any change of the header, of `Entry` or `Fact`, of the names and data of entries, or of the state.
-FORMAT: Final = 1
+#: Format 1 lacks the entries of reads, and the variables in the state.
+FORMAT: Final = 2
 MAGIC: Final = b"Grapevine script"
 #: The file with the weights at the end of a script. It has no log, because only `grapevine export` reads it.
 FINAL: Final = "script-final.ckpt"
@@ -100,7 +101,7 @@ def _read_header(path: Path, file: IO[bytes]) -> Header:
         if file.read(len(MAGIC)) != MAGIC:
             raise ValueError
         values = json.loads(file.read(min(int.from_bytes(file.read(4), "little"), 1 << 24)))
-        if (number := values.pop("format")) == FORMAT:
+        if (number := values.pop("format")) in range(1, FORMAT + 1):
             return Header(**values | {name: tuple(values[name]) for name in ("position", "frontier")})
     except (ValueError, KeyError, TypeError, AttributeError):
         raise BadCheckpoint(DAMAGED) from None

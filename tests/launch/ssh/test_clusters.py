@@ -101,16 +101,23 @@ def test_output_and_files_survive_the_host_that_was_shown(lab: Lab, expected: Ex
     assert not lab.leftovers()
 
 
-def test_a_script_that_ends_early_with_exit_code_0_ends_no_other(lab: Lab, expected: Expected) -> None:
+@pytest.mark.parametrize("sign", [signal.SIGUSR1, signal.SIGTERM])
+def test_a_script_that_ends_early_with_exit_code_0_ends_no_other(
+    sign: signal.Signals, lab: Lab, expected: Expected
+) -> None:
     lab.start_sshd()
     run = lab.start(
         f"{RUN} --min-peers 3 --log-dir ../logs train.py --epochs 3 --polite --until {lab.folder}/go {{peer}}"
     )
     wait_for_step(lab, 9, *NAMES[1:])
-    lab.kill("alice", "script_process", signal.SIGTERM)
-    run.wait_for("waiting for the script on bob, carol|waiting for the script on carol, bob")
-    (lab.folder / "go").touch()
-    run.wait_for("the script on alice has ended with fewer steps")
+    lab.kill("alice", "script_process", sign)
+    if sign is signal.SIGTERM:
+        run.wait_for("the script on alice ended with exit code 143\n")
+        (lab.folder / "go").touch()
+    else:
+        run.wait_for("waiting for the script on bob, carol|waiting for the script on carol, bob")
+        (lab.folder / "go").touch()
+        run.wait_for("the script on alice has ended with fewer steps")
     (lab.folder / "go.2").touch()
     expected.check(run.finish(), lab.project)
     assert 'words ["2"]' in (lab.project.parent / "logs/carol.log").read_text()

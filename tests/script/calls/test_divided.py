@@ -6,10 +6,10 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from grapevine.script.daemon_connection import ClusterError
 from tests.script.calls.imagined import habits, imagined
 
 #: In their first step, these need the rows of the other machine after the weights have changed. A real cluster does not divide that step.
-STALE = ["weights_changed_before_the_gradient_is_read"]
 
 
 def weights(model: nn.Module) -> Tensor:
@@ -18,7 +18,7 @@ def weights(model: nn.Module) -> Tensor:
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")  # torch's compiler warns, and fails if warnings are errors
-@pytest.mark.parametrize("name", [name for name in habits.HABITS if name not in STALE])
+@pytest.mark.parametrize("name", habits.HABITS)
 def test_a_habit_has_the_result_of_one_machine(name: str) -> None:
     habit = habits.HABITS[name]
     alone, expected = habits.run(name)
@@ -33,17 +33,22 @@ def test_a_habit_has_the_result_of_one_machine(name: str) -> None:
         assert name.startswith("leak") or cluster.obstacles[0] == ""  # otherwise only its children are divided
 
 
-@pytest.mark.parametrize("name", STALE)
-def test_rows_that_are_computed_with_newer_weights_are_announced(name: str, capfd: pytest.CaptureFixture[str]) -> None:
+def test_rows_are_never_computed_with_newer_weights() -> None:
+    model = nn.Linear(4, 3)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
     with imagined():
-        habits.run(name)
-    assert capfd.readouterr().err.count("after the script had changed the weights") == 1
+        for _ in range(5):
+            optimizer.step()
+            model(torch.randn(8, 4)).sum().backward()
+        nn.init.zeros_(model.weight)
+        with pytest.raises(ClusterError, match="has changed the weights since that call"):
+            optimizer.step()
 
 
 def test_accumulated_batches_cost_one_all_reduce() -> None:
     with imagined() as cluster:
         habits.run("accumulation_with_a_penalty")
-    assert (cluster.num_divided, cluster.num_sums) == (8, 3)
+    assert (cluster.num_divided, cluster.num_sums) == (8, 3 + 1), "before the first step, each pass has its own"
 
 
 def test_the_running_mean_of_batch_norm_is_that_of_the_whole_batch() -> None:

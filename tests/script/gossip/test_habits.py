@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from functools import partial
 from pathlib import Path
 
 import pytest
+import torch
 
+from grapevine.system.exit_codes import ExitCode
 from tests.ports import free_address
-from tests.script.gossip.runs import check_same_model, printed, run_local
+from tests.script.gossip.runs import QUIET, check_same_model, printed, run_local
 from tests.script.machines import Start
 
 pytestmark = pytest.mark.processes
@@ -124,3 +127,50 @@ while (model(x) - x.sum(1, keepdim=True)).square().mean() > 0.1 and not (epoch a
     output, _ = run_local(machine, tmp_path, 2, "--algorithm dpsgd", script="habit.py")
     assert "does not end with their mean model" in output
     assert printed("error", output) < 0.02
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "code"), [("dpsgd", ExitCode.INCOMPLETE), pytest.param("ring-all-reduce", 0, marks=RARE)]
+)
+def test_the_model_of_one_site_must_not_replace_the_mean(
+    algorithm: str, code: int, machine: Start, tmp_path: Path
+) -> None:
+    lines = """
+optimizer = torch.optim.SGD(model.parameters(), 0.03)
+for epoch in range(2):
+    torch.save(model.state_dict(), "best.pt")
+    train(optimizer)
+model.load_state_dict(torch.load("best.pt"))
+"""
+    (tmp_path / "habit.py").write_text(BEGIN + lines)
+    output = machine("run", *QUIET, "--local", "2", "--partition", "own", "--algorithm", algorithm, "habit.py").finish(
+        code
+    )
+    assert "in place of the mean" in output
+    assert "the script got the mean" not in output
+
+
+def test_a_resumed_loop_repeats_no_part_of_a_step_and_must_reach_its_checkpoint(machine: Start, tmp_path: Path) -> None:
+    """Each step of an optimizer adds 1 to its weight."""
+    (tmp_path / "habit.py").write_text("""
+import sys, torch, grapevine
+
+model = torch.nn.ParameterList([torch.zeros(1), torch.zeros(1)])
+optimizers = [torch.optim.SGD([each], 1.0) for each in model]
+with grapevine.join(model, optimizers, sys.argv[1], algorithm="dpsgd", peers=2, min_peers=1, checkpoint="saved", metrics_port=-1):
+    for step in range(int(sys.argv[2])):
+        for weight, optimizer in zip(model, optimizers):
+            optimizer.zero_grad()
+            (-weight.sum()).backward()
+            optimizer.step()
+        if step == 1:
+            for name in sys.argv[3:]:
+                torch.save(model[0].item(), name)
+print("weights", *(each.item() for each in model))
+""")
+    torch.save(-1.0, tmp_path / "unrelated.pt")
+    os.utime(tmp_path / "unrelated.pt", (1e9, 1e9))
+    assert "weights 6.0 6.0" in machine("habit.py", free_address(), "6", "own.pt").finish()
+    assert "ClusterError: the training has not continued" in machine("habit.py", free_address(), "3").finish(1)
+    assert "weights 9.0 9.0" in machine("habit.py", free_address(), "9", "own.pt", "unrelated.pt").finish()
+    assert [torch.load(tmp_path / name) for name in ("own.pt", "unrelated.pt")] == [2.0, 6.0]

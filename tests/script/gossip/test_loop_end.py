@@ -64,7 +64,7 @@ def events_of(script: str) -> str:
         "x": torch.ones(1),
     }
 
-    exec(compile(LIBRARY, "/site-packages/library.py", "exec"), names)
+    exec(compile(LIBRARY, "/anywhere/library.py", "exec"), names)
 
     def run() -> None:
         with end.active(), suppress(ZeroDivisionError):

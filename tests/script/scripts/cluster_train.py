@@ -15,11 +15,12 @@ parser.add_argument("--epochs", type=int, default=1)
 parser.add_argument("--until", type=Path, help="step 10 waits for this file, and step 20 for one with the suffix .2")
 parser.add_argument("--needs", help="a module")
 parser.add_argument("--fails", action="store_true")
-parser.add_argument("--polite", action="store_true", help="end with exit code 0 after SIGTERM")
+parser.add_argument("--polite", action="store_true", help="end with exit code 0 after SIGTERM or SIGUSR1")
 parser.add_argument("words", nargs="*")
 options = parser.parse_args()
 if options.polite:
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+    for each in (signal.SIGTERM, signal.SIGUSR1):
+        signal.signal(each, lambda *_: sys.exit())
 if options.needs:
     __import__(options.needs)
 assert not {"SLURM_PROCID", "SLURM_NTASKS"} & {*os.environ}

@@ -249,7 +249,7 @@ def test_a_script_that_exits_does_not_end_the_training_of_the_other(
     if how == "signal":
         machines[gone].wait_for("^step 20")
         os.kill(machines[gone].pid, signal.SIGTERM)
-    outputs = [each.finish() for each in machines]
+    outputs = [each.finish(143 if how == "signal" and each is machines[gone] else 0) for each in machines]
     assert re.findall(r"^step (\d+)", outputs[1 - gone], re.MULTILINE) == [*map(str, range(30))], outputs
 
 

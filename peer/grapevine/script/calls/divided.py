@@ -68,6 +68,7 @@ class DividedCall:
         self.pieces = pieces
         self._pass = _Pass(-1)
         self.large_results: list[weakref.ref[Any]] = []
+        self.was_exact = exchanges.is_exact
         self._pending = pending
         self._rows: Division = {}
         for rows, machine in sorted(sources.items(), key=lambda pair: pair[1]):

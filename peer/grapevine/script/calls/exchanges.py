@@ -115,7 +115,8 @@ class Exchanges:
     """slot: the number of this machine. position: of the last event. is_exact: whether the weights are right; otherwise the script
     fast-forwards. settings: as in `Fingerprint`. status: the fields of the next request that others set. adopts: whether this machine
     takes the weights of the others if it begins with different ones. on_reply: called after each reply of the daemon.
-    on_behind: called when a fast-forward begins."""
+    on_behind: called when a fast-forward begins. has_zeros: whether it has given the script zeros for a result.
+    before_event: called before each event outside of a call. failure: ends the script, also if that has caught it."""
 
     def __init__(self, connection: Connection, slot: int, *, adopts: bool = False) -> None:
         self.slot = slot
@@ -128,6 +129,9 @@ class Exchanges:
         self.status = Ask(())
         self.on_reply: Callable[[], object] = lambda: None
         self.on_behind: Callable[[], object] = lambda: None
+        self.before_event: Callable[[], object] = lambda: None
+        self.has_zeros = False
+        self.failure: ClusterError | None = None
         self.thread = threading.get_ident()
         self.depth = 0  # how many of Grapevine's own blocks are open, in which torch behaves as usual
         self._adopts = adopts
@@ -140,10 +144,13 @@ class Exchanges:
 
     def next_position(self, *, is_training: bool = False) -> Position:
         """Return the position of the next call or optimizer step."""
+        if self.failure is not None:
+            raise self.failure
         self._num_sums = 0
         if self._scopes:
             self.position = self._scopes[-1] = (*self._scopes[-1][:-1], self._scopes[-1][-1] + 1)
         else:
+            self.before_event()
             self.position = (self.position[0] + 1, 0) if is_training else (self.position[0], self.position[1] + 1)
         return self.position
 
@@ -151,6 +158,11 @@ class Exchanges:
         """Return the position of the next sum. It shifts no later event, because a machine that has computed a call whole has no sum."""
         self._num_sums += 1
         return *(self._scopes[-1] if self._scopes else self.position[:2]), LAST + self._num_sums
+
+    @property
+    def reads_position(self) -> Position:
+        """Where the reads since the last event are logged: after its sums, also that of healing.py."""
+        return *self.position[:2], 3 * LAST
 
     @contextmanager
     def scope(self, position: Position) -> Iterator[None]:
@@ -222,6 +234,17 @@ class Exchanges:
             if not self.is_exact and not self._knows(position):
                 raise ClusterError(NO_WEIGHTS, ExitCode.LOST)
         return link.entry(position)
+
+    def lookup_reads(self) -> Entry | None:
+        """Return the entry with the reads since the last event. The sums before it stay available."""
+        position, number = self.reads_position, LAST + self._num_sums
+        if self.is_exact and not self._knows(position):  # it has the final state of a machine that may be gone
+            with self.inside("requests"):
+                self.ask("entry", position)
+        while not (self.is_exact or self._knows(position)) and self.link.is_open:
+            number = max((*position[:2], number), self.link.view.frontier)[2] + 1
+            self.lookup((*position[:2], number))
+        return self.link.entry(position)
 
     def wait_for(self, position: Position) -> Entry | None:
         """Return the entry of a call that this machine can't compute. None: no other machine has computed it in time."""

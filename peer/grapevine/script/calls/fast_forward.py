@@ -17,7 +17,9 @@ from grapevine.calls.messages import Offer, Position
 from grapevine.script.calls.digests import settings_of
 from grapevine.script.calls.exchanges import OTHER_BEGINNING, OTHER_TRAINING, Exchanges
 from grapevine.script.calls.healing import heal
+from grapevine.script.calls.reads import Reads
 from grapevine.script.calls.state import Training, read_state, restore_state
+from grapevine.script.calls.variables import Variables, small_tensors
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.optimizer_state import StateError, parameters_of
 from grapevine.sharing import channel
@@ -29,6 +31,14 @@ from grapevine.system.torch_internals import version_of
 #: The speed of a fast-forward is measured for so many seconds before a line says how long it will take.
 MEASURED_SECONDS: Final = 1.0
 UNFIT: Final = "the state of the other machine does not fit this script"
+PREMATURE: Final = (
+    "the training has not continued: the script has ended after {} steps, but its checkpoint has {}. The checkpoint stays; let the "
+    "script make more steps, or turn its early stopping off, and add --resume-changed"
+)
+WITHOUT_WEIGHTS: Final = (
+    "this machine has ended before it got the weights of the others, or has loaded a file that it has not written; take the results from "
+    "a machine that did not fast-forward"
+)
 
 T = TypeVar("T")
 
@@ -64,7 +74,11 @@ class FastForward:
         self.accepts_changes = False
         self.optimizers, self.modules, self.scalers = Used[Optimizer](), Used[nn.Module](), Used[GradScaler]()
         self.has_all_weights = True
+        self.reads = Reads(exchanges, lambda: not exchanges.is_exact or self._follows_end)
+        exchanges.before_event = self.reads.flush
         self._exchanges = exchanges
+        self._variables: Variables | None = None
+        self._follows_end = False  # whether the last step has loaded a final state, which has no variables
         self._state: dict[str, Any] | None = None  # of another machine
         self._final: dict[str, Any] | None = None  # a final state that was loaded, until the script trains on
         self._hidden: list[tuple[Tensor, Tensor]] = []
@@ -77,16 +91,28 @@ class FastForward:
     def training(self) -> Training:
         return Training(self.optimizers.all(), self.modules.alive(), self.scalers.alive())
 
+    @property
+    def failure(self) -> ClusterError | None:
+        """Why a script that ends now lacks the result of the training."""
+        exchanges = self._exchanges
+        if exchanges.failure is not None or exchanges.is_exact:
+            return exchanges.failure
+        if exchanges.link.view.can_resume and self._state is not None:
+            return ClusterError(PREMATURE.format(exchanges.gain.steps, self._state["steps"]), ExitCode.CONFIG)
+        return ClusterError(WITHOUT_WEIGHTS, ExitCode.INCOMPLETE)
+
     # events
 
     def begin(self) -> None:
-        exchanges = self._exchanges
+        exchanges, self._variables = self._exchanges, Variables()
         self._began = time.monotonic(), exchanges.position[0], max([0, *exchanges.link.view.head[:1]])
 
     def see_reply(self) -> None:
         view, position = self._exchanges.link.view, self._exchanges.position
         if view.state:
             self._state = _read(Path(view.state))
+            self.reads.is_logged = self._state is None or "variables" in self._state
+        self.reads.is_lenient = self.accepts_changes
         if view.can_resume or self._exchanges.drift.is_copying:
             self._began = None  # a line has named the checkpoint, and drift needs none
         if self._began is not None and (seconds := time.monotonic() - self._began[0]) > MEASURED_SECONDS and view.head:
@@ -121,7 +147,7 @@ class FastForward:
                 parameter.grad = None
 
     def after_step(self, optimizer: Optimizer) -> None:
-        exchanges, self._final = self._exchanges, None
+        exchanges, self._final, self._follows_end = self._exchanges, None, False
         for parameter, gradient in self._hidden:
             parameter.grad = gradient
         heal(exchanges, self.training, optimizer)
@@ -161,6 +187,7 @@ class FastForward:
         """Wait until no machine needs the log or the final state of this one."""
         exchanges = self._exchanges
         end = exchanges.position[0] + 1, 0
+        self.reads.flush()
         exchanges.ask("end", end)
         while exchanges.link.view.save_after is not None:
             optimizers = self.optimizers.alive()
@@ -186,7 +213,8 @@ class FastForward:
         began, (sources, values) = time.monotonic(), self.describe()
         steps = self._exchanges.gain.steps
         facts = {"position": position, "is_final": is_final, "steps": steps, "values": values}
-        facts |= {"first settings": self._first_settings}
+        variables = [] if is_final else [(path, each.detach()) for path, each in small_tensors().items()]
+        facts |= {"first settings": self._first_settings, "variables": variables}
         try:
             packed = pack_tree(facts | read_state(self.training, is_final=is_final))
             path = channel.make_file(packed.numel())
@@ -205,12 +233,15 @@ class FastForward:
         if state["position"] < position:
             return
         try:
+            if self._variables is not None:
+                self._variables.restore(dict(state.get("variables", ())))
             self.has_all_weights = restore_state(self.training, state)
         except StateError as error:
             raise ClusterError(str(error), ExitCode.REFUSED) from None
         except (KeyError, TypeError, ValueError, AttributeError, RuntimeError) as error:
             raise ClusterError(f"{UNFIT}: {error!r}", ExitCode.REFUSED) from None
         exchanges.is_exact, exchanges.status = True, exchanges.status._replace(loaded=position)
+        self._follows_end, exchanges.has_zeros = state["is_final"], False
         self._final, self._began = state if state["is_final"] else None, None
         for kind in exchanges.gain.kinds:
             if kind.recipe is not None and kind.recipe.obstacle:

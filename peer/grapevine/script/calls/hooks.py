@@ -29,6 +29,7 @@ from grapevine.script.calls.kinds import BACKWARD, Kind
 from grapevine.script.calls.later import Later
 from grapevine.script.calls.logged import log
 from grapevine.script.calls.module_call import ModuleCall
+from grapevine.script.calls.reads import Reads, seen_reads
 from grapevine.script.calls.recipe import ARGUMENTS, Recipe
 from grapevine.script.calls.replays import Replays
 from grapevine.script.calls.surroundings import is_transformed
@@ -89,6 +90,7 @@ class Hooks:
             patches.enter_context(replaced_code("get_total_norm", partial(self._logging, "norm")))
             patches.enter_context(patched(GradScaler, UNSCALE_GRADIENTS, partial(self._logging, "overflow")))
             patches.enter_context(patched(DataLoader, "__init__", self._finding_trainer))
+            patches.enter_context(seen_reads(self._reads))
             patches.callback(register_optimizer_step_pre_hook(outside_compiler(self._before_step)).remove)
             patches.callback(register_optimizer_step_post_hook(outside_compiler(self._after_step)).remove)
             patches.callback(self._stop)
@@ -109,6 +111,11 @@ class Hooks:
         if not self.has_trained and not exchanges.depth and torch.is_grad_enabled():
             exchanges.thread = threading.get_ident()
         return exchanges.link.is_open and exchanges.is_outside()
+
+    def _reads(self) -> Reads | None:
+        if self._parts is None or not (self.has_trained and self._is_outside()) or self._parts[0].is_nested:
+            return None
+        return self._parts[2].reads
 
     # calls
 
@@ -240,6 +247,8 @@ class Hooks:
             with torch.autograd.set_multithreading_enabled(False):
                 backward(tensors, *args, **options)
             self._weights = self._sample_weights() if self._is_new else None
+            if self._is_new and not self._parts[2].optimizers.all():  # no step has shown yet whether the weights stay
+                self._parts[1].add_up()
             return self._parts[1].after_backward()
 
         return new

@@ -15,7 +15,7 @@ from torch import Tensor
 from grapevine.script.calls.divided import DividedCall, Output
 from grapevine.script.calls.shards import Shard
 from grapevine.script.calls.surroundings import Precision
-from grapevine.system.own_process import print_notice
+from grapevine.system.own_process import print_warning
 from grapevine.system.torch_internals import (
     as_plain_tensors,
     is_view,
@@ -64,7 +64,7 @@ ALONG: Final = {
 RESHAPING: Final = {T.view, T.reshape, T.flatten, torch.flatten}
 #: A function of a result is gathered at once if it has at most so many bytes.
 SMALL_BYTES: Final = 1 << 17
-ZEROS: Final = "large results of the model are zeros during a fast-forward, so figures that the script computes from them are wrong"
+OLD_WEIGHTS: Final = "the script reads a large result of the last step of its fast-forward, so its figures for this one batch may be wrong"
 
 
 class _Alias(torch.autograd.Function):
@@ -90,7 +90,6 @@ class Later(Tensor):
     _whole: Tensor | None
     _gathered: Tensor | None
     _origin: tuple[Later, Callable[[Tensor], Tensor]] | None
-    has_warned = False
 
     @staticmethod
     def make(
@@ -122,15 +121,16 @@ class Later(Tensor):
 
     def _gather(self, output: Output, like: Tensor, device: torch.device | None = None) -> Tensor:
         def of(rows: range) -> list[Tensor | None]:
+            if not self.call.was_exact:
+                self.call.was_exact = True  # one line is enough
+                print_warning(OLD_WEIGHTS)
             weight = output.weights.get(rows, 1.0)
             value = output.select(self._kept.get(rows) or self.call.shards.compute(rows))
             return [value if output.dim >= 0 else value * weight if weight else None]
 
         empty = torch.zeros((), dtype=like.dtype, device=device or like.device).expand(like.shape)
         found = self.call.collect([empty], [output.dim], of)
-        if found is None and not Later.has_warned:
-            Later.has_warned = True
-            print_notice(ZEROS)
+        self.call.exchanges.has_zeros |= found is None
         return empty.clone(memory_format=torch.contiguous_format) if found is None else found[0]
 
     def whole(self) -> Tensor:

@@ -135,13 +135,14 @@ class Link:
         return self._num_summed
 
     def entry(self, position: Position) -> Entry | None:
-        """Return the entry at this position, or the first one inside the call there. Forget all earlier ones."""
-        first = bisect_left(self._positions, position)
+        """Return the entry at this position, or the first one inside the call there. Forget those of earlier events."""
+        first = bisect_left(self._positions, position[:2])
         for earlier in self._positions[:first]:
             del self._entries[earlier]
         del self._positions[:first]
-        is_inside = self._positions and self._positions[0][: len(position)] == position
-        return self._entries[self._positions[0]] if is_inside else None
+        at = bisect_left(self._positions, position)
+        is_inside = at < len(self._positions) and self._positions[at][: len(position)] == position
+        return self._entries[self._positions[at]] if is_inside else None
 
     def vector(self, size: int, dtype: torch.dtype) -> Tensor:
         """Return memory for the next sum [size], which the daemon can use too. dtype: float32 or bfloat16. Raises OSError."""

@@ -27,7 +27,7 @@ def log(exchanges: Exchanges, position: Position, name: str, result: Any, *, is_
     if exchanges.is_exact:
         exchanges.record(Entry(position, name, data=join([_pack(result, is_training=is_training)])))
     elif (entry := exchanges.lookup(position)) is not None and entry.name == name:
-        _replace(result, entry.data)
+        exchanges.has_zeros |= not _replace(result, entry.data)
     return result
 
 
@@ -37,13 +37,16 @@ def _pack(result: Any, *, is_training: bool) -> bytes:
     return pack([describe(each, travels=travels) for each, travels in zip(tensors, chosen, strict=True)])
 
 
-def _replace(result: Any, data: bytes) -> None:
-    """Write the logged values into the tensors of a result, as far as they fit."""
+def _replace(result: Any, data: bytes) -> bool:
+    """Write the logged values into the tensors of a result, as far as they fit. Return whether the log had all values."""
+    has_all = True
     with suppress(ValueError, IndexError):
         for tensor, logged in zip(_tensors(result), unpack(split(data)[0])[0], strict=False):
+            has_all &= logged.value is not None
             if logged.value is not None and logged.value.shape == tensor.shape:
                 with (
                     suppress(RuntimeError),
                     torch.inference_mode(tensor.is_inference()),
                 ):  # its elements can share memory
                     tensor.data.copy_(logged.value)
+    return has_all

@@ -329,8 +329,10 @@ class ModuleCall(Work):
         if any(len(results) != count for results, _ in unpacked):
             return MISSING
         columns = list(zip(*(results for results, _ in unpacked), strict=True))
-        if is_exact and any(each.travels and each.value is None for column in columns for each in column):
-            return MISSING
+        if any(each.travels and each.value is None for column in columns for each in column):
+            if is_exact:
+                return MISSING
+            self.exchanges.has_zeros = True
         if not all(_fit(column, all_rows) for column in columns):
             self.kind.refuse(RESULTS)
             return MISSING

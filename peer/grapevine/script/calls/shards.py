@@ -16,10 +16,14 @@ from grapevine.script.calls.rows import Rows, cut_rows, take_rows
 from grapevine.script.calls.surroundings import Precision, own_random, statistics_of
 from grapevine.script.calls.trees import Form, Opaque, Tree, has_changed, is_filled, take_apart, tensors_of
 from grapevine.script.calls.watch import Watch
-from grapevine.system.own_process import print_notice
+from grapevine.script.daemon_connection import ClusterError
+from grapevine.system.exit_codes import ExitCode
 from grapevine.system.torch_internals import call_module, next_node_number, version_of
 
-STALE: Final = "rows of a late or lost machine were computed after the script had changed the weights, so one result differs a little"
+STALE: Final = (
+    "this machine must compute rows of a call again, but the script has changed the weights since that call; read its results and "
+    "gradients before you change the weights, or use --split loader"
+)
 
 
 class Shard:
@@ -108,8 +112,7 @@ class Shards:
         """Compute a shard after the call. aliases: tensors that stand for the differentiable arguments and the trained parameters."""
         versions = zip(self.parameters, _versions(self.parameters), self._versions, strict=True)
         if any(now != before and each not in self.old_weights for each, now, before in versions):
-            self._versions = _versions(self.parameters)
-            print_notice(STALE)
+            raise ClusterError(STALE, ExitCode.INCOMPLETE)
         # The script may have called `eval` or `requires_grad_` since then.
         now, pairs = Watch(self.layers, self.statistics), zip(self.parameters, self._were_trained, strict=True)
         toggled = [each for each, was_trained in pairs if each.requires_grad != was_trained]

@@ -37,7 +37,7 @@ class UnreadCalls:
             call.shards.old_weights = {}
         calls = [call for call in _alive(self._new) if any(map(_is_unread, call.large_results))]
         wanted, copies = set(changing) if calls else set(), dict[Tensor, Tensor]()
-        with suppress(torch.OutOfMemoryError):  # `Shards.compute` prints a line if it needs them
+        with suppress(torch.OutOfMemoryError):  # `Shards.compute` raises an error if it needs them
             for shards in (call.shards for call in calls):
                 for each in wanted.intersection(shards.parameters).difference(shards.old_weights):
                     if each not in copies:

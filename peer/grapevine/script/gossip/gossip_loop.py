@@ -12,19 +12,22 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import wraps
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from grapevine.options.request import ClusterRequest
+from grapevine.script import stop_signals
 from grapevine.script.daemon_connection import ClusterError, DaemonConnection
 from grapevine.script.gossip.kept_files import KeptFiles
 from grapevine.script.gossip.loop_end import LoopEnd
 from grapevine.script.gossip.model_vector import ModelVector
 from grapevine.script.optimizer_state import StateError
+from grapevine.script.patching import Method, patched
 from grapevine.script.split.batches import Batches
 from grapevine.script.split.gradients import Gradients
 from grapevine.sharing import channel
@@ -33,6 +36,7 @@ from grapevine.sharing.contribution import SKIPPED, Contribution, Sum
 from grapevine.sharing.pace import Pace
 from grapevine.sharing.parts import WHOLE, Part, Share
 from grapevine.state.snapshot import BadSnapshot, pack_tree, unpack_tree
+from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice, print_warning
 
 #: Reports within a round take at most this fraction of the time.
@@ -55,6 +59,14 @@ PREMATURE: Final = (
 UNTRAINED: Final = (
     "this process has not trained, because its loop has ended in the steps that the run had made already; the script has got the mean "
     "model, but no file from inside its loop has it"
+)
+REPLACED: Final = "after its loop, the script has loaded other weights, such as its best checkpoint, in place of the mean of all models"
+ONE_SITE: Final = (
+    f"{REPLACED}. That is the model of one site; keep the mean, or use ring-all-reduce without --local-steps"
+)
+UNEQUAL: Final = (
+    "one machine has ended after {} steps, and another one after {}, so the model may have forgotten the data of the first; give all the "
+    "same number of steps, with RandomSampler(data, num_samples=N) and without early stopping"
 )
 CURE: Final = "a faster link, more --local-steps, or --wire-dtype int8"
 OTHER_MODEL: Final = "the script now trains other parameters than in its first step, which gossip can't mix"
@@ -93,6 +105,10 @@ class GossipLoop:
         self._daemon, daemon.on_lost = daemon, self._continue_alone
         self._has_own_data, self._whole_batches = has_own_data, whole_batches
         self._pid, self._patches, self._end = os.getpid(), ExitStack(), LoopEnd(self.end_loop)
+        self._files = KeptFiles(lambda: self.steps < self._mixed.position and not self._is_current)
+        self._first = 0, 0  # the loop skips up to here: its steps, and the optimizers of the last one
+        self._has_one_model = request.options.get("algorithm") == "ring-all-reduce" and request.local_steps == 1
+        self._has_replaced = False  # the mean, by other weights
         self._model: ModelVector | None = None
         self._mixed = Mixed()  # the last reply
         self._state: tuple[int, bytes] | None = None  # to be restored after so many steps
@@ -110,14 +126,23 @@ class GossipLoop:
         self._patches.enter_context(self.batches.active(has_seed=torch.initial_seed() < 2**32))
         self._patches.enter_context(self.gradients.active())
         self._patches.enter_context(self._end.active())
-        self._patches.enter_context(
-            KeptFiles(lambda: self.steps < self._mixed.position and not self._is_current).active()
-        )
+        self._patches.enter_context(self._files.active())
+        self._patches.enter_context(patched(nn.Module, "load_state_dict", self._seeing_load))
         if optimizers is None:
             return
         for optimizer in optimizers:
             self.gradients.register(optimizer)
         self._begin()
+
+    def _seeing_load(self, load: Method) -> Method:
+        @wraps(load)
+        def new(*args: Any, **options: Any) -> Any:
+            result = load(*args, **options)
+            if self._has_mean and self._model is not None and self._model.fits and self.pace.num_machines > 1:
+                self._has_replaced = self._model.has_changed
+            return result
+
+        return new
 
     # for the cluster
 
@@ -139,7 +164,9 @@ class GossipLoop:
 
     def summary(self) -> list[str]:
         sentences = list(self.pace.summary()) if self.pace.num_steps else []
-        if self._has_mean and self.pace.num_machines > 1:
+        if self._has_replaced:
+            sentences.append(f"{REPLACED}; files from inside the loop have the model of this machine")
+        elif self._has_mean and self.pace.num_machines > 1:
             sentences.append(
                 "after its loop, the script got the mean of all models; figures and files from inside the loop are those of this machine"
             )
@@ -149,15 +176,21 @@ class GossipLoop:
         """Wait until the other loops have ended too, and continue with the mean of all models."""
         if self._model is None or self._has_mean or not self._daemon.is_open or os.getpid() != self._pid:
             return
+        if stop_signals.received:  # this is not the end of the training, so it must not end the others
+            return
         self._report(leaves=True)
-        self._has_mean, (num_lost, fewest, most, _) = self._mixed.has_model, self._mixed.averaged
-        if num_lost:
+        self._has_mean = self._mixed.has_model
+        if num_lost := self._mixed.averaged.num_lost:
             print_warning(f"the mean model lacks the last steps of {num_lost} of the machines, which were lost")
-        if self._has_own_data and fewest < FEWER * most:
-            print_warning(
-                f"one machine has ended after {fewest} steps, and another one after {most}, so the model may have forgotten the data of "
-                "the first; give all the same number of steps, with RandomSampler(data, num_samples=N) and without early stopping"
-            )
+
+    @property
+    def failure(self) -> ClusterError | None:
+        """Why a script that ends now lacks the result of the training."""
+        if self.is_premature or (not self._has_mean and self.steps < self._first[0]):
+            return ClusterError(PREMATURE.format(self.steps, self._mixed.position), ExitCode.CONFIG)
+        if self._has_replaced and self._has_own_data and not self._has_one_model:
+            return ClusterError(ONE_SITE, ExitCode.INCOMPLETE)
+        return None
 
     @property
     def is_premature(self) -> bool:
@@ -173,11 +206,12 @@ class GossipLoop:
         if is_complete and self._daemon.is_open:
             if self.has_trained and not self._has_mean and self._daemon.num_others:
                 print_warning(UNNOTICED)
-            if self.is_premature:
-                print_warning(PREMATURE.format(self.steps, self._mixed.position))
-            elif self._has_mean and not self.pace.num_steps:
+            if self._is_current and not self.pace.num_steps:
                 print_warning(UNTRAINED)
             self._daemon.finish(self._save)
+        _, fewest, most, _ = self._mixed.averaged
+        if self._has_own_data and fewest < FEWER * most:  # at the very end, so that no output of the script hides it
+            print_warning(UNEQUAL.format(fewest, most))
         self._patches.close()
         self._daemon.close()
 
@@ -193,7 +227,8 @@ class GossipLoop:
 
     @property
     def _skips(self) -> bool:
-        return self._mixed.is_over or self.steps < self._mixed.position
+        is_in_step = (self.steps, len(self._stepped)) < self._first and self._daemon.is_open
+        return self._mixed.is_over or self.steps < self._mixed.position or is_in_step
 
     @property
     def _is_current(self) -> bool:
@@ -217,7 +252,7 @@ class GossipLoop:
                 self._daemon.finish(self._save)
             self._daemon.lose(OTHER_MODEL)
             return
-        self._has_mean = False
+        self._has_mean = self._has_replaced = False
         if self._mixed.is_over and self.steps > 2 * self._mixed.averaged.most_steps + SPARE_STEPS:
             self._daemon.finish(self._save)
             self._daemon.lose(ENDLESS)
@@ -281,6 +316,7 @@ class GossipLoop:
             channel.remove(Path(self._model.message.path))
         self._report()
         self._daemon.can_go_on = True
+        self._first, self._files.began_at = (self._mixed.position, self._mixed.num_stepped), self._mixed.began_at
         if self._mixed.state:
             self._state = self._mixed.state_steps, Path(self._mixed.state).read_bytes()
             channel.remove(Path(self._mixed.state))
@@ -314,6 +350,7 @@ class GossipLoop:
             batch_size=self.batches.batch_size,
             min_samples=self.batches.min_samples,
             gain=self._gain,
+            num_stepped=len(self._stepped),
         )
         self._daemon.send(moved)
         self._awaits_reply = True

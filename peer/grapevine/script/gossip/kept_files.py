@@ -19,15 +19,19 @@ import torch
 
 from grapevine.script.files import SAVING, OwnFiles, by_position
 from grapevine.script.patching import Method, patched
+from grapevine.script.withheld import CLOCK_SECONDS
 from grapevine.system.own_process import print_notice
 
 
 class KeptFiles(OwnFiles):
-    """is_skipping: returns whether the script is at a step that the run has made earlier."""
+    """is_skipping: returns whether the script is at a step that the run has made earlier.
+
+    began_at: when the run has begun. Older files belong to another run, so the script replaces them as usual."""
 
     def __init__(self, is_skipping: Callable[[], bool]) -> None:
         super().__init__(Path(), is_skipping, time.time())
         self._is_skipping, self._has_kept = is_skipping, False
+        self.began_at = 0.0
 
     @contextmanager
     def active(self) -> Iterator[None]:
@@ -49,7 +53,8 @@ class KeptFiles(OwnFiles):
     def _keeps(self, path: Any) -> bool:
         if not (self._is_skipping() and self._is_result(path) and os.path.isfile(path)):
             return False
-        if (is_older := os.path.getmtime(path) < self._since) and not self._has_kept:
+        is_older = self.began_at - CLOCK_SECONDS < os.path.getmtime(path) < self._since
+        if is_older and not self._has_kept:
             self._has_kept = True
             print_notice(f"in the skipped steps, earlier files such as {os.fsdecode(path)} stay as they are")
         return is_older

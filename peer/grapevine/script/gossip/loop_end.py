@@ -6,6 +6,7 @@ lines of this one call. Tracing slows down all Python code, so it pauses in modu
 from __future__ import annotations
 
 import dis
+import os
 import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterator
@@ -48,6 +49,11 @@ def loop_around(code: CodeType, offset: int) -> frozenset[int]:
         found |= new
         new = {earlier for each in new for earlier in before[each]} - found
     return frozenset(found if start in found else ())
+
+
+def _package(frame: FrameType) -> str:
+    """Return the top-level package of a call. Modules without one belong together if they are in the same folder."""
+    return (frame.f_globals.get("__package__") or "").partition(".")[0] or os.path.dirname(frame.f_code.co_filename)
 
 
 class LoopEnd:
@@ -94,20 +100,21 @@ class LoopEnd:
             sys.settrace(self._ignore)
 
     def _find_loop(self) -> None:
-        """A library may call the user's training in a loop that runs only once, as Python Fire does. So the loop of a library around
-        a function of the user with a loop counts only after it has called this function a second time."""
+        """A library may call the user's training in a loop that runs only once, as Python Fire does. So a loop around a function of
+        another package with a loop counts only after it has called this function a second time, unless it is in the script itself."""
         frame: FrameType | None = sys._getframe()
-        entry = None  # the outermost call of the user so far that contains a loop around the step
+        entry = inner = None  # with a loop around the step: the outermost call of another package, and the last call
         while frame is not None and frame is not self._outside:
-            path = frame.f_code.co_filename
-            if not path.startswith(OWN_FOLDER):
-                is_library = "site-packages" in path or "dist-packages" in path
+            if not frame.f_code.co_filename.startswith(OWN_FOLDER) and _package(frame) != "torch":
+                if inner is not None and _package(inner) != _package(frame):
+                    entry = inner
                 if inside := loop_around(frame.f_code, frame.f_lasti):
-                    if is_library and entry is not None and self._is_first_call(entry):
+                    is_script = frame.f_globals.get("__name__") == "__main__"
+                    if not is_script and entry is not None and self._is_first_call(entry):
                         return
                     self._frame, self._inside = frame, inside
-                if self._frame is not None and not is_library:
-                    entry = frame
+                if self._frame is not None:
+                    inner = frame
             frame = frame.f_back
 
     def _is_first_call(self, entry: FrameType) -> bool:

@@ -74,6 +74,12 @@ class ModelVector:
         """Whether all tensors still have their shapes."""
         return [each.shape for each in self._tensors()] == self._shapes
 
+    @property
+    def has_changed(self) -> bool:
+        """Whether the parameters differ from the vector."""
+        pairs = zip(self._pairs(), map(_real, self._parameters), strict=False)
+        return not all(torch.equal(pair.on_host.to(each.dtype).view(each.shape), each.cpu()) for pair, each in pairs)
+
     def read(self) -> None:
         """Copy the model into the vector."""
         copy_to_host(self._pairs())

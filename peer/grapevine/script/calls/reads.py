@@ -1,0 +1,194 @@
+"""Logs the values that a script reads from tensors, as with `item()`, and gives them to a script that fast-forwards.
+
+Its own tensors can come from old weights, or from zeros in place of large results. With the logged values, it still decides as the others
+have: about an early stop, a learning rate or its best model. All reads between two events are one entry. A read is identified by its line
+and by its rank among those of this line, so a line that only one machine runs shifts no other one."""
+
+from __future__ import annotations
+
+import json
+import linecache
+import sys
+from base64 import b64decode, b64encode
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import lru_cache, partial, wraps
+from types import FrameType
+from typing import Any, Final
+from zlib import crc32
+
+import numpy
+import torch
+from torch import Tensor
+
+from grapevine.calls.messages import Entry, join, split
+from grapevine.script.calls.exchanges import Exchanges
+from grapevine.script.calls.packing import CALL_BYTES, EVALUATION_BYTES, FEW
+from grapevine.script.daemon_connection import ClusterError
+from grapevine.script.patching import Method, patched
+from grapevine.system.exit_codes import ExitCode
+from grapevine.system.own_process import print_warning
+
+METHODS: Final = ("item", "tolist", "numpy", "__bool__", "__float__", "__int__", "__index__", "__repr__")
+#: The reads of these modules decide nothing for the script.
+IGNORED: Final = ("grapevine.", "torch.optim.optimizer", "torch._", "safetensors")
+#: A line is told apart by so many of the functions that have called it.
+NUM_CALLERS: Final = 8
+#: A full log keeps the first values of each line, if they have at most so many characters. Of longer ones it keeps a checksum.
+SHORT: Final = 400
+#: A checksum begins with this character.
+CHECKSUM: Final = "#"
+UNKNOWN: Final = "{} reads a value that is not in the log, and that may come from the zeros which replace large results in a fast-forward"
+TO_RESUME: Final = (
+    "The checkpoint stays. If this value decides nothing, such as an early stop, add --resume-changed; otherwise begin again in another "
+    "folder, and reduce large results with torch before you read them"
+)
+TO_JOIN: Final = "Reduce large results with torch before you read them, or start all machines together with --min-peers"
+
+
+class Reads:
+    """The reads since the last event. is_replaying: returns whether the tensors of the script may be wrong.
+
+    is_lenient: whether an unknown value causes only a warning. is_logged: False if the log is from a version that had no reads."""
+
+    def __init__(self, exchanges: Exchanges, is_replaying: Callable[[], bool]) -> None:
+        self.is_lenient, self.is_logged = False, True
+        self._exchanges, self._is_replaying = exchanges, is_replaying
+        self._counts = Counter[str]()
+        self._values: dict[str, list[str]] = {}
+        self._room = CALL_BYTES
+        self._logged: tuple[dict[str, int], dict[str, list[str]]] | None = None
+        self._has_warned = False
+
+    def see(self, name: str, tensor: Tensor, value: Any, caller: FrameType) -> Any:
+        """Return the right result of a method of a tensor. value: this machine's result. Raises ClusterError."""
+        if (key := _key(name, caller)) is None or tensor.dtype.is_complex:
+            return value
+        rank = self._counts[key]
+        self._counts[key] += 1
+        if not self._is_replaying():
+            if self._room > 0 or rank < FEW:
+                text = _encode(value)
+                text = text if len(text) <= max(self._room, SHORT) else _checksum(text)
+                self._values.setdefault(key, []).append(text)
+                self._room -= len(text) + 4
+            return value
+        counts, values = self._logged = self._logged or _unpack(self._exchanges.lookup_reads())
+        with suppress(LookupError, ValueError, TypeError):
+            if not (text := values[key][rank]).startswith(CHECKSUM):
+                return _decode(text, value)
+            if text == _checksum(_encode(value)):
+                return value
+        if self._exchanges.has_zeros:
+            self._lack(caller, may_decide=name != "__repr__" and (rank < counts.get(key, 0) or not self.is_logged))
+        return value
+
+    def _lack(self, caller: FrameType, *, may_decide: bool) -> None:
+        """Handle a value that may be wrong. One that the others have not read has decided nothing for them."""
+        exchanges, sentence = self._exchanges, UNKNOWN.format(f"{caller.f_code.co_filename}:{caller.f_lineno}")
+        if may_decide and not self.is_lenient:
+            cure = TO_RESUME if exchanges.link.view.can_resume else TO_JOIN
+            exchanges.failure = ClusterError(f"{sentence}. {cure}", ExitCode.INCOMPLETE)
+            raise exchanges.failure
+        if not self._has_warned:
+            self._has_warned = True
+            print_warning(sentence)
+
+    def flush(self) -> None:
+        """Log the reads, before the next event or the end."""
+        if self._values:
+            first = {
+                key: [text if len(text) <= SHORT else _checksum(text) for text in texts[:FEW]]
+                for key, texts in self._values.items()
+            }
+            parts = self._counts, first, {key: texts for key, texts in self._values.items() if texts != first[key]}
+            data = join([join(json.dumps(each).encode() for each in parts)])
+            self._exchanges.record(Entry(self._exchanges.reads_position, "reads", data=data))
+        self._counts.clear()
+        self._values, self._room, self._logged = {}, CALL_BYTES, None
+
+
+@contextmanager
+def seen_reads(current: Callable[[], Reads | None]) -> Iterator[None]:
+    """Pass all reads inside a `with` block to the object that `current` returns, if any."""
+    is_busy = False  # these methods call each other
+
+    def replace(name: str, method: Method) -> Method:
+        @wraps(method)
+        def new(tensor: Tensor, *args: Any, **options: Any) -> Any:
+            nonlocal is_busy
+            if torch.compiler.is_compiling() or is_busy or (reads := current()) is None:
+                return method(tensor, *args, **options)
+            caller, is_busy = sys._getframe(1), True
+            while caller.f_back is not None and _module(caller) == Tensor.__format__.__module__:
+                caller = caller.f_back
+            try:
+                return reads.see(name, tensor, method(tensor, *args, **options), caller)
+            finally:
+                is_busy = False
+
+        return new
+
+    with ExitStack() as patches:
+        for name in METHODS:
+            patches.enter_context(patched(Tensor, name, partial(replace, name)))
+        yield
+
+
+def _module(frame: FrameType) -> str:
+    return frame.f_globals.get("__name__") or ""
+
+
+def _key(name: str, caller: FrameType) -> str | None:
+    """Return a name for the line of a read, which depends neither on paths nor on other lines. None: the read is not logged."""
+    if _module(caller).startswith(IGNORED):
+        return None
+    frame, callers = caller, [caller.f_code.co_name]
+    while frame.f_back is not None and callers[-1] != "<module>":
+        frame = frame.f_back
+        if (module := _module(frame)).startswith("torch.utils.data"):
+            return None
+        if not module.startswith(("grapevine.", "torch.")):
+            callers.append(frame.f_code.co_name)
+    return _name_of(caller.f_code.co_filename, caller.f_lineno, name, *callers[:NUM_CALLERS])
+
+
+@lru_cache(maxsize=4096)
+def _name_of(path: str, line: int, *names: str) -> str:
+    return _checksum(" ".join([*names, linecache.getline(path, line).strip()]))
+
+
+def _checksum(text: str) -> str:
+    return text if text.startswith(CHECKSUM) else f"{CHECKSUM}{crc32(text.encode()):x}"
+
+
+def _encode(value: Any) -> str:
+    if not isinstance(value, numpy.ndarray):
+        return json.dumps(value)
+    if value.nbytes > EVALUATION_BYTES:
+        return f"{CHECKSUM}{crc32(numpy.ascontiguousarray(value).data):x}"
+    return json.dumps([value.shape, b64encode(value.tobytes()).decode()])
+
+
+def _decode(text: str, own: Any) -> Any:
+    """Return a logged value with the type of this machine's one. Raises ValueError or TypeError."""
+    value = json.loads(text)
+    if not isinstance(own, numpy.ndarray):
+        return type(own)(value)
+    array = numpy.frombuffer(b64decode(value[1]), own.dtype).reshape(value[0])
+    if array.shape != own.shape:
+        return array.copy()
+    if array.tobytes() != own.tobytes():  # the array must still share its memory with the tensor
+        own[...] = array
+    return own
+
+
+def _unpack(entry: Entry | None) -> tuple[dict[str, int], dict[str, list[str]]]:
+    """Return for each line (the number of its reads, the values that the log still has)."""
+    with suppress(ValueError, IndexError, TypeError, AttributeError, RecursionError):
+        if entry is not None:
+            counts, *parts = map(json.loads, split(split(entry.data)[0]))
+            values = {key: [*map(str, texts)] for part in parts for key, texts in part.items()}
+            return {key: int(count) for key, count in counts.items()}, values
+    return {}, {}
