@@ -92,7 +92,8 @@ def test_the_first_node_has_the_name_of_the_cluster_although_it_joins_at_its_ip_
     monkeypatch.setattr(os, "environ", {**os.environ, **VARIABLES})
     monkeypatch.setattr(slurm.Step, "addresses", lambda _, port: [f"127.0.0.1:{port}"])
     monkeypatch.setattr(slurm, "launch_task", launch_task)
-    assert grapevine("run", "--port", "7001", "--local", "8", "--topology", "ring", __file__).code == 0
+    assert grapevine("run", "--port", "7001", "--local", "8", "--topology", "ring", "--torchrun", __file__).code == 0
     assert os.environ[CLUSTER] == "gpu09:7001"
     assert [*map(number_in_cluster, range(3))] == [3, 8, 13], "no other task has these, however many processes it has"
     assert requests[0].options["peers"] == requests[0].min_peers == 40
+    assert requests[0].torchrun
