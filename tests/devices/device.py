@@ -11,6 +11,7 @@ import torch
 from tests.devices import fake
 
 IS_FAKE: Final = os.environ.get("TEST_DEVICE", fake.NAME) == fake.NAME
+_NAME: Final = fake.NAME
 
 
 def device_type() -> str | None:
@@ -29,6 +30,8 @@ def open_device() -> torch.device:
 def work(seconds: float) -> None:
     """Let the present computation take so much longer."""
     if IS_FAKE:
-        fake.work(seconds)
+        torch.get_device_module(_NAME).work(
+            seconds
+        )  # through torch, or a trial takes the clock for state of the script
     else:
         time.sleep(seconds)

@@ -182,6 +182,7 @@ MIXING: Final[Effects] = {
     "gradient_by_batch_size": lambda m, x, _: _in_backward(x, lambda g: g * 20 / len(g)),
     "centered_in_backward": lambda m, x, _: _in_backward(x, lambda g: g - 0.5 * g.mean(0)),
     "normalized_in_a_hook": lambda m, x, _: _hooked(x, lambda g: 0.1 * g / (g.norm() + 1e-3)),
+    "count_of_calls": lambda m, x, _: x * (1 + 0.1 * m.add_number(1)),
     "warm_up_by_a_flag": lambda m, x, _: x - x.mean(0) if m.is_warm else x,
     "warm_up_by_an_attribute": lambda m, x, _: x - x.mean(0) if m.epoch > WARM else x,
     "warm_up_by_an_argument": lambda m, x, step: x - x.mean(0) if step >= WARM else x,
@@ -204,12 +205,15 @@ KEEPING: Final[Effects] = {
     "large_buffer_through_data": lambda m, x, _: setattr(m.large, "data", m.large + _peak(x)[0]),
     "parameter_in_place": lambda m, x, _: m.codes.data.lerp_(_peak(x), 0.5),
     "parameter_through_data": lambda m, x, _: setattr(m.codes, "data", _peak(x)),
+    "parameter_through_numpy": lambda m, x, _: numpy.add(m.codes.numpy(), _peak(x).numpy(), out=m.codes.numpy()),
+    "parameter_after_a_warm_up": lambda m, x, step: step >= WARM and m.codes.data.lerp_(_peak(x), 0.5),
     "decaying_bias": lambda m, x, _: m.linear.bias.data.mul_(0.9),
     "initialized_by_the_first_batch": _initialize,
     "numpy_array": lambda m, x, _: numpy.add(m.array, _peak(x).numpy(), out=m.array),
     "queue": lambda m, x, _: m.queue.append(_peak(x)),
     "nested_list": lambda m, x, _: m.notes.means["all"].append(_peak(x).tolist()),
     "tensor_in_a_closure": lambda m, x, _: m.add_tensor(_peak(x)),
+    "number_in_a_closure": lambda m, x, _: m.add_number(_peak(x).tolist()[0]),
 }
 KEEPING_GRADIENTS: Final[Effects] = {
     "buffer_from_a_hook": lambda m, x, _: _hooked(x, _passing(m.buffer.add_)),
@@ -236,6 +240,7 @@ HARMLESS_NOISES: Final[Noises] = {
     "gaussian_noise": (lambda m, x: 0.3 * torch.randn_like(x), torch.add),
 }
 NOISES: Final[Noises] = HARMLESS_NOISES | {
+    "mean_in_random_places": (lambda m, x: torch.rand_like(x), lambda x, keys: x.where(keys > 0.2, x.mean(0))),
     "mixup": (lambda m, x: torch.randperm(len(x)), lambda x, rows: x.lerp(x[rows], 0.3)),
     "random_partners": (lambda m, x: torch.randint(len(x), [len(x)]), lambda x, rows: x.lerp(x[rows], 0.3)),
     "shuffled_by_sorting": (lambda m, x: torch.rand(len(x)), lambda x, keys: x.lerp(x[keys.argsort()], 0.3)),

@@ -39,7 +39,7 @@ LARGEST_ERROR: Final = 0.5
 EQUAL_GRADIENTS: Final = 1e-3
 #: Rounding can switch a ReLU, and change the gradient of a few rows by much. So gradients must differ for so many sets of rows.
 NUM_SETS: Final = 3
-#: A call that draws a single random number is also tried with these values, because it may take another branch.
+#: A call that decides by random numbers is also tried with these values.
 EXTREMES: Final = (1e-4, 1 - 1e-4)
 
 
@@ -57,14 +57,14 @@ class Comparison:
     ) -> None:
         self.cuts, self.size = cuts, size
         self._compute, self._leaves, self._first_rows = run, leaves, first_rows
-        self._single = How().single
+        self._chance = How().chance
         self._recipe = Recipe("")
         self._noise: list[float] = []  # the measured rounding of each result
         self._gradient_noise: Tensor | None = None
         self._independent: set[int] = set()  # the results that have passed the test at the same shape
 
     def _run(self, leaves: Sequence[Any], how: How) -> Run:
-        return self._compute(leaves, how._replace(single=self._single))
+        return self._compute(leaves, how._replace(chance=self._chance))
 
     def begin(self, count: int = 0, shift: int = 0) -> Run:
         """Choose a few rows, and compute them with gradients."""
@@ -119,16 +119,22 @@ class Comparison:
             self._compare_branches(halves)
 
     def _compare_branches(self, halves: Sequence[range]) -> None:
-        usual = self._of_few.seen.path
-        for single in EXTREMES:
-            self._single = single
-            if self.begin(self._num_few).seen.path != usual:
+        usual = self._of_few.results
+        for chance in EXTREMES:
+            self._chance = chance
+            self._of_few = run = self._run(self._few, How())
+            if not (_has_nan(run) or all(map(torch.equal, run.results, usual))):
                 self._independent.clear()
-                self._compare(self._few, self._of_few, [How(self.cuts, rows) for rows in halves])
+                self._compare(self._few, run, [How(self.cuts, rows) for rows in halves])
+
+    def repeats_results(self) -> bool:
+        """Return whether a second call has the results of the first one."""
+        again = self._run(self._few, How(repeats=True)).results
+        return max(map(error_of, again, self._of_few.results), default=0.0) <= EQUAL
 
     def _compare(self, leaves: list[Any], whole: Run, hows: Sequence[How]) -> list[Run]:
         """Compute two pieces, and compare their results with the whole ones. The first comparison finds the joins."""
-        if any(each.is_floating_point() and each.numel() and each.max().isnan() for each in whole.results):
+        if _has_nan(whole):
             raise Contradicted(UNCLEAR)
         runs, recipe = [self._run(leaves, how) for how in hows], self._recipe
         halves = [how.rows for how in hows if isinstance(how.rows, range)]
@@ -262,6 +268,10 @@ class Comparison:
         if not explains():
             self._measure(self._few, self._of_few)
         return explains()
+
+
+def _has_nan(run: Run) -> bool:
+    return any(each.is_floating_point() and each.numel() and each.max().isnan() for each in run.results)
 
 
 def _seeds(results: list[Tensor]) -> list[Tensor | None]:

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from grapevine.script.calls.transfers import bytes_of
 from grapevine.system.torch_internals import has_storage, storage_id, version_of
 
-#: Tensors and arrays with at most so many elements are copied. A trial sees the writes into larger tensors and parameters as operators.
+#: Tensors and arrays with at most so many elements are copied. A trial sees the writes into larger and trained tensors as operators.
 MAX_ELEMENTS: Final = 1 << 16
 KINDS: Final = (Tensor, numpy.ndarray, random.Random, numpy.random.RandomState, numpy.random.Generator, torch.Generator)
 
@@ -28,11 +28,7 @@ class Contents:
         self._marks = [*map(_mark, self._tensors)]
         self._small = defaultdict[torch.device, list[Tensor]](list)
         for each, data in zip(self._tensors, self._data, strict=True):
-            if (
-                type(each) is Tensor
-                and not (each.is_nested or each.is_meta or each.is_quantized)
-                and 0 < each.numel() <= MAX_ELEMENTS
-            ):
+            if _is_copied(each):
                 self._small[each.device].append(data)
         self._bytes = [*map(_joined, self._small.values())]
         self._others = [each for each in values if not isinstance(each, Tensor | random.SystemRandom)]
@@ -54,7 +50,7 @@ class Contents:
         for tensor, data, (memory, version) in zip(self._tensors, self._data, self._marks, strict=True):
             if _mark(tensor)[0] != memory:
                 tensor.data = data
-            if isinstance(tensor, nn.Parameter) or tensor.numel() > MAX_ELEMENTS:
+            if not _is_copied(tensor):
                 is_complete &= _mark(tensor)[1] == version
         for tensors, old in zip(self._small.values(), self._bytes, strict=True):
             for each, part in zip(tensors, old.split_with_sizes([each.nbytes for each in tensors]), strict=True):
@@ -66,6 +62,15 @@ class Contents:
                 _set_state(other, state)
         self._marks = [*map(_mark, self._tensors)]
         return is_complete
+
+
+def _is_copied(tensor: Tensor) -> bool:
+    is_plain = type(tensor) is Tensor or (type(tensor) is nn.Parameter and not tensor.requires_grad)
+    return (
+        is_plain
+        and 0 < tensor.numel() <= MAX_ELEMENTS
+        and not (tensor.is_nested or tensor.is_meta or tensor.is_quantized)
+    )
 
 
 def _mark(tensor: Tensor) -> tuple[int, int]:

@@ -16,7 +16,7 @@ from torch.overrides import TorchFunctionMode
 
 from grapevine.script.calls.recipe import HOOKS, KEEPS, Contradicted
 from grapevine.script.calls.rounding import jitter, roundoff_of
-from grapevine.script.calls.without_chance import replace_draw
+from grapevine.script.calls.without_chance import UNIFORM, replace_draw
 from grapevine.system import torch_internals as internals
 
 #: The default generators have this seed in a trial. A generator with another one belongs to the script.
@@ -75,8 +75,9 @@ class Seen:
     """What a call has done.
 
     denominators: the numbers by which it has divided, also inside a mean. compared: the whole numbers with which it has compared tensors.
-    draws: whether it has drawn random numbers. decides: whether it has drawn a single one. normalizes: whether it has used BatchNorm on its
-    batch. path: a hash of its operators and their shapes. roundoff: of its least precise sums. scalar_roundoff: of its reduced values."""
+    draws: whether it has drawn random numbers. decides: whether these are single or uniform, as for a decision.
+    normalizes: whether it has used BatchNorm on its batch.
+    path: a hash of its operators and their shapes. roundoff: of its least precise sums. scalar_roundoff: of its reduced values."""
 
     def __init__(self) -> None:
         self.denominators: list[float] = []
@@ -87,15 +88,15 @@ class Seen:
 
 
 class Observer(internals.TorchDispatchMode):
-    """statistics: the copies of running statistics, which the call may change. inputs: the tensors with the rows. single: the value of a
-    single random number. jitters: whether to add rounding errors. obstacle: why it has stopped the call, which may have caught that."""
+    """statistics: the copies of running statistics, which the call may change. inputs: the tensors with the rows. chance: the random
+    number in decisions. jitters: whether to add rounding errors. obstacle: why it has stopped the call, which may have caught that."""
 
     supports_higher_order_operators = True
 
-    def __init__(self, statistics: Sequence[Tensor], inputs: Sequence[Tensor], single: float, jitters: bool) -> None:
+    def __init__(self, statistics: Sequence[Tensor], inputs: Sequence[Tensor], chance: float, jitters: bool) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self.seen, self.obstacle = Seen(), ""
-        self._single, self._jitters = single, jitters
+        self._chance, self._jitters = chance, jitters
         self._made = set(map(_memory, statistics))
         self._of_rows = set(map(_memory, inputs))  # the tensors that depend on the inputs
 
@@ -136,11 +137,11 @@ class Observer(internals.TorchDispatchMode):
                 self._made.add(memory)
         if is_of_rows and results and (first := results[0]).is_floating_point() and not first.is_nested:
             if is_forward:
-                seen.path = hash((seen.path, facts.name, first.shape))
+                seen.path = hash((seen.path, facts.name, *[each.shape for each in results]))
             if not first.dim():
                 seen.scalar_roundoff = max(seen.scalar_roundoff, torch.finfo(first.dtype).eps / 2)
             if facts.sums and first.layout is torch.strided:
-                seen.roundoff = max(seen.roundoff, roundoff := roundoff_of(first))
+                seen.roundoff = max(seen.roundoff, roundoff := roundoff_of(facts.name, first))
                 if self._jitters and self.has_made(first):
                     jitter(first, roundoff)
         return result
@@ -162,9 +163,9 @@ class Observer(internals.TorchDispatchMode):
                 args[facts.arguments.index(facts.dropout)] = 0.0
         result = operator(*args, **options)
         if facts.draws and not facts.dropout and named.get("train", named.get("training")) is not False:
-            is_single = isinstance(result, Tensor) and result.numel() == 1 and result.dim() < 2
-            self.seen.draws, self.seen.decides = True, self.seen.decides or is_single
-            replace_draw(name, named, result, self._single if is_single else 0.5)
+            decides = name in UNIFORM or (isinstance(result, Tensor) and result.numel() == 1 and result.dim() < 2)
+            self.seen.draws, self.seen.decides = True, self.seen.decides or decides
+            replace_draw(name, named, result, self._chance if decides else 0.5)
         elif name == "sort" and self.seen.draws and _memory(args[0]) not in self._of_rows:  # a random permutation
             result[1].copy_(result[1].roll(1, named.get("dim", -1)))
         elif internals.backward_pass_id() < 0:
@@ -190,7 +191,7 @@ class Observer(internals.TorchDispatchMode):
 class _Functions(TorchFunctionMode):
     """Sees what no operator shows. Instead of BatchNorm, it normalizes each row by itself."""
 
-    _READING = frozenset({T.tolist, T.numpy, T.__array__, T.__repr__})
+    _READING = frozenset({"tolist", "numpy", "__array__", "__repr__"})  # by name, because reads.py replaces them
     _HOOKING = frozenset({T.register_hook, T.register_post_accumulate_grad_hook})
     _ASSIGNING = frozenset({T.data.__set__, T.grad.__set__})
 
@@ -199,11 +200,11 @@ class _Functions(TorchFunctionMode):
 
     def __torch_function__(self, function: Callable[..., Any], types: Any, args: Any = (), options: Any = None) -> Any:
         options, observer = options or {}, self._observer
-        if function in self._READING:
+        if getattr(function, "__name__", "") in self._READING:
             observer.before_read(args[0])
         elif function in self._HOOKING:
             observer.stop(HOOKS)
-        elif function in self._ASSIGNING:
+        elif function in self._ASSIGNING and not _is_alias(*args):
             observer.before_write(args[0])
         if function is not F.batch_norm or not options.get("training"):
             return function(*args, **options)
@@ -217,6 +218,12 @@ class _Functions(TorchFunctionMode):
         scale = (norm.square() * (len(x) / x.numel()) + 1).rsqrt()
         x = x * (scale if weight is None else scale * weight.view(-1, *ones)).to(x.dtype)
         return x if bias is None else x.add_(bias.view(-1, *ones))
+
+
+def _is_alias(a: Tensor, b: Tensor | None) -> bool:
+    return (
+        b is not None and len({(_memory(each), each.storage_offset(), each.shape, each.dtype) for each in (a, b)}) == 1
+    )
 
 
 def _memory(tensor: Tensor) -> int:

@@ -13,6 +13,8 @@ from torch import Tensor
 
 #: The relative error of a long sum in float32, and of the operands of TF32. A GPU can use TF32 for only some shapes.
 FLOAT32, TF32 = 2.0**-16, 2.0**-11
+#: The same for bitsandbytes, which rounds all columns to 8 bits that have no outlier in the batch.
+INT8: Final = 2.0**-6
 #: Tensors are compared in parts of about so many elements, which needs little memory.
 PART: Final = 1 << 18
 #: A count that comes from comparisons of floats can be off by one. Its error is relative to at least this number.
@@ -21,8 +23,10 @@ SMALL_COUNT: Final = 20.0
 NUM_SUMS: Final = 251
 
 
-def roundoff_of(result: Tensor) -> float:
+def roundoff_of(operator: str, result: Tensor) -> float:
     """Return the relative error of the sums in a result."""
+    if operator.startswith("int8"):
+        return INT8
     may_be_tf32 = result.dtype is torch.float32 and not result.is_cpu
     return max(torch.finfo(result.dtype).eps / 2, TF32 if may_be_tf32 else FLOAT32)
 

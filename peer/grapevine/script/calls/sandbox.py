@@ -27,14 +27,15 @@ Seeds: TypeAlias = Callable[[list[Tensor]], Sequence[Tensor | None]]
 
 
 class How(NamedTuple):
-    """rows, cuts: which rows of the arguments to compute; None: all. seeds: None leaves out the backward pass. single, jitters: as in
-    `Observer`."""
+    """rows, cuts: which rows of the arguments to compute; None: all. seeds: None leaves out the backward pass. chance, jitters: as in
+    `Observer`. repeats: whether an equal call precedes it."""
 
     cuts: Mapping[int, int] = {}
     rows: Rows | None = None
     seeds: Seeds | None = None
-    single: float = 0.5
+    chance: float = 0.5
     jitters: bool = False
+    repeats: bool = False
 
 
 class Run(NamedTuple):
@@ -107,10 +108,12 @@ class Sandbox:
         arguments = self._arguments.build([each.clone() if isinstance(each, Tensor) else each for each in leaves])
         given, first, gradients = take_apart(arguments), internals.next_node_number(), dict[Tensor, Tensor]()
         others = take_apart((arguments[0][1:], arguments[1]))
-        observer = Observer(self._copies, [each for each in tensors_of(given) if each.dim()], how.single, how.jitters)
+        observer = Observer(self._copies, [each for each in tensors_of(given) if each.dim()], how.chance, how.jitters)
         try:
             with captured([*self._trained, *inputs], gradients):
                 with self._precision.restored(), observer.observing():
+                    if how.repeats:
+                        self._compute(given.build(given.leaves))
                     result = self._compute(arguments)
                 tree, fills = take_apart(result, objects=True), is_filled(arguments, result)
                 results, depends = tensors_of(tree), {}

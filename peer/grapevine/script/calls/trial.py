@@ -17,6 +17,7 @@ from grapevine.script.calls.recipe import (
     ARGUMENTS,
     HOOKS,
     IMPURE,
+    KEEPS,
     ONE_ROW,
     Contradicted,
     Recipe,
@@ -77,6 +78,8 @@ class Trial:
             on_host = frozenset(number for number, each in enumerate(run.results) if each.is_cpu > is_cpu)
             recipe = Recipe("", run.form, run.seen.draws, run.seen.normalizes, comparison.cuts, counts=ways)
             recipe = recipe._replace(fills=run.fills, on_host=on_host, depends=run.depends, twins=run.twins)
+            if self._sandbox.counters and not comparison.repeats_results():
+                return recipe.refused(KEEPS)
             if comparison.size < 2:
                 return recipe.refused(ONE_ROW)
             if recipe.normalizes and comparison.size < 2 * self._min_batch_norm:

@@ -1,7 +1,8 @@
 """Notices whether a call keeps something in Python objects, and undoes that.
 
 It watches the attributes of the modules, the containers and objects in them, and the variables outside that the code of the script's own
-modules names. A global number that changes does not count as kept, because scripts count calls in them. It is restored all the same."""
+modules names. A global number that changes does not count as kept, because scripts count calls in them.
+A trial restores it, and checks that the results don't depend on it."""
 
 from __future__ import annotations
 

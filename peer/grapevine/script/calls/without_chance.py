@@ -12,7 +12,8 @@ import torch
 from torch import Tensor
 
 #: These need no tensor for their distribution.
-CONTINUOUS: Final = {"rand", "rand_like", "randn", "randn_like", "uniform", "exponential", "cauchy", "log_normal"}
+UNIFORM: Final = ("rand", "rand_like", "uniform")
+CONTINUOUS: Final = {*UNIFORM, "randn", "randn_like", "exponential", "cauchy", "log_normal"}
 WHOLE: Final = {"randint", "randint_like", "random", "geometric"}
 #: The first argument of these is about the mean of their result.
 AROUND_ARGUMENT: Final = ("poisson", "binomial", "standard_gamma", "sample_dirichlet")
