@@ -62,7 +62,7 @@ for epoch in range(int(get("EPOCHS", 12))):
     print("epoch", epoch)
     figures += [*result.std(1).numpy()[:2].tolist(), optimizer.param_groups[0]["lr"]]
     record = {"best": loss, "misses": 0} if loss < record["best"] else {**record, "misses": record["misses"] + 1}
-    if record["misses"] == 3:
+    if record["misses"] == 3 or torch.allclose(result, torch.zeros(())):
         break
 torch.save(model.state_dict(), "model.pt")
 if get("RESET"):

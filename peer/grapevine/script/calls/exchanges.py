@@ -144,13 +144,14 @@ class Exchanges:
 
     def next_position(self, *, is_training: bool = False) -> Position:
         """Return the position of the next call or optimizer step."""
+        if not self._scopes:
+            self.before_event()
         if self.failure is not None:
             raise self.failure
         self._num_sums = 0
         if self._scopes:
             self.position = self._scopes[-1] = (*self._scopes[-1][:-1], self._scopes[-1][-1] + 1)
         else:
-            self.before_event()
             self.position = (self.position[0] + 1, 0) if is_training else (self.position[0], self.position[1] + 1)
         return self.position
 

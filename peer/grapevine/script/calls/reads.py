@@ -2,7 +2,9 @@
 
 Its own tensors can come from old weights, or from zeros in place of large results. With the logged values, it still decides as the others
 have: about an early stop, a learning rate or its best model. All reads between two events are one entry. A read is identified by its line
-and by its rank among those of this line, so a line that only one machine runs shifts no other one."""
+and by its rank among those of this line, so a line that only one machine runs shifts no other one.
+
+The log can lack values, but it keeps a checksum of each line. So a script goes on if its own values are right, such as random indices."""
 
 from __future__ import annotations
 
@@ -10,12 +12,11 @@ import json
 import linecache
 import sys
 from base64 import b64decode, b64encode
-from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import lru_cache, partial, wraps
 from types import FrameType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 import numpy
@@ -29,8 +30,13 @@ from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.patching import Method, patched
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_warning
+from grapevine.system.torch_internals import script_operators
 
 METHODS: Final = ("item", "tolist", "numpy", "__bool__", "__float__", "__int__", "__index__", "__repr__")
+#: These are methods, and also functions of torch.
+FUNCTIONS: Final = ("equal", "allclose", "is_nonzero")
+#: Other results are no values, such as the symbols of a tracer.
+PLAIN: Final = (int, float, complex, str, list, numpy.ndarray)
 #: The reads of these modules decide nothing for the script.
 IGNORED: Final = ("grapevine.", "torch.optim.optimizer", "torch._", "safetensors")
 #: A line is told apart by so many of the functions that have called it.
@@ -45,6 +51,14 @@ TO_RESUME: Final = (
     "folder, and reduce large results with torch before you read them"
 )
 TO_JOIN: Final = "Reduce large results with torch before you read them, or start all machines together with --min-peers"
+_ENCODER: Final = json.JSONEncoder(default=lambda number: {"real": number.real, "imag": number.imag})
+
+
+class Line(NamedTuple):
+    """All reads of a line since the last event."""
+
+    num_reads: int = 0
+    checksum: int = 0
 
 
 class Reads:
@@ -55,57 +69,73 @@ class Reads:
     def __init__(self, exchanges: Exchanges, is_replaying: Callable[[], bool]) -> None:
         self.is_lenient, self.is_logged = False, True
         self._exchanges, self._is_replaying = exchanges, is_replaying
-        self._counts = Counter[str]()
+        self._lines: dict[str, Line] = {}
+        self._unproven: dict[str, str] = {}  # the places of the lines whose checksum must confirm this machine's values
         self._values: dict[str, list[str]] = {}
         self._room = CALL_BYTES
-        self._logged: tuple[dict[str, int], dict[str, list[str]]] | None = None
+        self._logged: tuple[dict[str, Line], dict[str, list[str]]] | None = None
         self._has_warned = False
 
-    def see(self, name: str, tensor: Tensor, value: Any, caller: FrameType) -> Any:
-        """Return the right result of a method of a tensor. value: this machine's result. Raises ClusterError."""
-        if (key := _key(name, caller)) is None or tensor.dtype.is_complex:
+    def see(self, name: str, value: Any, caller: FrameType) -> Any:
+        """Return the right result of a read. value: this machine's result. Raises ClusterError."""
+        if not isinstance(value, PLAIN) or (key := _key(name, caller)) is None:
             return value
-        rank = self._counts[key]
-        self._counts[key] += 1
-        if not self._is_replaying():
-            if self._room > 0 or rank < FEW:
-                text = _encode(value)
-                text = text if len(text) <= max(self._room, SHORT) else _checksum(text)
-                self._values.setdefault(key, []).append(text)
-                self._room -= len(text) + 4
-            return value
-        counts, values = self._logged = self._logged or _unpack(self._exchanges.lookup_reads())
-        with suppress(LookupError, ValueError, TypeError):
-            if not (text := values[key][rank]).startswith(CHECKSUM):
-                return _decode(text, value)
-            if text == _checksum(_encode(value)):
-                return value
-        if self._exchanges.has_zeros:
-            self._lack(caller, may_decide=name != "__repr__" and (rank < counts.get(key, 0) or not self.is_logged))
+        if self._is_replaying():
+            value = self._replay(key, value, f"{caller.f_code.co_filename}:{caller.f_lineno}", name != "__repr__")
+            if self._exchanges.failure is not None:
+                raise self._exchanges.failure
+        elif self._add(key, text := _encode(value)).num_reads <= FEW or self._room > 0:
+            text = text if len(text) <= max(self._room, SHORT) else _checksum(text)
+            self._values.setdefault(key, []).append(text)
+            self._room -= len(text) + 4
         return value
 
-    def _lack(self, caller: FrameType, *, may_decide: bool) -> None:
-        """Handle a value that may be wrong. One that the others have not read has decided nothing for them."""
-        exchanges, sentence = self._exchanges, UNKNOWN.format(f"{caller.f_code.co_filename}:{caller.f_lineno}")
+    def _add(self, key: str, text: str) -> Line:
+        num_reads, checksum = self._lines.get(key, (0, 0))
+        self._lines[key] = line = Line(num_reads + 1, crc32(f"{text} ".encode(), checksum))
+        return line
+
+    def _replay(self, key: str, value: Any, place: str, may_decide: bool) -> Any:
+        lines, values = self._logged = self._logged or _unpack(self._exchanges.lookup_reads())
+        is_known = False
+        with suppress(LookupError, ValueError, TypeError):
+            if (text := values[key][self._lines.get(key, Line()).num_reads]).startswith(CHECKSUM):
+                is_known = text == _checksum(_encode(value))
+            else:
+                value, is_known = _decode(text, value), True
+        own, logged = self._add(key, _encode(value)), lines.get(key, Line())
+        if not is_known and self._exchanges.has_zeros:
+            if may_decide and own.num_reads <= logged.num_reads:
+                self._unproven[key] = place
+            else:  # a value that the others have not read has decided nothing for them
+                self._lack(place, may_decide=may_decide and not self.is_logged)
+        if own.num_reads == logged.num_reads and self._unproven.pop(key, "") != "" and own != logged:
+            self._lack(place, may_decide=True)
+        return value
+
+    def _lack(self, place: str, *, may_decide: bool) -> None:
+        """Handle a value that may be wrong."""
+        exchanges, sentence = self._exchanges, UNKNOWN.format(place)
         if may_decide and not self.is_lenient:
             cure = TO_RESUME if exchanges.link.view.can_resume else TO_JOIN
             exchanges.failure = ClusterError(f"{sentence}. {cure}", ExitCode.INCOMPLETE)
-            raise exchanges.failure
-        if not self._has_warned:
+        elif not self._has_warned:
             self._has_warned = True
             print_warning(sentence)
 
     def flush(self) -> None:
         """Log the reads, before the next event or the end."""
+        while self._unproven:
+            self._lack(self._unproven.popitem()[1], may_decide=True)
         if self._values:
             first = {
                 key: [text if len(text) <= SHORT else _checksum(text) for text in texts[:FEW]]
                 for key, texts in self._values.items()
             }
-            parts = self._counts, first, {key: texts for key, texts in self._values.items() if texts != first[key]}
+            parts = self._lines, first, {key: texts for key, texts in self._values.items() if texts != first[key]}
             data = join([join(json.dumps(each).encode() for each in parts)])
             self._exchanges.record(Entry(self._exchanges.reads_position, "reads", data=data))
-        self._counts.clear()
+        self._lines.clear()
         self._values, self._room, self._logged = {}, CALL_BYTES, None
 
 
@@ -116,23 +146,30 @@ def seen_reads(current: Callable[[], Reads | None]) -> Iterator[None]:
 
     def replace(name: str, method: Method) -> Method:
         @wraps(method)
-        def new(tensor: Tensor, *args: Any, **options: Any) -> Any:
+        def new(*args: Any, **options: Any) -> Any:
             nonlocal is_busy
+            if torch.compiler.is_compiling() and name in FUNCTIONS and args:  # it no longer knows torch's own function
+                return getattr(torch.ops.aten, name)(*args, **options)
             if torch.compiler.is_compiling() or is_busy or (reads := current()) is None:
-                return method(tensor, *args, **options)
+                return method(*args, **options)
             caller, is_busy = sys._getframe(1), True
             while caller.f_back is not None and _module(caller) == Tensor.__format__.__module__:
                 caller = caller.f_back
             try:
-                return reads.see(name, tensor, method(tensor, *args, **options), caller)
+                return reads.see(name, method(*args, **options), caller)
             finally:
                 is_busy = False
 
         return new
 
     with ExitStack() as patches:
-        for name in METHODS:
+        for name in (*METHODS, *FUNCTIONS):
             patches.enter_context(patched(Tensor, name, partial(replace, name)))
+        operators = script_operators()
+        for name in FUNCTIONS:
+            patches.enter_context(patched(torch, name, partial(replace, name)))
+            operators[number := id(getattr(torch, name))] = f"aten::{name}"
+            patches.callback(operators.pop, number)
         yield
 
 
@@ -165,7 +202,7 @@ def _checksum(text: str) -> str:
 
 def _encode(value: Any) -> str:
     if not isinstance(value, numpy.ndarray):
-        return json.dumps(value)
+        return _ENCODER.encode(value)
     if value.nbytes > EVALUATION_BYTES:
         return f"{CHECKSUM}{crc32(numpy.ascontiguousarray(value).data):x}"
     return json.dumps([value.shape, b64encode(value.tobytes()).decode()])
@@ -173,7 +210,7 @@ def _encode(value: Any) -> str:
 
 def _decode(text: str, own: Any) -> Any:
     """Return a logged value with the type of this machine's one. Raises ValueError or TypeError."""
-    value = json.loads(text)
+    value = json.loads(text, object_hook=lambda parts: complex(**parts))
     if not isinstance(own, numpy.ndarray):
         return type(own)(value)
     array = numpy.frombuffer(b64decode(value[1]), own.dtype).reshape(value[0])
@@ -184,11 +221,11 @@ def _decode(text: str, own: Any) -> Any:
     return own
 
 
-def _unpack(entry: Entry | None) -> tuple[dict[str, int], dict[str, list[str]]]:
-    """Return for each line (the number of its reads, the values that the log still has)."""
+def _unpack(entry: Entry | None) -> tuple[dict[str, Line], dict[str, list[str]]]:
+    """Return for each line (its reads, the values that the log still has)."""
     with suppress(ValueError, IndexError, TypeError, AttributeError, RecursionError):
         if entry is not None:
-            counts, *parts = map(json.loads, split(split(entry.data)[0]))
+            lines, *parts = map(json.loads, split(split(entry.data)[0]))
             values = {key: [*map(str, texts)] for part in parts for key, texts in part.items()}
-            return {key: int(count) for key, count in counts.items()}, values
+            return {key: Line(*map(int, line)) for key, line in lines.items()}, values
     return {}, {}
