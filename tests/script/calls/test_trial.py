@@ -57,6 +57,8 @@ def test_it_finds_how_each_result_is_joined() -> None:
         (lambda _, z, y: F.cross_entropy(z, y) + 0.01 * z.float().mean(0).square().sum(), MIXES),
         (lambda _, z, y: torch.autograd.grad(z.sin().sum(), z, create_graph=True), ""),
         (lambda _, z, y: (z.register_hook(torch.neg), z)[1], HOOKS),
+        (lambda _, z, y: (z.register_hook(lambda _: None), z)[1], ""),
+        (lambda self, z, y: (z.register_hook(self.seen.append), z)[1], KEEPS),
         (lambda self, z, y: self.total.__setattr__("data", z[0].detach().float()) or z, KEEPS),
         (lambda self, z, y: self.total.numpy().fill(1) or z, KEEPS),
         (lambda _, z, y: z + torch.rand((), generator=torch.Generator()), KEEPS),

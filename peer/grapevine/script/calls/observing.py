@@ -6,7 +6,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from functools import cache
+from functools import cache, partial
 from typing import Any, Final, NamedTuple, NoReturn
 
 import torch
@@ -198,12 +198,19 @@ class _Functions(TorchFunctionMode):
     def __init__(self, observer: Observer) -> None:
         self._observer = observer
 
+    def _run_hook(self, hook: Callable[[Tensor], object], gradient: Tensor) -> None:
+        """A hook that replaces a gradient may clip it, which the small gradients of a trial would not show."""
+        if hook(gradient) is not None:
+            self._observer.stop(HOOKS)
+
     def __torch_function__(self, function: Callable[..., Any], types: Any, args: Any = (), options: Any = None) -> Any:
         options, observer = options or {}, self._observer
         if getattr(function, "__name__", "") in self._READING:
             observer.before_read(args[0])
         elif function in self._HOOKING:
-            observer.stop(HOOKS)
+            if not observer.has_made(args[0]):
+                observer.stop(HOOKS)
+            args = args[0], partial(self._run_hook, args[1])
         elif function in self._ASSIGNING and not _is_alias(*args):
             observer.before_write(args[0])
         if function is not F.batch_norm or not options.get("training"):
