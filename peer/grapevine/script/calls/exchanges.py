@@ -470,7 +470,11 @@ class Exchanges:
         print_notice(sentence)
 
     def _complain(self, what: str) -> None:
-        print_notice(sentence := f"machine {self.slot} {what}")
+        self.announce(f"machine {self.slot} {what}")
+
+    def announce(self, sentence: str) -> None:
+        """Print a line on all machines."""
+        print_notice(sentence)
         self.link.outbox.append(encode(Notice(sentence)))
 
     def _lose(self) -> None:

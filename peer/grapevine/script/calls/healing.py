@@ -4,7 +4,9 @@ The broadcast is a sum with one term. Unlike a fast-forward, it hides no result 
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
+from typing import Final
 
 import torch
 from torch import Tensor, nn
@@ -17,6 +19,9 @@ from grapevine.script.calls.exchanges import LAST, Exchanges, Sum
 from grapevine.script.calls.state import Training, can_travel
 from grapevine.script.optimizer_state import parameters_of
 from grapevine.system.torch_internals import tree_leaves
+
+#: A trained weight has at most so many copies, such as moving averages. More weights of its shape are a frozen backbone.
+MAX_COPIES: Final = 4
 
 
 def heal(exchanges: Exchanges, training: Training, stepped: Optimizer) -> None:
@@ -47,11 +52,13 @@ def _changing(optimizers: Sequence[Optimizer], modules: Sequence[nn.Module]) -> 
         if each.requires_grad or each in optimizer.state
     ]
     states = [optimizer.state.get(each, {}) for optimizer in optimizers for each in parameters_of(optimizer)]
-    shapes = {each.shape for each in trained}
+    shapes = Counter(each.shape for each in trained)
+    parameters = {id(each): each for module in modules for each in module.parameters()}.values()
+    counts = Counter(each.shape for each in parameters)
     found = [
         *trained,
         *tree_leaves([state[key] for state in states for key in sorted(state, key=str)]),
-        *(each for module in modules for each in module.parameters() if each.shape in shapes),
+        *(each for each in parameters if counts[each.shape] <= MAX_COPIES * shapes[each.shape]),
         *(each for module in modules for each in module.buffers() if not each.is_inference()),
     ]
     tensors = {id(each): each for each in found if isinstance(each, Tensor) and each.numel()}

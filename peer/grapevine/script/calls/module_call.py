@@ -33,7 +33,6 @@ from grapevine.script.calls.trial import Trial
 from grapevine.script.calls.unread import UnreadCalls
 from grapevine.script.calls.watch import Watch
 from grapevine.script.calls.work import MISSING, Work, rows_of, size_of
-from grapevine.system.own_process import print_notice
 from grapevine.system.torch_internals import call_module, next_node_number, own_children
 
 #: The ways to count agree if no row differs by more.
@@ -102,7 +101,7 @@ class ModuleCall(Work):
             recipe = recipe._replace(num_rows=max(recipe.num_rows, before.num_rows))
         if recipe.obstacle != UNCLEAR:
             if recipe.obstacle and kind.untried_step is not None:
-                print_notice(FAILED.format(kind.label, recipe.obstacle, kind.untried_step))
+                self.exchanges.announce(FAILED.format(kind.label, recipe.obstacle, kind.untried_step))
             kind.untried_step = None
         kind.learn(recipe)
         switches = None if watch is None else watch.switches(self._arguments.leaves, recipe.counters)
