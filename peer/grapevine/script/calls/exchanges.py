@@ -474,7 +474,7 @@ class Exchanges:
 
     def announce(self, sentence: str) -> None:
         """Print a line on all machines."""
-        print_notice(sentence)
+        self.link.show(sentence)
         self.link.outbox.append(encode(Notice(sentence)))
 
     def _lose(self) -> None:

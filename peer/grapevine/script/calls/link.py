@@ -51,6 +51,7 @@ class Link:
         self._is_half, self._size = False, 0  # of the vector in that memory
         self._num_summed = 0  # as in `Progress`
         self._replied_at = 0.0
+        self._shown = ""
         self._number = 0  # of the last request
         self._is_broken = False
 
@@ -85,13 +86,19 @@ class Link:
         answers: list[Message] = []
         for message in map(decode, split(view.data)):
             if isinstance(message, Notice):
-                print_notice(message.sentence)
+                self.show(message.sentence)
             elif not isinstance(message, Entry):
                 answers.append(message)
             elif message.position not in self._entries:
                 self._entries[message.position] = message
                 insort(self._positions, message.position)
         return answers
+
+    def show(self, sentence: str) -> None:
+        """Print a notice, but only once if several machines send it."""
+        if sentence != self._shown:
+            self._shown = sentence
+            print_notice(sentence)
 
     def _request(self, ask: Ask) -> View:
         self._new_file = ""
