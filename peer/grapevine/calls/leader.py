@@ -243,7 +243,7 @@ class Leader:
         first, rate = used[0], self._slow_rate(statuses)
         is_slow = rate is not None and first.size >= MIN_ROUNDED and 4 * first.size / rate > SENDING * exchange.seconds
         rounds = is_slow and self.options.may_round and all(each.may_round and each.is_finite for each in used)
-        if rounds:
+        if rounds and not first.are_factors:
             self._announce(ROUNDED, statuses)
         self._owners.update(entry.sources.values())
         return Close(
@@ -252,7 +252,7 @@ class Leader:
             weights,
             tuple(sorted(set(wanting) - weights.keys())),
             (first.size, first.num_exact),
-            "int8" if rounds else "bf16" if first.is_half else "fp32",
+            "factors" if first.are_factors else "int8" if rounds else "bf16" if first.is_half else "fp32",
             str(first.kind),
             (GRACE if first.is_streamed else 0.3) * exchange.seconds,
         )

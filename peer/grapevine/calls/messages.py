@@ -56,7 +56,8 @@ class Shards(NamedTuple):
 
     is_streamed: the vector is not complete yet. If a machine is missing, nobody computes its shard, and the entry has no sum.
     num_exact: as in `Close.size`. is_half: whether the vector has bfloat16. group_size: how many processes of its host the script can reach
-    with torch.distributed. A call without a division is a veto: this machine can't divide it. obstacle: as in `Whole`."""
+    with torch.distributed. A call without a division is a veto: this machine can't divide it. obstacle: as in `Whole`.
+    are_factors: whether it is a sum of `--compress`."""
 
     position: Position
     name: str
@@ -73,6 +74,7 @@ class Shards(NamedTuple):
     num_exact: Number = 0
     is_half: bool = False
     group_size: Number = 0
+    are_factors: bool = False
     obstacle: str = ""
     data: Data = b""
 

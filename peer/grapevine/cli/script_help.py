@@ -20,10 +20,20 @@ from grapevine.options.scripts import (
 MACHINES, SHARING, GOSSIP = "Machines", "Work and results", "Gossip"
 _GOSSIP_ALGORITHMS: Final = [name for name in METHODS if name not in (SHARED_BATCH, *REFUSED)]
 #: The options that `--help` shows.
-_MAIN: Final = ("algorithm", "peers", "topology", "partition", "local_steps", "checkpoint", "min_peers", "secret_file")
+_MAIN: Final = (
+    "algorithm",
+    "peers",
+    "topology",
+    "partition",
+    "local_steps",
+    "checkpoint",
+    "min_peers",
+    "secret_file",
+    "compress",
+)
 _PANELS: Final = {
     **dict.fromkeys((*OF_GOSSIP, "algorithm", "partition"), GOSSIP),
-    **dict.fromkeys(("whole_batches", "checkpoint", "checkpoint_every"), SHARING),
+    **dict.fromkeys(("compress", "compress_ratio", "whole_batches", "checkpoint", "checkpoint_every"), SHARING),
 }
 #: The options that have another meaning or default than for a task.
 _TEXTS: Final = {

@@ -19,7 +19,7 @@ from torch import Tensor
 
 from grapevine.sharing.lead import weighted_mean
 from grapevine.sharing.messages import Close, WireName
-from grapevine.sharing.rounding import Halved, Rounded
+from grapevine.sharing.rounding import FINE_BLOCK, FinelyRounded, Halved, Rounded
 from grapevine.transport.base import ExchangeHandle, ExchangeKey, LossReason, Transport
 
 #: An exchange fails after so many seconds, and one more for each of so many bytes.
@@ -34,6 +34,8 @@ LATE_SECONDS: Final = 0.5
 #: A vector has a segment for each of so many elements, but not more than the limit.
 SEGMENT_ELEMENTS: Final = 1 << 21
 MAX_SEGMENTS: Final = 64
+#: Smaller vectors are rounded and added on the event loop, because a thread would cost more than this work.
+THREAD_ELEMENTS: Final = 1 << 18
 #: The errors of the rounding are kept for so many kinds of vectors, for instance those of several optimizers.
 MAX_KINDS: Final = 8
 
@@ -48,11 +50,13 @@ class _Segment:
 
     def __init__(self, whole: slice, owners: list[int], exact_from: int, wire: WireName) -> None:
         self.whole = whole
-        self.parts = dict(zip(owners, _split(whole, len(owners)), strict=True))
+        self.parts = dict(zip(owners, _split(whole, len(owners), wire), strict=True))
         self.rounded = {
             owner: Halved(part.stop - part.start)
             if wire == "bf16"
-            else Rounded(part.stop - part.start, max(part.stop - max(exact_from, part.start), 0))
+            else (FinelyRounded if wire == "factors" else Rounded)(
+                part.stop - part.start, max(part.stop - max(exact_from, part.start), 0)
+            )
             for owner, part in self.parts.items()
             if wire != "fp32"
         }
@@ -89,7 +93,7 @@ class _Kind:
     def segments(self, close: Close) -> list[_Segment]:
         if close.owners != self._owners:
             (size, num_exact), self._owners = close.size, close.owners
-            ranges = _split(slice(0, size), min(size // SEGMENT_ELEMENTS + 1, MAX_SEGMENTS))
+            ranges = _split(slice(0, size), min(size // SEGMENT_ELEMENTS + 1, MAX_SEGMENTS), close.wire)
             self._segments = [_Segment(each, close.owners, size - num_exact, close.wire) for each in ranges]
         return self._segments
 
@@ -190,8 +194,8 @@ class VectorSum:
                 raise _Lost(lost)
             return exchanges.payloads
 
-        gradients, means, is_rounded = deque[_Exchanges](), deque[_Exchanges](), close.wire != "fp32"
-        vector = total
+        gradients, means, is_large = deque[_Exchanges](), deque[_Exchanges](), close.size[0] > THREAD_ELEMENTS
+        vector, is_rounded = total, is_large and close.wire != "fp32"
         # Each turn begins to scatter one segment, adds up the one before, and completes the one before that.
         for turn in range(len(segments) + 2):
             if is_owner and turn < len(segments):
@@ -204,7 +208,7 @@ class VectorSum:
                 segment, send = segments[turn - 1], {}
                 if is_owner:
                     payloads = await received(gradients.popleft())
-                    mean = await self._work(self._mean, close, segment, payloads, vector, total)
+                    mean = await self._work(self._mean, close, segment, payloads, vector, total, is_long=is_large)
                     send = {j: mean for j in (*close.weights, *close.receivers) if j != slot}
                 receive = {j: segment.payload_for(j, total[segment.parts[j]]) for j in others}
                 means.append(self._exchange(close, 2 * turn + 1, send, receive))
@@ -248,9 +252,10 @@ def _now() -> float:
     return asyncio.get_running_loop().time()
 
 
-def _split(whole: slice, count: int) -> list[slice]:
-    bounds = [whole.start + (whole.stop - whole.start) * i // count for i in range(count + 1)]
-    return [slice(*pair) for pair in pairwise(bounds)]
+def _split(whole: slice, count: int, wire: WireName) -> list[slice]:
+    unit = FINE_BLOCK if wire == "factors" else 1
+    bounds = [whole.start + (whole.stop - whole.start) * i // count // unit * unit for i in range(count)]
+    return [slice(*pair) for pair in pairwise([*bounds, whole.stop])]
 
 
 def time_limit(num_bytes: int) -> float:

@@ -11,6 +11,8 @@ from typing import Annotated, ClassVar, Final, Protocol
 
 from pydantic import BaseModel, ConfigDict, Field
 
+from grapevine.options.request import COMPRESS_RATIO
+
 #: The default of --chunks.
 CHUNKS: Final = 8
 
@@ -131,6 +133,15 @@ class SharedBatchOptions(Options):
         default=False,
         description="Use a batch of --batch-size samples for each peer in every step, instead of one that all peers share. The steps get "
         "better, not shorter [alike]",
+    )
+    compress: bool = Field(
+        default=False,
+        description="For slow links: send low-rank gradients with 8 bits (PowerSGD). This changes the result a little [alike]",
+    )
+    compress_ratio: float = Field(
+        default=COMPRESS_RATIO,
+        ge=4,
+        description="With --compress, the gradients of matrices get so many times smaller. 4: they only get the 8 bits [alike]",
     )
 
     @classmethod

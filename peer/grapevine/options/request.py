@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 SLOTS: Final = 32
 #: BatchNorm is as good with so many samples on each machine as with the whole batch (Wu and He 2018, arXiv 1803.08494).
 MIN_BATCH_NORM: Final = 16
+COMPRESS_RATIO: Final = 64.0
 CHECKPOINT_SECONDS: Final = 30.0
 SHARED_BATCH: Final = "shared-batch"
 NO_CHECKPOINTS: Final = (
@@ -58,6 +59,11 @@ class ClusterRequest(NamedTuple):
     @property
     def min_peers(self) -> int:
         return int(self.options.get("min_peers", self.options.get("peers", 1)))
+
+    @property
+    def compress_ratio(self) -> float:
+        """0 without `--compress`."""
+        return float(self.options.get("compress_ratio", COMPRESS_RATIO)) if self.options.get("compress") else 0.0
 
     @property
     def local_steps(self) -> int:

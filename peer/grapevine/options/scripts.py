@@ -35,7 +35,7 @@ from grapevine_topology.suggestion import suggest
 #: The options of `Config` that a script has with every algorithm.
 OF_ALL: Final = (
     *("algorithm", "partition", "whole_batches", "min_peers", "checkpoint", "checkpoint_every"),
-    *("listen", "secret_file", "certificates", "metrics_port", "preset"),
+    *("listen", "secret_file", "certificates", "metrics_port", "preset", "compress", "compress_ratio"),
 )
 #: The options of `Config` that a script has only with gossip, which is every algorithm but shared-batch.
 OF_GOSSIP: Final = (
@@ -271,6 +271,10 @@ def _shared_conflicts(given: Mapping[str, Any], unchanged: set[str]) -> Iterator
             yield f"{flag(name)}: this option has no effect on a script with shared-batch; {cure}"
     if given.get("partition") == "own":
         yield f"--partition: with shared-batch, all machines need the same data; {cure}"
+    if given.get("compress") and given.get("full_precision"):
+        yield "--full-precision: --compress rounds the gradients; leave one of the two out"
+    if "compress_ratio" in given.keys() - unchanged and not given.get("compress"):
+        yield "--compress-ratio: this option needs --compress"
     if given.get("min_peers", 1) > SLOTS:
         yield f"--min-peers: a cluster has at most {SLOTS} machines with shared-batch, not {given['min_peers']}"
     if given.get("whole_batches") or given.get("split") == "loader":

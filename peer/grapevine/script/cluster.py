@@ -163,7 +163,7 @@ class Cluster:
                 self._see_reply,
                 self._fall_behind,
             )
-            self._exchanges = exchanges
+            self._exchanges, exchanges.ratio = exchanges, self._request.compress_ratio
         return self._exchanges
 
     def _agree(self, key: int, value: bytes) -> bytes:

@@ -25,7 +25,7 @@ def _parts(value: Any) -> dict[int, Part]:
 Vector: TypeAlias = Annotated[Tensor | None, lambda _: None]
 #: Ranges of rows of a batch, each with its start and its stop.
 Rows: TypeAlias = tuple[tuple[Number, Number], ...]
-WireName: TypeAlias = Literal["fp32", "bf16", "int8"]
+WireName: TypeAlias = Literal["fp32", "bf16", "int8", "factors"]
 
 
 class Origin(NamedTuple):

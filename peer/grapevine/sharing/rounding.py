@@ -14,6 +14,8 @@ from grapevine.wire.wire_dtype import WireDtype
 INT8: Final = Int8(WireDtype("int8"))
 #: So many blocks are rounded at once. They stay in the cache of the processor, and fewer would cost more calls of torch.
 NUM_BLOCKS: Final = 128
+#: The factors of `--compress` have a scale for so many elements.
+FINE_BLOCK: Final = 64
 
 
 def num_bytes_of(wire: str, num_elements: int) -> int:
@@ -66,6 +68,41 @@ class Rounded:
                 values.view(-1, BLOCK).copy_(numbers).mul_(scales[:, None])
             else:
                 values.copy_((numbers * scales[:, None]).view(-1)[: len(values)])
+        part[self._num_rounded :] = exact
+        return part
+
+
+class FinelyRounded:
+    """Like `Rounded`, for the factors of low_rank.py. Their columns have other magnitudes, so the blocks are small. They belong to another
+    basis in each step, so no error is kept. A payload has the exact elements, the scales as bfloat16, and the rounded elements."""
+
+    def __init__(self, size: int, num_exact: int) -> None:
+        self._num_rounded = (size - num_exact) // FINE_BLOCK * FINE_BLOCK
+        self._sizes = [4 * (size - self._num_rounded), 2 * self._num_rounded // FINE_BLOCK, self._num_rounded]
+        self.num_bytes = sum(self._sizes)
+
+    def _fields(self, payload: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+        exact, scales, numbers = payload.split_with_sizes(self._sizes)
+        return (
+            exact.view(torch.float32),
+            scales.view(torch.bfloat16)[:, None],
+            numbers.view(torch.int8).view(-1, FINE_BLOCK),
+        )
+
+    def encode(self, part: Tensor, *, reads_back: bool = False) -> Tensor:
+        payload, blocks = torch.empty(self.num_bytes, dtype=torch.uint8), part[: self._num_rounded].view(-1, FINE_BLOCK)
+        exact, scales, numbers = self._fields(payload)
+        exact.copy_(part[self._num_rounded :])
+        scales.copy_(blocks.abs().amax(1, keepdim=True).div_(126).clamp_(min=1e-37))  # 126, because this copy rounds
+        numbers.copy_(blocks.div(scales.float()).round_())
+        if reads_back:
+            self.decode(payload, part)
+        return payload
+
+    def decode(self, payload: Tensor, part: Tensor) -> Tensor:
+        """A block that was not finite stays so."""
+        exact, scales, numbers = self._fields(payload)
+        part[: self._num_rounded].view(-1, FINE_BLOCK).copy_(numbers).mul_(scales.float())
         part[self._num_rounded :] = exact
         return part
 

@@ -52,6 +52,8 @@ HEALED_CALLS: Final = 100
 OTHERS_SECONDS: Final = 30.0
 #: Whole calls are compared with those of the other machines after so many seconds.
 MARK_SECONDS: Final = 1.0
+#: The name of a compressed sum ends with this text and the ratio.
+RATIO: Final = " ratio "
 
 UNLIKE_GPUS: Final = "Unlike GPUs draw different random numbers from one seed; in that case draw them on the CPU"
 DIFFERENT: Final = {
@@ -87,7 +89,7 @@ class Needless(SystemExit):
 
 class Sum(NamedTuple):
     """A vector [size] to all-reduce. rows: how many each machine has. seconds: how long this one has computed for it already.
-    fill: writes the vector of the rows of some machines. num_exact: as in `Close.size`."""
+    fill: writes the vector of the rows of some machines. num_exact: as in `Close.size`. are_factors: as in `Shards`."""
 
     name: str
     kind: int
@@ -99,6 +101,7 @@ class Sum(NamedTuple):
     are_gradients: bool = False
     num_exact: int = 0
     dtype: torch.dtype = torch.float32
+    are_factors: bool = False
 
     def shards(self, position: Position) -> Shards:
         """Return the message for the leader, without the shards of this machine."""
@@ -107,6 +110,7 @@ class Sum(NamedTuple):
             may_round=self.are_gradients,
             seconds=self.seconds,
             num_exact=self.num_exact,
+            are_factors=self.are_factors,
             is_half=self.dtype is torch.bfloat16,
         )
 
@@ -116,7 +120,8 @@ class Exchanges:
     fast-forwards. settings: as in `Fingerprint`. status: the fields of the next request that others set. adopts: whether this machine
     takes the weights of the others if it begins with different ones. on_reply: called after each reply of the daemon.
     on_behind: called when a fast-forward begins. has_zeros: whether it has given the script zeros for a result.
-    before_event: called before each event outside of a call. failure: ends the script, also if that has caught it."""
+    before_event: called before each event outside of a call. failure: ends the script, also if that has caught it.
+    ratio: of `--compress`, or 0."""
 
     def __init__(self, connection: Connection, slot: int, *, adopts: bool = False) -> None:
         self.slot = slot
@@ -130,7 +135,7 @@ class Exchanges:
         self.on_reply: Callable[[], object] = lambda: None
         self.on_behind: Callable[[], object] = lambda: None
         self.before_event: Callable[[], object] = lambda: None
-        self.has_zeros = False
+        self.has_zeros, self.ratio = False, 0.0
         self.failure: ClusterError | None = None
         self.thread = threading.get_ident()
         self.depth = 0  # how many of Grapevine's own blocks are open, in which torch behaves as usual
@@ -155,7 +160,7 @@ class Exchanges:
             self.position = (self.position[0] + 1, 0) if is_training else (self.position[0], self.position[1] + 1)
         return self.position
 
-    def _next_sum(self) -> Position:
+    def next_sum(self) -> Position:
         """Return the position of the next sum. It shifts no later event, because a machine that has computed a call whole has no sum."""
         self._num_sums += 1
         return *(self._scopes[-1] if self._scopes else self.position[:2]), LAST + self._num_sums
@@ -315,9 +320,15 @@ class Exchanges:
     def add_up(self, total: Sum) -> Tensor | None:
         """Return the sum of the vectors of all machines. It is valid until the next sum. None: it is unknown, because this machine
         fast-forwards."""
-        return self.add_up_at(self._next_sum(), total)
+        return self.add_up_at(self.next_sum(), total)
 
-    def add_up_at(self, position: Position, total: Sum) -> Tensor | None:
+    def try_to_add_up(self, total: Sum) -> tuple[Tensor | None, bool]:
+        """Return (the sum, or None if the cluster has not delivered it; whether it contains the last vector of this machine)."""
+        vector = self.add_up_at(position := self.next_sum(), total, computes=False)
+        entry = self.link.entry(position)
+        return vector, entry is not None and self.slot in entry.sources.values()
+
+    def add_up_at(self, position: Position, total: Sum, *, computes: bool = True) -> Tensor | None:
         is_small = 4 * total.size <= SMALL_BYTES
         entry = self.lookup(position, will_exchange=True)
         vector = None if is_small else self._shared_vector(total)
@@ -344,15 +355,16 @@ class Exchanges:
                 return vector
             if len(entry.data) == 4 * total.size:
                 return torch.frombuffer(bytearray(entry.data), dtype=torch.float32)
-        if self.is_exact:
-            self.gain.add_recomputed({owner: rows for owner, rows in total.rows.items() if owner not in filled})
-            total.fill(tuple(total.rows), vector)
-        return vector if self.is_exact else None
+        if not (self.is_exact and computes):
+            return None
+        self.gain.add_recomputed({owner: rows for owner, rows in total.rows.items() if owner not in filled})
+        total.fill(tuple(total.rows), vector)
+        return vector
 
     def open_stream(self, total: Sum, group_size: int, *, takes_part: bool = True) -> tuple[Role, Tensor] | None:
         """Begin an all-reduce before the vector is complete. Return (the role of this machine, the vector). Without a role, the vector has
         the sum already. None: the machines must use `add_up`. group_size: as in `Shards`. takes_part: False refuses it."""
-        position = self._next_sum()
+        position = self.next_sum()
         entry = self.lookup(position, will_exchange=True)
         is_decided = entry is not None and entry.name == total.name and self.is_exact
         if not (is_decided or self.is_open(position)) or (vector := self._shared_vector(total)) is None:
@@ -375,6 +387,12 @@ class Exchanges:
     def _accepts_sum(self, entry: Entry, total: Sum, *, has_sum: bool) -> bool:
         """Return whether this machine can use the sum of an entry. If that is lost and the others are far ahead, it fast-forwards."""
         if entry.name != total.name:
+            own, other = (name.partition(RATIO)[2] for name in (total.name, entry.name))
+            if own != other and self.is_exact and entry.name.split()[:2] == total.name.split()[:2]:
+                self.leave(
+                    "has another value of --compress or --compress-ratio; use the same options on all machines",
+                    differs=True,
+                )
             return False
         if not self.accepts(entry, total.name, lambda: total.fingerprint, is_training=total.are_gradients):
             return False

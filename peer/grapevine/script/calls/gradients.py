@@ -19,6 +19,7 @@ from torch import Tensor, nn
 
 from grapevine.calls.messages import GRADIENTS, Division
 from grapevine.script.calls.buckets import Buckets
+from grapevine.script.calls.compressing import Compressing
 from grapevine.script.calls.digests import fingerprint, number_of
 from grapevine.script.calls.exchanges import Exchanges, Sum
 from grapevine.script.calls.gradient_layout import GRAD, Gradients, Layout
@@ -91,6 +92,7 @@ class PendingGradients:
     def __init__(self, exchanges: Exchanges, group: Group) -> None:
         self.own: Gradients = {}
         self.is_eager = False
+        self.compressing = Compressing(exchanges)
         self._exchanges, self._streaming = exchanges, Streaming(exchanges, group)
         self._passes: list[Backward] = []
         self._seconds = 0.0  # of this machine's shards in them
@@ -123,7 +125,7 @@ class PendingGradients:
             # Other parameters could get gradients from another thread while their sum is added.
             layout = (
                 _layout_of(passes)
-                if may_stream and backward.parameters and self._streaming.is_last_pass(device)
+                if may_stream and not exchanges.ratio and backward.parameters and self._streaming.is_last_pass(device)
                 else None
             )
             if layout is not None and layout.is_streamed and len(layout.parameters) == len(backward.parameters):
@@ -197,6 +199,11 @@ class PendingGradients:
             try:
                 self._repair_own()
                 total = self._sum(self._passes, layout := _layout_of(self._passes), self._seconds)
+                if (codec := self.compressing.codec_for(layout)) is not None:
+                    if not self.compressing.add_up(codec, total, layout, self.own, self._computing(self._passes)):
+                        add_zeros(layout.parameters)
+                    self._end(layout, num_bytes=4 * sum(codec.sizes))
+                    return
                 opened = self._streaming.open(layout, total) if layout.is_streamed and not self._has_streamed else None
                 if opened is not None and self._streaming.finish(opened, layout, self.own):
                     self._end(layout, began if isinstance(opened, Buckets) else None)
@@ -225,14 +232,11 @@ class PendingGradients:
         self._last_upload = stopwatch, time.monotonic() - began
         return vector
 
-    def _sum(self, passes: Sequence[Backward], layout: Layout, seconds: float) -> Sum:
-        """Describe the all-reduce of these passes."""
-        rows, gradients = Counter[int](), self.own
-        for one in passes:
-            rows.update(one.rows)
-        done = {self._exchanges.slot} & rows.keys()
+    def _computing(self, passes: Sequence[Backward]) -> Callable[[Sequence[int]], None]:
+        """Return a function that makes `own` the gradients of the rows of some machines."""
+        gradients, done = self.own, {self._exchanges.slot} & {machine for one in passes for machine in one.rows}
 
-        def fill(machines: Sequence[int], vector: Tensor) -> None:
+        def compute(machines: Sequence[int]) -> None:
             if not done <= set(machines):
                 done.clear()
                 gradients.clear()
@@ -240,6 +244,18 @@ class PendingGradients:
                 for one in passes:
                     one.add(machine, gradients)
                 done.add(machine)
+
+        return compute
+
+    def _sum(self, passes: Sequence[Backward], layout: Layout, seconds: float) -> Sum:
+        """Describe the all-reduce of these passes."""
+        rows, gradients = Counter[int](), self.own
+        for one in passes:
+            rows.update(one.rows)
+        compute = self._computing(passes)
+
+        def fill(machines: Sequence[int], vector: Tensor) -> None:
+            compute(machines)
             # Large gradients get here only after a failure. They are copied one by one, which needs no memory on the device.
             is_direct = layout.is_streamed or layout.device in (None, vector.device)
             flat = vector if is_direct else torch.empty_like(vector, device=layout.device)
@@ -264,9 +280,10 @@ class PendingGradients:
             layout.dtype,
         )
 
-    def _end(self, layout: Layout, began: float | None = None, computing: float = 0.0) -> None:
-        """Record that `.grad` has the sum of all passes. began: when its buckets began. computing: the seconds of a pass since then."""
-        passes, num_bytes = self._passes, layout.size * layout.dtype.itemsize
+    def _end(self, layout: Layout, began: float | None = None, computing: float = 0.0, num_bytes: int = 0) -> None:
+        """Record that `.grad` has the sum of all passes. began: when its buckets began. computing: the seconds of a pass since then.
+        num_bytes: of its factors, if it was compressed."""
+        passes, num_bytes = self._passes, num_bytes or layout.size * layout.dtype.itemsize
         self._exchanges.drift.see_sum(layout.parameters)
         for one in passes:
             one.kind.costs.num_sums += 1 / len(passes)

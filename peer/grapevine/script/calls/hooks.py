@@ -20,6 +20,7 @@ from torch.nn.parameter import is_lazy
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 from torch.utils.data import DataLoader
 
+from grapevine.script.calls.compressing import planned_bytes
 from grapevine.script.calls.digests import fingerprint, number_of
 from grapevine.script.calls.exchanges import Exchanges
 from grapevine.script.calls.fast_forward import FastForward
@@ -176,9 +177,8 @@ class Hooks:
         label = type(getattr(owner, ORIGINAL_MODULE, owner)).__name__
         number = number_of(label, [tuple(each.shape) for each in parameters], key)
         kind = Kind(number, label, exchanges.gain.steps, backward=BACKWARD if is_training and model is None else 0.0)
-        kind.costs.trained_bytes = is_training * sum(
-            each.numel() * (2 if each.dtype is torch.bfloat16 else 4) for each in parameters if each.requires_grad
-        )
+        trained = [each for each in parameters if each.requires_grad and is_training]
+        kind.costs.trained_bytes = planned_bytes(trained, exchanges.ratio)
         self._kinds.setdefault(id(owner), {})[key] = kind
         exchanges.gain.kinds = [*(each for kinds in self._kinds.values() for each in kinds.values())]
         return kind
@@ -295,6 +295,9 @@ class Hooks:
         def new(scaler: GradScaler, outputs: Any) -> Any:
             if self._parts is not None and scaler.is_enabled():
                 self._parts[2].scalers.add(scaler)
+                if self._parts[0].ratio:
+                    with self._parts[0].inside("gradients"):
+                        self._parts[1].compressing.scale = scaler.get_scale()
                 if self._parts[0].is_outside():
                     self._log_loss(outputs)
                     self._is_scaled = True

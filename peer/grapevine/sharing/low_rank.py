@@ -1,0 +1,166 @@
+"""PowerSGD with error feedback (Vogels et al. 2019, arXiv 1905.13727), as a codec in front of two all-reduces.
+
+For each matrix, with this machine's gradient g and its residual e:
+
+    M = g + e;   P = orthonormal(sum(M Q));   Q = sum(M' P);   the gradient is P Q';   e = M - P P' M
+
+The gradient follows from the two sums alone. So all machines get the same one, whatever their residuals and their earlier Q are. Neither
+needs a checkpoint. The first sum only chooses a subspace, so other machines may take part in it than in the second one."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Final
+
+import torch
+from torch import Tensor
+
+from grapevine.sharing.rounding import FINE_BLOCK
+
+#: A tensor with fewer elements travels whole, as vectors do.
+MIN_ELEMENTS: Final = 2048
+#: A matrix with such a short side has a low rank already, as those of LoRA do. It only gets the 8 bits.
+LOW_RANK: Final = 64
+#: This ridge makes the orthonormalization a smooth function. So unlike devices get the same P, also if its rank is deficient.
+RIDGE: Final = 1e-8
+#: A machine forgets its residuals after so many sums without a contribution.
+MAX_IDLE: Final = 8
+
+
+def rank_of(shape: Sequence[int], ratio: float) -> int | None:
+    """Return the rank with which a tensor has 1 / ratio of its bytes in float32. 0: it only gets the 8 bits. None: it travels whole."""
+    if len(shape) < 2 or (size := math.prod(shape)) < MIN_ELEMENTS:
+        return None
+    sides = shape[0] + size // shape[0]
+    rank = max(round(4 * size / sides / ratio), 1)
+    return 0 if ratio <= 4 or rank * sides >= size or (len(shape) == 2 and min(shape) <= LOW_RANK) else rank
+
+
+def _padded(count: int) -> int:
+    """Tensors of other magnitudes must not share a block, which has one scale."""
+    return -(-count // FINE_BLOCK) * FINE_BLOCK
+
+
+class _Matrix:
+    """Both factors are kept transposed, [rank, side], so that a block lies inside one column. first: the place of P in the first sum."""
+
+    def __init__(self, shape: Sequence[int], rank: int, start: int) -> None:
+        self.shape, self.rank = (shape[0], math.prod(shape[1:])), rank
+        self.first = slice(start, start + rank * shape[0])
+        self.residual: Tensor | None = None
+        self.q: Tensor | None = None
+        self.p = self.own_q = torch.zeros(0, device="cpu")
+        self._noise: Tensor | None = None
+
+    def directions(self, device: torch.device) -> Tensor:
+        """Return Q with columns of norm 1. The noise starts the iteration, and revives columns that have become zero."""
+        if self._noise is None or self._noise.device != device:
+            seeded = torch.Generator().manual_seed(self.first.start)
+            noise = torch.randn(self.rank, self.shape[1], generator=seeded, dtype=torch.float32, device="cpu")
+            self._noise = _normalized(noise).to(device)
+        return self._noise if self.q is None else _normalized(self.q.to(device)).add_(self._noise, alpha=1e-4)
+
+
+class LowRank:
+    """The codec for a list of tensors. One step: `load`, `write_first`, `read_first`, `write_second`, `read_second`. Call it without
+    autograd and autocast. The vectors have float32, and can be on any device.
+
+    sizes: of the two vectors; the first can be 0. num_exact: how many elements at the end of the second one must not be rounded."""
+
+    def __init__(self, shapes: Sequence[Sequence[int]], ratio: float) -> None:
+        ranks, first, second = [rank_of(shape, ratio) for shape in shapes], 0, 0
+        self._matrices: dict[int, _Matrix] = {}
+        self._places: dict[int, slice] = {}  # in the second sum
+        for number in sorted(range(len(shapes)), key=lambda number: ranks[number] is None):
+            count = math.prod(shapes[number])
+            if rank := ranks[number]:
+                matrix = self._matrices[number] = _Matrix(shapes[number], rank, first)
+                first, count = _padded(matrix.first.stop), rank * matrix.shape[1]
+            self._places[number] = slice(second, second + count)
+            second += count if rank is None else _padded(count)
+        self.sizes = first, second
+        self.num_exact = sum(math.prod(shape) for shape, rank in zip(shapes, ranks, strict=True) if rank is None)
+        self._loaded: dict[int, Tensor] = {}
+        self._scale, self._num_idle = 1.0, 0
+
+    @property
+    def num_bytes(self) -> int:
+        """Of both vectors with 8 bits."""
+        return sum(self.sizes) + 3 * self.num_exact
+
+    def load(self, gradients: Sequence[Tensor | None], scale: float = 1.0) -> None:
+        """Add this machine's gradients to the residuals. They must not change before `unload` or `read_second`. scale: of a GradScaler."""
+        self.unload()
+        self._loaded = {number: each for number, each in enumerate(gradients) if each is not None}
+        for number, matrix in self._matrices.items():
+            if matrix.residual is not None and scale != self._scale:
+                matrix.residual.mul_(scale / self._scale if self._scale else 0.0)
+            if (gradient := gradients[number]) is not None:
+                if matrix.residual is None or matrix.residual.device != gradient.device:
+                    matrix.residual = gradient.new_zeros(matrix.shape, dtype=torch.float32)
+                matrix.residual.view(gradient.shape).add_(gradient)
+        self._scale = scale
+
+    def unload(self) -> None:
+        """Take the gradients out again, because the sum does not contain them."""
+        for number, _, residual in self._active():
+            residual.view(self._loaded[number].shape).sub_(self._loaded[number]).nan_to_num_(0.0, 0.0, 0.0)
+        self._loaded = {}
+
+    def _active(self) -> list[tuple[int, _Matrix, Tensor]]:
+        matrices = ((number, each) for number, each in self._matrices.items() if number in self._loaded)
+        return [(number, each, each.residual) for number, each in matrices if each.residual is not None]
+
+    def write_first(self, vector: Tensor) -> None:
+        vector.zero_()
+        for _, matrix, residual in self._active():
+            vector[matrix.first].view(matrix.rank, -1).copy_(matrix.directions(residual.device) @ residual.T)
+
+    def read_first(self, total: Tensor) -> None:
+        for matrix in self._matrices.values():
+            matrix.p = _orthonormal(total[matrix.first].view(matrix.rank, -1))
+
+    def write_second(self, vector: Tensor) -> None:
+        vector.zero_()
+        for _, matrix, residual in self._active():
+            matrix.own_q = matrix.p.to(residual.device) @ residual
+        for number, gradient in self._loaded.items():
+            value = self._matrices[number].own_q if number in self._matrices else gradient
+            vector[self._places[number]].view(value.shape).copy_(value)
+
+    def read_second(self, total: Tensor, targets: Sequence[Tensor | None], *, is_finite: bool) -> None:
+        """Write the gradients into the targets, which can be the loaded tensors. is_finite: whether the sum is."""
+        self._num_idle = 0 if self._loaded else self._num_idle + 1
+        for _, matrix, residual in self._active():
+            residual.addmm_(matrix.p.to(residual.device).T, matrix.own_q, alpha=-1)
+        self._loaded = {}
+        for matrix in self._matrices.values() if not is_finite or self._num_idle > MAX_IDLE else ():
+            matrix.residual = None
+        for number, target in enumerate(targets):
+            if target is not None:
+                self._expand(number, total[self._places[number]].to(target.device), target, is_finite)
+
+    def _expand(self, number: int, part: Tensor, target: Tensor, is_finite: bool) -> None:
+        if (matrix := self._matrices.get(number)) is None:
+            target.copy_(part.view(target.shape))
+            return
+        p, q = matrix.p.to(target.device).T, part.view(matrix.rank, -1).clone()
+        matrix.q = q if is_finite else matrix.q
+        if target.dtype is torch.float32 and target.is_contiguous():
+            torch.mm(p, q, out=target.view(matrix.shape))
+        else:
+            target.copy_((p @ q).view(target.shape))
+
+
+def _normalized(rows: Tensor) -> Tensor:
+    return torch.nn.functional.normalize(rows, dim=1, eps=1e-18)
+
+
+def _orthonormal(rows: Tensor) -> Tensor:
+    """Return an orthonormal basis of the rows (Cholesky QR). Rows that depend on earlier ones become almost zero."""
+    exact = _normalized((rows.cpu() if rows.is_mps else rows).double())
+    gram = exact @ exact.T
+    gram.diagonal().add_(RIDGE)
+    basis: Tensor = torch.linalg.solve_triangular(torch.linalg.cholesky_ex(gram).L, exact, upper=False)
+    return basis.float().to(rows.device)
