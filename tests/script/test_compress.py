@@ -1,0 +1,65 @@
+"""Tests `--compress` with shared calls: all machines keep equal weights, and the loss is near that of one machine."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from tests.ports import free_address
+from tests.script.calls.imagined import SCRIPTS
+from tests.script.machines import Machine, Start
+from tests.script.scripts.open_end import OpenEnd
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
+
+RUN, WIDE, COMPRESSED = ("run", "--metrics-port", "-1", "--compress"), str(SCRIPTS / "wide.py"), r"^step \d+ compressed"
+
+
+def result(machine: Machine) -> tuple[float, str]:
+    """Return (the loss, a checksum of the weights)."""
+    ((loss, weights),) = re.findall(r"^RESULT (\S+) (\S+)", machine.finish(), re.MULTILINE)
+    return float(loss), weights
+
+
+def assert_trained(machine: Start, dtype: str, *ended: Machine) -> None:
+    (loss, weights), *others = map(result, ended)
+    assert all(each[1] == weights for each in others)
+    assert loss < result(machine(WIDE, dtype, PAUSE="0"))[0] + 0.1  # it begins at 1
+
+
+def test_a_killed_and_a_late_machine_leave_equal_weights(machine: Start, open_end: OpenEnd, tmp_path: Path) -> None:
+    words = *RUN, "--join", free_address(), WIDE, "float32"
+
+    def start(name: str) -> Machine:
+        (tmp_path / name).mkdir()
+        return machine(*words, folder=tmp_path / name)
+
+    (killed := start("killed")).wait_for("^step")
+    second = start("second")
+    killed.wait_for(COMPRESSED, count=12)
+    (late := start("late")).wait_for("has fast-forwarded")
+    late.wait_for_more(COMPRESSED, 5)
+    killed.kill()
+    second.wait_for_more(COMPRESSED, 10)
+    open_end.end()
+    assert_trained(machine, "float32", second, late)
+    assert "different" not in second.output
+
+
+def test_bfloat16_continues_from_a_checkpoint(machine: Start, open_end: OpenEnd) -> None:
+    words = *RUN, "--local", "2", "--checkpoint", "saved", "--checkpoint-every", "0", WIDE, "bfloat16"
+    (killed := machine(*words)).wait_for(COMPRESSED, count=15)
+    killed.kill()
+    (resumed := machine(*words)).wait_for("has fast-forwarded")
+    resumed.wait_for_more(COMPRESSED, 15)
+    open_end.end()
+    assert_trained(machine, "bfloat16", resumed)
+
+
+def test_a_machine_without_the_option_is_named(machine: Start, open_end: OpenEnd) -> None:
+    words = "--join", free_address(), "--min-peers", "2", WIDE, "float32"
+    (first := machine(*RUN, *words)).wait_for("waiting")
+    machine(*RUN[:-1], *words)
+    assert first.wait_for("machine . has another value of --compress")
