@@ -57,13 +57,13 @@ if "LOAD_BEST" in os.environ:
 print("result", json.dumps(losses + weights + model(x).flatten().tolist()))
 """
 LAYERS: Final = """
-import os, time
+import os, time, torch
 from torch import nn
 
 class Slow(nn.Tanh):
     def forward(self, x):
         time.sleep(float(os.environ.get("PAUSE", 0.003)) * len(x))
-        if len(x) > 5:  # a trial has fewer rows
+        if not torch._C._len_torch_dispatch_stack():  # outside a trial
             print("computes")
         return super().forward(x)
 """

@@ -4,6 +4,7 @@ import copy
 import io
 import sys
 from collections import namedtuple
+from contextvars import ContextVar
 
 import torch
 import torch.nn.functional as F
@@ -737,6 +738,39 @@ def leak_through_a_hook():
     model, seen = net(), []
     model[2].register_forward_hook(lambda _, __, result: seen.append(result))
     return train(model, lambda x, y: F.cross_entropy(model(x), y) + seen[-1].square().mean() + len(seen))
+
+
+@habit()
+def leak_through_a_context_variable():
+    collector = ContextVar("collector")
+    token = collector.set({"results": []})
+    trained = leaking(
+        lambda _, z: collector.get()["results"].append(z),
+        lambda _: sum(each.detach() for each in collector.get()["results"]),
+    )
+    collector.reset(token)
+    return trained
+
+
+@habit(shares=False)
+def hook_that_the_first_call_installs():
+    def forward(self, x):
+        if not hasattr(self, "hook"):
+            self.hook = self.net[0].register_forward_hook(lambda _, __, result: 0.5 * result)
+        return self.net(x)
+
+    return train(Around(forward))
+
+
+@habit(shares=False)
+def compiled_with_torchscript():
+    return train(net(torch.jit.script(nn.Linear(16, 16))))
+
+
+@habit(shares=False)
+def gradients_scaled_by_frequency():
+    model = nn.Sequential(nn.Embedding(30, 4, scale_grad_by_freq=True), net())
+    return train(model, lambda x, y: F.cross_entropy(model(torch.randint(30, y.shape)), y))
 
 
 @habit()

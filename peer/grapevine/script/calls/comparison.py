@@ -138,7 +138,7 @@ class Comparison:
             raise Contradicted(UNCLEAR)
         runs, recipe = [self._run(leaves, how) for how in hows], self._recipe
         halves = [how.rows for how in hows if isinstance(how.rows, range)]
-        if not all(run.form.matches(self._of_few.form) for run in (whole, *runs)):
+        if not all(recipe.form and run.form.matches(recipe.form) for run in (whole, *runs)):
             raise Contradicted(RESULTS)
         denominators = [run.seen.denominators for run in (whole, *runs)]
         ways = counts.explain(leaves, self.cuts, len(halves[0]), denominators, whole.seen.compared)

@@ -14,7 +14,7 @@ import torch.nn.functional as F
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-from grapevine.script.calls.recipe import HOOKS, KEEPS, Contradicted
+from grapevine.script.calls.recipe import HOOKS, KEEPS, MIXES, Contradicted
 from grapevine.script.calls.rounding import jitter, roundoff_of
 from grapevine.script.calls.without_chance import UNIFORM, replace_draw
 from grapevine.system import torch_internals as internals
@@ -55,7 +55,7 @@ def _facts_of(operator: Any) -> _Facts:
     written = [each.name for each in declared if each.alias_info is not None and each.alias_info.is_write]
     defaults = {each.name: each.default_value for each in declared if each.name in ("reduction", "ignore_index")}
     dropout = next((each for each in DROPOUT if each in arguments), None)
-    is_named = name in (*COMPARING, "div", "reciprocal", "mean", "sort", internals.ITEM_OPERATOR)
+    is_named = name in (*COMPARING, "div", "reciprocal", "mean", "sort", "embedding", internals.ITEM_OPERATOR)
     is_usual = not (written or draws or dropout or defaults or is_named or "running_mean" in arguments)
     is_view = operator.is_view and name.partition("_")[0] not in ("lift", "to", "reshape", "contiguous", "flatten")
     return _Facts(name, arguments, defaults, written, draws, dropout, bool(SUMMING.search(name)), is_view, is_usual)
@@ -155,6 +155,8 @@ class Observer(internals.TorchDispatchMode):
             self.before_write(named.get("running_mean"), named.get("running_var"))
         if (generator := named.get("generator")) is not None and generator.initial_seed() != SEED:
             self.stop(KEEPS)
+        if named.get("scale_grad_by_freq"):  # a few rows would rarely show it
+            self.stop(MIXES)
         if facts.dropout and named.get(facts.dropout):
             self.seen.draws |= named.get("train", True)
             if facts.dropout in options:

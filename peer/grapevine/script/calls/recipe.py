@@ -16,6 +16,7 @@ RESULTS: Final = "its results are no plain tensors"
 MIXES: Final = "its samples depend on each other"
 ONE_ROW: Final = "its batches have one sample"
 UNCLEAR: Final = "its results are the same for all samples"
+SCRIPTED: Final = "it contains TorchScript, whose state a trial can't see"
 MEANS: Final = "the weights of its samples in a mean are unknown"
 SHAPES: Final = "the dimensions of its results depend on the number of samples"
 #: With these obstacles, no machine may leave the call out.

@@ -19,6 +19,7 @@ from grapevine.script.calls.recipe import (
     IMPURE,
     KEEPS,
     ONE_ROW,
+    SCRIPTED,
     Contradicted,
     Recipe,
     raising,
@@ -42,6 +43,8 @@ class Trial:
         sandbox, found = self._sandbox, list[Recipe]()
         if has_hooks(sandbox.layers, sandbox.parameters):
             return Recipe(HOOKS)
+        if any(isinstance(layer, torch.jit.ScriptModule) for layer in sandbox.layers):
+            return Recipe(SCRIPTED)
         with warnings.catch_warnings(action="ignore"), sandbox.opened():
             for cuts, size in self._candidates(before):
                 ways = before.counts if before is not None and before.cuts == cuts else {}

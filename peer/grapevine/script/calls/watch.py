@@ -12,6 +12,7 @@ import sys
 from collections import deque
 from collections.abc import Collection, Hashable, Iterable, Sequence
 from contextlib import suppress
+from contextvars import copy_context
 from functools import cache, lru_cache, partial
 from itertools import chain, compress, filterfalse
 from operator import is_
@@ -27,7 +28,7 @@ from grapevine.script.calls.contents import KINDS, Contents
 from grapevine.script.calls.trees import PLAIN
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.system.exit_codes import ExitCode
-from grapevine.system.torch_internals import own_buffers, own_children, own_parameters
+from grapevine.system.torch_internals import hooks_of, own_buffers, own_children, own_parameters
 
 #: Containers are watched down to this depth. Of larger ones, only the length is watched.
 MAX_DEPTH: Final = 3
@@ -74,6 +75,9 @@ class Watch:
             self._add_layer(layer)
         for _, _, value in self._variables[: self._num_attributes]:
             self._add(value, 1)
+        for value in copy_context().values():  # transformers collects the results of inner layers there
+            if isinstance(value, _CONTAINERS):
+                self._add(value, 1)
         for kind in {type(each) for each in (*layers, *objects)}:
             self._add_class(kind, 0)
         self._inside = Contents(self._held)
@@ -85,7 +89,10 @@ class Watch:
     def _add_layer(self, layer: nn.Module) -> None:
         self._add_attributes(layer, _USUAL, 0)
         parameters, children, buffers = own_parameters(layer), own_children(layer), own_buffers(layer)
-        self._copies += (parameters, dict(parameters)), (children, dict(children)), (buffers, dict(buffers))
+        # The containers of TorchScript are no dicts.
+        self._copies += [
+            (each, dict(each)) for each in (parameters, children, buffers, *hooks_of(layer)) if isinstance(each, dict)
+        ]
         for tensor in (*parameters.values(), *buffers.values()):
             self._add(tensor, 2)
 
