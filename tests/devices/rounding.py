@@ -118,7 +118,9 @@ def _scattering(operator: Any, *args: Any, **options: Any) -> Tensor:
 def _add_noise(tensor: Tensor) -> Tensor:
     """Change the last bit of some elements, in a backward pass. Rounding to 16 bits hides such a change."""
     if _is_noisy() and tensor.itemsize >= 4:
-        signs = torch.from_numpy(numpy.random.default_rng().integers(-1, 2, tensor.shape, numpy.int8))
+        signs = torch.from_numpy(
+            numpy.random.default_rng(_chance.getrandbits(64)).integers(-1, 2, tensor.shape, numpy.int8)
+        )
         tensor.mul_(signs.to(tensor.dtype).mul_(torch.finfo(tensor.dtype).eps).add_(1))
     return tensor
 
