@@ -44,7 +44,7 @@ def main() -> None:
         distributed.init_process_group("gloo")
         model = nn.parallel.DistributedDataParallel(network, bucket_cap_mb=100)
         if "POWER_RANK" in os.environ:
-            state = PowerSGDState(None, int(os.environ["POWER_RANK"]), 2)  # type: ignore[no-untyped-call]
+            state = PowerSGDState(None, int(os.environ["POWER_RANK"]), 2)
             model.register_comm_hook(state, powerSGD_hook)
     optimizer, began = torch.optim.AdamW(network.parameters(), 1e-3, fused=True), 0.0
     scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, STEPS)
