@@ -225,7 +225,8 @@ class Leader:
                 close = self._close(entry, exchange, statuses)
             if exchange.has_dissent:
                 self._send(min(entry.sources.values()), Heal(entry.position))
-        result = Result(close, close and make_route(close, statuses, exchange.received), encode(entry))
+        busy = None if exchange.late else max(each.busy for each in exchange.received.values())
+        result = Result(close, close and make_route(close, statuses, exchange.received), encode(entry), busy)
         # A late machine must get this entry before a plan that no longer shares the call. The others need that plan for their next call.
         for machine in sorted(statuses.keys() - exchange.received.keys()):
             self._send(machine, result)

@@ -114,6 +114,7 @@ class Member:
         self._request = Request(Ask(()), 0.0, is_open=False)
         self._own: deque[Message] = deque()  # from this machine to itself
         self._reducing: set[Position] = set()
+        self._busy: float | None = None  # as in `View`
         self._askers: dict[int, Position] = {}  # machines that need the state, and from where on
         self._facts = Facts()
         self._notices: deque[Notice] = deque(maxlen=32)
@@ -242,7 +243,9 @@ class Member:
                 self._compare(peer, message)
             case Result(None, None, data) if isinstance(entry := decode(data), Entry):
                 self._replica.log.add(entry)
+                self._busy = message.busy
             case Result(Close() as close, Route() as route, data) if routes.is_valid(route, close):
+                self._busy = message.busy
                 self._receive_sum(decode(data), close, route)
             case Plan() if all(team and min(team.values()) > 0 for team in message.teams.values()):
                 if peer == self.peers.leader(now):
@@ -498,6 +501,7 @@ class Member:
             is_needed=any(not (each.is_copy or (each.is_exact and each.is_near)) for each in others.values()),
             save_after=min(self._askers.values(), default=None),
             role=request.role,
+            busy=self._busy,
             offer=offer,
             state=file,
             number=request.ask.number,

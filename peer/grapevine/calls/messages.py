@@ -57,7 +57,7 @@ class Shards(NamedTuple):
     is_streamed: the vector is not complete yet. If a machine is missing, nobody computes its shard, and the entry has no sum.
     num_exact: as in `Close.size`. is_half: whether the vector has bfloat16. group_size: how many processes of its host the script can reach
     with torch.distributed. A call without a division is a veto: this machine can't divide it. obstacle: as in `Whole`.
-    are_factors: whether it is a sum of `--compress`."""
+    are_factors: whether it is a sum of `--compress`. busy: the seconds since the last exchange of this machine has ended."""
 
     position: Position
     name: str
@@ -76,6 +76,7 @@ class Shards(NamedTuple):
     group_size: Number = 0
     are_factors: bool = False
     obstacle: str = ""
+    busy: Amount = 0.0
     data: Data = b""
 
 
@@ -117,11 +118,13 @@ class Route(NamedTuple):
 
 
 class Result(NamedTuple):
-    """A new entry, from the leader. close, route: how the machines all-reduce a large vector for it. data: the encoded `Entry`."""
+    """A new entry, from the leader. close, route: how the machines all-reduce a large vector for it. data: the encoded `Entry`.
+    busy: the largest of `Shards.busy`; None if a machine was late."""
 
     close: Close | None
     route: Route | None
     data: Data
+    busy: Amount | None = None
 
 
 class Cost(NamedTuple):
@@ -257,7 +260,8 @@ class Notice(NamedTuple):
 
 class Totals(NamedTuple):
     """What a script has computed so far, for the metrics and the page. loss: of its last step, or NaN. differs: whether `problem` is
-    that it differs from the others. The other fields: as in `ScriptStatus`. samples, seconds and recomputed never fall."""
+    that it differs from the others. The other fields: as in `ScriptStatus`. samples, seconds and recomputed never fall.
+    milliseconds: of each of `TIME_PARTS`."""
 
     steps: Number = 0
     samples: Amount = 0.0
@@ -269,6 +273,7 @@ class Totals(NamedTuple):
     recomputed: dict[Number, Number] = {}  # noqa: RUF012
     problem: str = ""
     differs: bool = False
+    milliseconds: tuple[Number, ...] = ()
 
 
 class Ask(NamedTuple):
@@ -321,7 +326,7 @@ class View(NamedTuple):
     is_needed: whether a machine may need the state of this one. save_after: one needs it at this position or later.
     has_vector: the sum is in the vector. role: in a sum that begins now. offer, state: a state of another machine, and its file. stop: why
     this script can't stay in the cluster. data: encoded messages: each next `Entry`, and `Compute`, `Whole`, `Heal`, `Fact` or
-    `Notice`."""
+    `Notice`. busy: as in the last `Result`."""
 
     plan: Plan = Plan()
     frontier: Position = ()
@@ -340,6 +345,7 @@ class View(NamedTuple):
     offer: Offer | None = None
     state: str = ""
     stop: Literal["", "forgotten", "needless"] = ""
+    busy: Amount | None = None
     number: Number = 0
     data: Data = b""
 

@@ -28,7 +28,7 @@ from grapevine.options.request import ClusterRequest
 from grapevine.sharing.channel import CLUSTER, CORES, FILES, FIRST, PRIVATE, STARTED, VARIABLE, WARNINGS
 from grapevine.system.event_loop import Signals
 from grapevine.system.exit_codes import ConfigError
-from grapevine.system.own_process import command, print_notice
+from grapevine.system.own_process import LAUNCHED, LAUNCHED_AT, command, print_notice
 
 #: This text in the arguments of the script is replaced by the number of the process.
 NUMBER: Final = "{peer}"
@@ -112,6 +112,7 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
             variables |= torchrun_variables() if request.torchrun else {}
             variables |= {} if number else {WARNINGS: str(warnings.path)}
             variables |= {STARTED: str(started_at)} if any(places.copies) else {}
+            variables[LAUNCHED] = str(LAUNCHED_AT)
             variables |= {PRIVATE: str(place.folder)} if place else {}
             folder = place.cwd if place else None
             first, is_shown = copies[0] if copies else None, log_dir is None and not number

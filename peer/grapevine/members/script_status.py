@@ -21,7 +21,7 @@ STATES: Final = {
 }
 #: In these states, a script trains without the others, and somebody should look at it.
 PROBLEMS: Final = ("cut_off", "differs", "left_out")
-#: What can limit the gain, each with a short text. grapevine/script/calls/gain.py has the sentences with the cures.
+#: What can limit the gain, each with a short text. grapevine/script/calls/advice.py has the sentences with the cures.
 LIMITS: Final = {
     "loading": "loading of data",
     "short": "short calls",
@@ -35,6 +35,23 @@ LIMITS: Final = {
     "slower": "slow machines",
     "whole": "indivisible calls",
     "late": "missing machines",
+    "optimizer": "the optimizer",
+    "codec": "compression",
+    "again": "rows computed again",
+}
+#: The parts that add up to the time of a script with shared calls, each with its text for people.
+TIME_PARTS: Final = {
+    "start": "the start",
+    "trials": "trials",
+    "shards": "own shards",
+    "whole": "whole calls",
+    "optimizer": "the optimizer",
+    "script": "loading and the rest of the script",
+    "waiting": "waiting for machines",
+    "link": "the link",
+    "codec": "compression",
+    "sharing": "Grapevine's own work",
+    "fast_forward": "fast-forwarding",
 }
 MAX_TEXT: Final = 400
 

@@ -75,6 +75,7 @@ class Cluster:
         folder: Path | None = None,
     ) -> None:
         self.num_cores = 0
+        self.began_at = time.monotonic()  # of the command
         self.on_first_step: Callable[[], object] = lambda: None
         self._request, self._number, self._optimizers = request, number, optimizers
         self._daemon = DaemonConnection(connect(variable, number), variable)
@@ -163,6 +164,8 @@ class Cluster:
                 self._see_reply,
                 self._fall_behind,
             )
+            exchanges.gain.sheet.backdate(self.began_at)
+            exchanges.gain.num_local = self._request.num_loops
             self._exchanges, exchanges.ratio = exchanges, self._request.compress_ratio
         return self._exchanges
 
@@ -305,10 +308,10 @@ class Cluster:
             return self._split.summary()
         if not self._hooks.has_trained:
             return []
-        loss = self._hooks.loss
+        loss, what = self._hooks.loss, "backward pass" if self._hooks.has_partial_loss else "step"
         return [
             *self._connect().gain.summary(),
-            *([] if loss is None else [f"the loss of the last step is {loss:.4g}"]),
+            *([] if loss is None else [f"the loss of the last {what} is {loss:.4g}"]),
         ]
 
     def _failure(self) -> ClusterError | None:

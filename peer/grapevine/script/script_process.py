@@ -51,7 +51,7 @@ from grapevine.script.split.passes import OWN_FOLDER
 from grapevine.script.torchrun_hint import TORCHRUN_HINT, needs_torchrun
 from grapevine.sharing.channel import CORES, FILES, FOR_LIFE, PRIVATE, STARTED, STEPS, UNUSED, VARIABLE, WARNINGS
 from grapevine.system.mirror import OUTSIDE
-from grapevine.system.own_process import on_warning, print_notice
+from grapevine.system.own_process import LAUNCHED, LAUNCHED_AT, on_warning, print_notice
 from grapevine.system.user_modules import search_as_script
 
 #: If ctrl-C arrives again within so many seconds, it is the same one.
@@ -172,7 +172,9 @@ def main() -> NoReturn:
     signal.signal(signal.SIGINT, _interrupt_once())
     variable = os.environ.pop(VARIABLE)
     own = {
-        name: os.environ.pop(name) for name in (STARTED, FILES, PRIVATE, CORES, WARNINGS, STEPS) if name in os.environ
+        name: os.environ.pop(name)
+        for name in (LAUNCHED, STARTED, FILES, PRIVATE, CORES, WARNINGS, STEPS)
+        if name in os.environ
     }
     started_at, folder, unused = float(own.get(STARTED, 0)), Path(own[FILES]), os.environ.pop(UNUSED, None)
     if WARNINGS in own:
@@ -196,6 +198,7 @@ def main() -> NoReturn:
             watched = daemon, os.getppid(), None if unused or int(number) else folder, report
             threading.Thread(target=_watch, args=watched, name="watch", daemon=True).start()
             cluster = Cluster(variable, int(number), ClusterRequest.from_json(request), folder=folder)
+            cluster.began_at = time.monotonic() - time.time() + float(own.get(LAUNCHED, LAUNCHED_AT))
             cluster.num_cores = int(own.get(CORES, 0))
             if PRIVATE in own:
                 files = own_files(Path(own[PRIVATE], OUTSIDE), partial(getattr, cluster, "has_trained"), started_at)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import os
 import sys
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from importlib.util import find_spec
@@ -12,6 +13,9 @@ from pathlib import Path
 
 #: These functions get the sentence of each `print_warning`.
 on_warning: list[Callable[[str], object]] = []
+
+#: When this process has begun to run Grapevine, and the environment variable with that time of the command which has started a script.
+LAUNCHED_AT, LAUNCHED = time.time(), "GRAPEVINE_LAUNCHED"
 
 
 def command(module: str, *arguments: str) -> list[str]:

@@ -8,7 +8,8 @@ import pytest
 
 from grapevine.calls.messages import Totals
 from grapevine.members.script_status import LIMITS
-from grapevine.script.calls.gain import CURES, Gain
+from grapevine.script.calls.advice import CURES
+from grapevine.script.calls.gain import Gain
 
 
 @pytest.fixture
@@ -16,14 +17,15 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     clock = SimpleNamespace(now=0.0)
     clock.monotonic = lambda: clock.now
     monkeypatch.setattr("grapevine.script.calls.gain.time", clock)
+    monkeypatch.setattr("grapevine.script.calls.timesheet.time", clock)
     return clock
 
 
 def make_steps(gain: Gain, clock: SimpleNamespace, count: int, alone: float) -> Totals:
     """Make steps of one second. alone: how long each would take on one machine."""
     for _ in range(count):
-        clock.now += 1
-        gain.add("shards", 1.0)
+        with gain.sheet.on("shards"):
+            clock.now += 1
         gain.add("alone", alone)
         gain.step()
         totals = gain.report()[1]

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from grapevine.calls.messages import SMALL_BYTES
+from grapevine.options.request import COMPRESS_RATIO
 from grapevine.script.calls.exchanges import RATIO, Exchanges, Sum
 from grapevine.script.calls.gradient_layout import GRAD, Gradients, Layout
 from grapevine.script.calls.surroundings import Precision
@@ -30,6 +31,14 @@ def planned_bytes(parameters: Sequence[Tensor], ratio: float) -> int:
     whole = sum(each.numel() * (2 if each.dtype is torch.bfloat16 else 4) for each in parameters)
     return (
         4 * sum(LowRank([each.shape for each in parameters], ratio).sizes) if ratio and whole > SMALL_BYTES else whole
+    )
+
+
+def compressed_fraction(parameters: Sequence[Tensor]) -> float:
+    """Return which fraction of the bytes `--compress` leaves, if the gradients travel with 8 bits without it."""
+    size = sum(each.numel() for each in parameters)
+    return (
+        LowRank([each.shape for each in parameters], COMPRESS_RATIO).num_bytes / size if 4 * size > SMALL_BYTES else 1.0
     )
 
 
@@ -91,7 +100,7 @@ class Compressing:
             )
             return exchanges.try_to_add_up(total)
 
-        with Precision(device).restored(autocast=False), ExitStack() as stack:
+        with Precision(device).restored(autocast=False), exchanges.gain.sheet.on("codec"), ExitStack() as stack:
             stack.callback(codec.unload)
             vector = exchange("first", codec.write_first, first, 0)[0] if first else torch.zeros(0, device="cpu")
             if vector is None:

@@ -97,7 +97,7 @@ class DividedCall:
                             value.detach().as_subclass(Tensor).to("cpu", torch.float32)
                         )
 
-        with self.exchanges.inside("shards"), torch.no_grad():
+        with self.exchanges.inside(), torch.no_grad():
             if self.sources:
                 name = f"{self.kind.number} {[tuple(each.shape) for each in like]} {self._rows}"
                 total = self.exchanges.add_up(
@@ -144,7 +144,7 @@ class DividedCall:
         self.kind.is_whole = True
         if not self.exchanges.is_exact:
             return 0 * value
-        with self.exchanges.inside("shards"):
+        with self.exchanges.inside("shards again"):
             with torch.enable_grad():
                 inner = [output.select(shard) for shard in self._whole(inputs, present)]
             found = self._differentiate(present, inner, retains=True)
@@ -168,7 +168,7 @@ class DividedCall:
         # The script can add hooks after the call.
         if self.kind.is_whole or not self.sources or has_hooks((), trained):
             if exchanges.is_exact:
-                with exchanges.inside("shards"):
+                with exchanges.inside("shards again"):
                     self._whole(inputs, present)
                     return self._differentiate(present, present.aliases, retains=False)
             if is_ordinary:
@@ -186,10 +186,12 @@ class DividedCall:
 
         num_bytes = self.shards.num_bytes + sum(seed.nbytes for _, seed in seeds)
         whole = Backward(self.kind, trained, self._rows, [seed for _, seed in seeds], num_bytes, add)
+        before = exchanges.gain.sheet.read()["shards again"]
         seconds = self._pending.run(whole, compute, self.shards.device, may_stream=len(own) < 2 and not inputs)
         if own:
             self.kind.costs.backward += seconds
-            exchanges.gain.add_shard(self.kind, sum(map(len, own)) / self.shards.size, seconds)
+            again = exchanges.gain.sheet.read()["shards again"] - before  # one machine would have kept its graph
+            exchanges.gain.add_shard(self.kind, sum(map(len, own)) / self.shards.size, max(seconds - again, 0.0))
         gradients = (
             self.collect(inputs, self.shards.input_dims, lambda rows: found.get(rows) or self._back(rows, seeds, {}))
             if inputs

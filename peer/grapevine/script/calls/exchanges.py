@@ -36,7 +36,7 @@ from grapevine.calls.messages import (
     join,
 )
 from grapevine.script.calls.drift import Drift, is_slight
-from grapevine.script.calls.gain import Activity, Gain
+from grapevine.script.calls.gain import Gain
 from grapevine.script.calls.link import REPORT_SECONDS, Link
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.system.exit_codes import ExitCode
@@ -144,6 +144,7 @@ class Exchanges:
         self._num_sums = 0  # since the last event
         self._strikes: list[int] = []
         self._marked_at = -math.inf
+        self.met_at = time.monotonic()  # when the last exchange has ended
 
     # where the script is
 
@@ -188,15 +189,14 @@ class Exchanges:
         return not self.depth and threading.get_ident() == self.thread and backward_pass_id() < 0
 
     @contextmanager
-    def inside(self, activity: Activity) -> Iterator[None]:
+    def inside(self, account: str = "sharing") -> Iterator[None]:
+        """Let torch behave as usual inside a `with` block. account: of its time, as in `Timesheet`."""
         self.depth += 1
-        began = time.monotonic()
         try:
-            yield
+            with self.gain.sheet.on(account):
+                yield
         finally:
             self.depth -= 1
-            if not self.depth:
-                self.gain.add(activity, time.monotonic() - began)
 
     # requests
 
@@ -224,6 +224,18 @@ class Exchanges:
         self.on_reply()
         return answers
 
+    def _meet(self, shards: Shards, what: Literal["results", "gradients"]) -> list[Message]:
+        """Send shards, and return the answers. All machines have left the last exchange together. So this one waits for machines as long
+        as another one was busy for longer, and then for the link. That needs no common clock."""
+        sheet, busy = self.gain.sheet, max(time.monotonic() - self.met_at, 0.0)
+        with sheet.on(f"link {what}"):
+            answers = self.ask("", shards.position, shards._replace(busy=busy))
+            longest = self.link.view.busy
+            is_late = longest is None or any(isinstance(each, Compute | Whole) for each in answers)
+            sheet.divert("waiting", math.inf if is_late else (longest or 0.0) - busy)
+        self.met_at = time.monotonic()
+        return answers
+
     def lookup(self, position: Position, *, will_exchange: bool = False, kind: int | None = None) -> Entry | None:
         """Return the entry at this position, or the first one inside the call there. None: there is none, or none yet.
 
@@ -233,7 +245,7 @@ class Exchanges:
             link.is_due(will_exchange=will_exchange and self.is_exact)
             or (not self._knows(position) and (not self.is_exact or link.view.head >= position))
         ):
-            with self.inside("requests"):
+            with self.inside():
                 self.ask("entry", position, kind=kind)
                 while link.view.state and not self._knows(position):
                     self.ask("entry", position)
@@ -245,7 +257,7 @@ class Exchanges:
         """Return the entry with the reads since the last event. The sums before it stay available."""
         position, number = self.reads_position, LAST + self._num_sums
         if self.is_exact and not self._knows(position):  # it has the final state of a machine that may be gone
-            with self.inside("requests"):
+            with self.inside():
                 self.ask("entry", position)
         while not (self.is_exact or self._knows(position)) and self.link.is_open:
             number = max((*position[:2], number), self.link.view.frontier)[2] + 1
@@ -257,7 +269,8 @@ class Exchanges:
         deadline, self.status = time.monotonic() + OTHERS_SECONDS, self.status._replace(lacks_memory=True)
         try:
             while not self._knows(position) and self.link.view.can_compute and time.monotonic() < deadline:
-                time.sleep(REPORT_SECONDS)
+                with self.gain.sheet.on("waiting"):
+                    time.sleep(REPORT_SECONDS)
                 self.ask("entry", position)
         finally:
             self.status = self.status._replace(lacks_memory=False)
@@ -288,6 +301,7 @@ class Exchanges:
         entry = self.lookup(START)
         if self.is_open(START):
             self.ask("", START, Shards(START, name, mark))
+            self.met_at = time.monotonic()
             entry = self.link.entry(START)
         if entry is not None and entry.position == START:
             if self.link.view.can_resume:
@@ -370,7 +384,7 @@ class Exchanges:
         if not (is_decided or self.is_open(position)) or (vector := self._shared_vector(total)) is None:
             return None
         own = (self.slot,) if self.slot in total.rows and takes_part and not is_decided else ()
-        self.ask("", position, total.shards(position)._replace(shards=own, is_streamed=True, group_size=group_size))
+        self._meet(total.shards(position)._replace(shards=own, is_streamed=True, group_size=group_size), "gradients")
         self.gain.gap()
         view, entry = self.link.view, self.link.entry(position)
         if view.role or (entry is not None and self._accepts_sum(entry, total, has_sum=view.has_vector)):
@@ -413,9 +427,7 @@ class Exchanges:
             computed.update(request.shards)
             began = time.monotonic()
             own = contribute(shards._replace(division=request.division, shards=request.shards))
-            asked = time.monotonic()
-            answers = self.ask("", shards.position, own._replace(seconds=seconds + asked - began))
-            self.gain.add_wait(waits_for, time.monotonic() - asked)
+            answers = self._meet(own._replace(seconds=seconds + time.monotonic() - began), waits_for)
             if (whole := next((each for each in answers if isinstance(each, Whole)), None)) is not None:
                 return whole
             request, seconds = next((each for each in answers if isinstance(each, Compute)), None), 0.0

@@ -188,14 +188,17 @@ class FastForward:
         exchanges = self._exchanges
         end = exchanges.position[0] + 1, 0
         self.reads.flush()
-        exchanges.ask("end", end)
+        exchanges.gain.report_at_once()
+        with exchanges.gain.sheet.on("waiting"):
+            exchanges.ask("end", end)
         while exchanges.link.view.save_after is not None:
             optimizers = self.optimizers.alive()
             is_unchanged = bool(optimizers) and self._versions == _versions(optimizers) and exchanges.is_exact
             offer, file = (
                 self._save(exchanges.status.stepped, is_final=True) if is_unchanged else (Offer((), 0, True), "")
             )
-            exchanges.ask("end", end, offer, saved=file)
+            with exchanges.gain.sheet.on("waiting"):
+                exchanges.ask("end", end, offer, saved=file)
 
     # states
 
@@ -205,7 +208,7 @@ class FastForward:
     def _save_if_due(self, position: Position) -> None:
         exchanges = self._exchanges
         if (after := exchanges.link.view.save_after) is not None and after <= position:
-            with exchanges.inside("requests"):
+            with exchanges.inside():
                 offer, file = self._save(position, is_final=False)
                 exchanges.ask("", position, offer, saved=file)
 

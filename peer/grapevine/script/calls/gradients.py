@@ -119,7 +119,7 @@ class PendingGradients:
         may_stream: whether no other exchange follows in this pass, and each gradient is computed once."""
         exchanges, passes = self._exchanges, [*self._passes, backward]
         self._streaming.num_passes += bool(backward.parameters)
-        with exchanges.inside("shards"):
+        with exchanges.inside():
             self._repair_own()
             began, opened = time.monotonic(), None
             # Other parameters could get gradients from another thread while their sum is added.
@@ -132,20 +132,30 @@ class PendingGradients:
                 opened = self._streaming.open(layout, self._sum(passes, layout, self._seconds + self._last_seconds))
             else:
                 layout = None
-            stopwatch = Stopwatch(device)
+            stopwatch, launched_at = Stopwatch(device), time.monotonic()
             try:
-                with opened.watching() if isinstance(opened, Buckets) else nullcontext():
+                with (
+                    opened.watching() if isinstance(opened, Buckets) else nullcontext(),
+                    exchanges.gain.sheet.on("shards"),
+                ):
                     compute()
             except BaseException:  # the script may go on, and `own` has a part of this pass
                 self.own.clear()
                 self._lacks_own = bool(self._passes)
                 raise
-            stopwatch.stop()
+            with exchanges.gain.sheet.on("shards"):
+                stopwatch.stop()
+            launching = time.monotonic() - launched_at
             if backward.parameters:
                 self.add(backward)
                 self._has_streamed = layout is not None
-            has_sum = layout is not None and opened is not None and self._streaming.finish(opened, layout, self.own)
-            seconds = stopwatch.seconds() - (opened.hook_seconds if isinstance(opened, Buckets) else 0.0)
+            has_sum = (
+                layout is not None
+                and opened is not None
+                and self._streaming.finish(opened, layout, self.own, lambda: stopwatch.seconds() - launching)
+            )
+            with exchanges.gain.sheet.on("shards"):
+                seconds = stopwatch.seconds() - (opened.hook_seconds if isinstance(opened, Buckets) else 0.0)
             self._seconds, self._last_seconds = self._seconds + seconds, seconds
             if has_sum and layout is not None:
                 self._end(layout, began if isinstance(opened, Buckets) else None, seconds)
@@ -195,7 +205,7 @@ class PendingGradients:
         if not self._passes:
             return
         exchanges, began = self._exchanges, time.monotonic()
-        with exchanges.inside("gradients"), torch.inference_mode(False), torch.no_grad():
+        with exchanges.inside(), torch.inference_mode(False), torch.no_grad():
             try:
                 self._repair_own()
                 total = self._sum(self._passes, layout := _layout_of(self._passes), self._seconds)
@@ -225,7 +235,7 @@ class PendingGradients:
             return vector
         if self._last_upload is not None:
             stopwatch, counted = self._last_upload
-            self._exchanges.gain.add("gradients", max(stopwatch.seconds() - counted, 0.0))
+            self._exchanges.gain.add("uploading", max(stopwatch.seconds() - counted, 0.0))
         began, stopwatch = time.monotonic(), Stopwatch(device)
         vector = upload(vector, device)
         stopwatch.stop()
@@ -241,8 +251,9 @@ class PendingGradients:
                 done.clear()
                 gradients.clear()
             for machine in sorted(set(machines) - done):
-                for one in passes:
-                    one.add(machine, gradients)
+                with self._exchanges.gain.sheet.on("shards again"):
+                    for one in passes:
+                        one.add(machine, gradients)
                 done.add(machine)
 
         return compute
@@ -290,7 +301,6 @@ class PendingGradients:
             one.kind.costs.gradient_bytes += num_bytes / len(passes)
         if began is not None:
             waited = max(time.monotonic() - began - computing, 1e-6)
-            self._exchanges.gain.add_wait("gradients", waited)
             passes[-1].kind.costs.add_stream(waited, len(passes), num_bytes, waited + computing)
         self.discard()
 

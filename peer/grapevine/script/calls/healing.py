@@ -34,7 +34,7 @@ def heal(exchanges: Exchanges, training: Training, stepped: Optimizer) -> None:
     drift.see_step(parameters_of(stepped), len(optimizers))
     if source is None:
         return
-    with exchanges.inside("requests"), torch.no_grad():
+    with exchanges.inside(), torch.no_grad():
         has_arrived = _broadcast(exchanges, source, _changing(optimizers, training.modules))
     if source != exchanges.slot:
         drift.was_healed = True

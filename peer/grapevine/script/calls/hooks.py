@@ -20,7 +20,7 @@ from torch.nn.parameter import is_lazy
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 from torch.utils.data import DataLoader
 
-from grapevine.script.calls.compressing import planned_bytes
+from grapevine.script.calls.compressing import compressed_fraction, planned_bytes
 from grapevine.script.calls.digests import fingerprint, number_of
 from grapevine.script.calls.exchanges import Exchanges
 from grapevine.script.calls.fast_forward import FastForward
@@ -35,7 +35,7 @@ from grapevine.script.calls.recipe import ARGUMENTS, Recipe
 from grapevine.script.calls.replays import Replays
 from grapevine.script.calls.surroundings import is_transformed
 from grapevine.script.calls.trainer import TrainerStep, is_worth_dealing
-from grapevine.script.calls.transfers import fetch
+from grapevine.script.calls.transfers import Stopwatch, fetch, has_streams
 from grapevine.script.calls.trees import Opaque, Tree, take_apart
 from grapevine.script.calls.unread import UnreadCalls
 from grapevine.script.calls.work import Work, carry_out
@@ -68,6 +68,10 @@ class Hooks:
         self._patches = ExitStack()
         self._knows_trainer = False
         self._step_began_at = 0.0
+        self._stepped = weakref.WeakKeyDictionary[Optimizer, int]()  # the last step of each
+        self._num_passes = 0  # since the last step of an optimizer
+        self._last_pass: tuple[Stopwatch, float] | None = None  # of whole calls, and the seconds of the host in it
+        self.has_partial_loss = False  # whether `loss` is that of one of several backward passes
 
     @property
     def parts(self) -> tuple[Exchanges, PendingGradients, FastForward]:
@@ -179,6 +183,7 @@ class Hooks:
         kind = Kind(number, label, exchanges.gain.steps, backward=BACKWARD if is_training and model is None else 0.0)
         trained = [each for each in parameters if each.requires_grad and is_training]
         kind.costs.trained_bytes = planned_bytes(trained, exchanges.ratio)
+        kind.compressed = 1.0 if exchanges.ratio else compressed_fraction(trained)
         self._kinds.setdefault(id(owner), {})[key] = kind
         exchanges.gain.kinds = [*(each for kinds in self._kinds.values() for each in kinds.values())]
         return kind
@@ -188,9 +193,11 @@ class Hooks:
         if work.is_training and not self.has_trained:
             self.has_trained = True
             self.on_first_step()
-            with work.exchanges.inside("requests"):
+            with work.exchanges.inside("start"):
                 work.exchanges.begin(work.mark, work.name)
             work.exchanges.gain.begin()
+            if not work.exchanges.is_exact:
+                work.exchanges.gain.sheet.enter("fast_forward")
 
     def _carry_out(self, work: Work) -> Any:
         exchanges, pending, forward = self.parts
@@ -224,6 +231,8 @@ class Hooks:
                 exchanges.gain.steps = 0
             forward.before_step(optimizer)
             self._step_began_at = time.monotonic()
+            if exchanges.is_exact:
+                exchanges.gain.sheet.enter("optimizer")
 
     def _after_step(self, optimizer: Optimizer, args: Any, options: Any) -> None:
         if self._parts is not None and self.has_trained and self._parts[0].is_outside():
@@ -232,9 +241,37 @@ class Hooks:
                 each.is_cpu for each in optimizer.param_groups[0]["params"][:1]
             ):
                 exchanges.gain.add("launching", time.monotonic() - self._step_began_at)
-            exchanges.gain.steps += 1
+            if exchanges.is_exact:
+                exchanges.gain.sheet.enter("script")
+            exchanges.gain.steps += self._begins_step(optimizer)
+            self._stepped[optimizer], self._num_passes = exchanges.gain.steps, 0
             exchanges.gain.step()
-            forward.after_step(optimizer)
+            with exchanges.gain.sheet.on("sharing"):
+                forward.after_step(optimizer)
+
+    def _begins_step(self, optimizer: Optimizer) -> bool:
+        """Several optimizers make one step together, until one of them repeats. A later new optimizer begins another training."""
+        steps = self.parts[0].gain.steps
+        if optimizer in self._stepped:
+            return self._stepped[optimizer] == steps
+        return not self._stepped or (steps > 1 and self._num_passes > 0)
+
+    @contextmanager
+    def _timed_pass(self, loss: Any) -> Iterator[None]:
+        """Count a backward pass for the largest whole call of the step. Divided calls count their own part of it."""
+        gain = self.parts[0].gain
+        self.has_partial_loss, self._num_passes = self._num_passes > 0, self._num_passes + 1
+        account = max(gain.whole_accounts, key=gain.sheet.read().__getitem__, default="script")
+        is_queued = account != "script" and type(loss) is Tensor and has_streams(loss.device)
+        began, stopwatch = time.monotonic(), Stopwatch(loss.device) if is_queued else None
+        with gain.sheet.on(account):
+            yield
+        if stopwatch is not None:
+            stopwatch.stop()
+            # Reading this stopwatch would wait for the device, so the pass before stands for this one.
+            if self._last_pass is not None and self._last_pass[0].has_ended():
+                gain.sheet.queue(account, self._last_pass[0].seconds() - self._last_pass[1])
+            self._last_pass = stopwatch, time.monotonic() - began
 
     def _seeing_loss(self, backward: Method) -> Method:
         def new(tensors: Any, *args: Any, **options: Any) -> Any:
@@ -244,7 +281,7 @@ class Hooks:
                 self._log_loss(tensors)
             self._is_scaled = False
             # A divided call replaces `.grad` during its own pass. A device's thread must not run other nodes of the graph meanwhile.
-            with torch.autograd.set_multithreading_enabled(False):
+            with torch.autograd.set_multithreading_enabled(False), self._timed_pass(tensors):
                 backward(tensors, *args, **options)
             self._weights = self._sample_weights() if self._is_new else None
             if self._is_new and not self._parts[2].optimizers.all():  # no step has shown yet whether the weights stay
@@ -296,7 +333,7 @@ class Hooks:
             if self._parts is not None and scaler.is_enabled():
                 self._parts[2].scalers.add(scaler)
                 if self._parts[0].ratio:
-                    with self._parts[0].inside("gradients"):
+                    with self._parts[0].inside():
                         self._parts[1].compressing.scale = scaler.get_scale()
                 if self._parts[0].is_outside():
                     self._log_loss(outputs)
@@ -311,7 +348,7 @@ class Hooks:
         return None if self._loss is None else float(self._loss)
 
     def show_loss(self, loss: float) -> None:
-        self._loss = torch.tensor(loss, device="cpu")
+        self._loss, self.has_partial_loss = torch.tensor(loss, device="cpu"), False
 
     # Trainer
 
@@ -354,7 +391,7 @@ class Hooks:
             exchanges, pending, _ = self.parts
             kind.costs.num_calls += 1
             loss: Tensor = self._carry_out(TrainerStep(exchanges, pending, kind, trainer, step, batches))
-            self._loss = loss.detach()
+            self._loss, self.has_partial_loss = loss.detach(), False
             return loss
 
         return training_step

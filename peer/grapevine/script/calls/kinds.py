@@ -141,6 +141,7 @@ class Kind:
         self._pause = 1  # in calls, after the next obstacle
         self.is_whole = False
         self.whole_seconds = 0.0
+        self.compressed = 1.0  # the fraction of its gradient's bytes that would remain if the user added --compress
 
     def learn(self, recipe: Recipe) -> None:
         """Record the result of a trial. An obstacle that can vanish, such as the filling of a cache, is tried again at growing intervals.

@@ -80,6 +80,13 @@ class ModuleCall(Work):
             self.rows = self._arguments.leaves[place].shape[dim]
 
     @property
+    def num_samples(self) -> int:
+        if self._recipe.cuts:
+            return self.rows
+        given = *self._given[0], *self._given[1].values(), *self._inputs
+        return next((each.size(0) for each in given if isinstance(each, Tensor) and each.dim()), 1)
+
+    @property
     def _recipe(self) -> Recipe:
         assert self.kind.recipe is not None
         return self.kind.recipe
@@ -94,9 +101,6 @@ class ModuleCall(Work):
             recipe = trial.run(before, first_rows)
             watch = None if recipe.obstacle else Watch(list(self._module.modules()))
         seconds, costs = time.monotonic() - began, kind.costs
-        if self.exchanges.depth:
-            gain.add("trials", seconds)
-            gain.add("shards", -seconds)
         if (is_same := recipe.divides_like(before)) and before is not None:
             recipe = recipe._replace(num_rows=max(recipe.num_rows, before.num_rows))
         if recipe.obstacle != UNCLEAR:
@@ -234,7 +238,7 @@ class ModuleCall(Work):
     def _make_shards(self) -> Shards | None:
         assert self._arguments is not None
         if self._shards is None:
-            shards = Shards(self._module, self._arguments, self._recipe, self.rows, self._chance)
+            shards = Shards(self._module, self._arguments, self._recipe, self.rows, self._chance, self.exchanges.gain)
             if has_hooks(shards.layers, shards.parameters):
                 self.kind.refuse(HOOKS)
             elif all(isinstance(each, nn.Parameter) for each in shards.parameters):  # `functional_call` replaces them

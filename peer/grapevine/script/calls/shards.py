@@ -9,6 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from grapevine.script.calls.digests import number_of
+from grapevine.script.calls.gain import Gain
 from grapevine.script.calls.graphs import twins_of
 from grapevine.script.calls.recipe import KEEPS, RESULTS, Contradicted, Recipe, raising
 from grapevine.script.calls.replays import Chance
@@ -42,8 +43,10 @@ class Shards:
 
     With BatchNorm, the rows of a shard are a range in a random order of the batch. Otherwise an ordered batch would bias its statistics."""
 
-    def __init__(self, module: nn.Module, arguments: Tree, recipe: Recipe, size: int, chance: Chance) -> None:
-        self.size = size
+    def __init__(
+        self, module: nn.Module, arguments: Tree, recipe: Recipe, size: int, chance: Chance, gain: Gain
+    ) -> None:
+        self.size, self._gain = size, gain
         self.layers, self.parameters = list(module.modules()), list(module.parameters())
         self.records = torch.is_grad_enabled()
         self.trained = [each for each in self.parameters if each.requires_grad and self.records]
@@ -121,7 +124,8 @@ class Shards:
         try:
             _toggle(toggled)
             _set_data(self.old_weights)
-            return self._run(rows, aliases, None)
+            with self._gain.computing_again(len(rows)):
+                return self._run(rows, aliases, None)
         finally:
             _set_data(present)
             _toggle(toggled)

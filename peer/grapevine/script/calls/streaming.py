@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
+import time
 from collections import deque
+from collections.abc import Callable
 from typing import Final
 
 import torch
@@ -77,13 +79,18 @@ class Streaming:
             self._staging.use_for(vector)
         return self._staging
 
-    def finish(self, opened: Buckets | Tensor, layout: Layout, gradients: Gradients) -> bool:
-        """Add the result of `open` to `.grad`, and return whether that has worked. gradients: as in `Buckets.finish`."""
+    def finish(
+        self, opened: Buckets | Tensor, layout: Layout, gradients: Gradients, queued: Callable[[], float] = float
+    ) -> bool:
+        """Add the result of `open` to `.grad`, and return whether that has worked. gradients: as in `Buckets.finish`.
+        queued: returns for how long the device was still in the backward pass."""
         with torch.no_grad():
             if isinstance(opened, Tensor):
                 layout.add_to_grad(opened, layout.flags(opened).tolist(), gradients)
                 return True
-            with opened.aborting():
+            with opened.aborting(), self._exchanges.gain.sheet.on("link gradients"):
                 has_sum = opened.finish(gradients)
+                self._exchanges.gain.sheet.divert("shards", queued())
+        self._exchanges.met_at = time.monotonic()
         self._may_overlap &= not opened.is_spoiled
         return has_sum

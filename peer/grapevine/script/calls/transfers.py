@@ -76,6 +76,9 @@ class Stopwatch:
             synchronize(self._device)
         self._ended_at = time.monotonic()
 
+    def has_ended(self) -> bool:
+        return not self._events or bool(self._events[-1].query())
+
     def seconds(self) -> float:
         """Wait for the device, and return the time."""
         if not self._events:

@@ -14,6 +14,7 @@ from torch import Tensor
 from grapevine.calls.fingerprints import Fingerprint
 from grapevine.calls.messages import Division, Entry, Position, Shards, Whole, join
 from grapevine.calls.planning import divide_rows
+from grapevine.script.calls.advice import whole_account
 from grapevine.script.calls.exchanges import LAST, Exchanges
 from grapevine.script.calls.kinds import Kind
 from grapevine.script.calls.logged import log
@@ -46,6 +47,11 @@ class Work(ABC):
         )
         self.position: Position = ()
         self.num_computing = 0  # the rows that this machine has last begun to compute
+
+    @property
+    def num_samples(self) -> int:
+        """The size of the batch, also if the call has no rows to divide."""
+        return self.rows
 
     @cached_property
     def mark(self) -> Fingerprint:
@@ -100,12 +106,13 @@ def carry_out(work: Work, position: Position) -> Any:
     """Return the result of a call. If the device has too little memory for its rows, another machine must compute them."""
     exchanges, work.position = work.exchanges, position
     try:
-        return _carry_out(work, position)
+        with exchanges.gain.sheet.on("sharing"):
+            return _carry_out(work, position)
     except torch.OutOfMemoryError as error:
         if not (work.is_pure and work.num_computing and exchanges.is_exact and exchanges.link.view.can_copy):
             raise
         traceback.clear_frames(error.__traceback__)  # they hold the activations
-        with exchanges.inside("shards"):
+        with exchanges.inside():
             if (entry := exchanges.wait_for(position)) is None:
                 raise
             costs, half = work.kind.costs, max(work.num_computing // 2, 1)
@@ -122,31 +129,36 @@ def carry_out(work: Work, position: Position) -> Any:
 
 def _carry_out(work: Work, position: Position) -> Any:
     exchanges, kind = work.exchanges, work.kind
+    sheet, account = exchanges.gain.sheet, whole_account(kind)
     entry = exchanges.lookup(position, will_exchange=kind.number in exchanges.link.view.plan.teams, kind=kind.number)
     team = exchanges.link.view.plan.teams.get(kind.number)
     if team and exchanges.is_exact:
-        _ = work.mark  # this waits for the earlier work of the device, which is no time of the call
+        with sheet.on(sheet.phase):
+            _ = work.mark  # this waits for the earlier work of the device, which is no time of the call
     if entry is not None or team:
-        with exchanges.inside("shards"):
+        with exchanges.inside():
             if team and exchanges.is_open(position):
                 entry = _share(work, team)
             if entry is not None and entry.position == position and (result := _take(work, entry)) is not MISSING:
                 return result
+    if work.is_training:
+        exchanges.gain.whole_accounts.add(account)
     is_inside = entry is not None and entry.position != position
     if (work.has_parts and not (work.is_pure and entry is not None and not is_inside)) or (
         is_inside and not exchanges.is_exact
     ):
-        with exchanges.scope(position):
+        with exchanges.scope(position), sheet.on(account):
             result = work.plain()
         return _log(work, (*position, LAST), result)
-    work.wait_for_device()
+    with sheet.on(sheet.phase):
+        work.wait_for_device()
     began, work.num_computing = time.monotonic(), work.rows
-    with exchanges.inside("whole"):
+    with exchanges.inside(account):
         result, data = work.whole() if work.is_pure else (work.plain(), None)
-    work.wait_for_device()
+        work.wait_for_device()
     seconds = time.monotonic() - began
     kind.whole_seconds += seconds
-    exchanges.gain.add_rows(work.rows, work.rows, is_training=work.is_training)
+    exchanges.gain.add_rows(work.num_samples, work.num_samples, is_training=work.is_training)
     if data is None:
         exchanges.drift.see_whole_call()
         return _log(work, position, result)
@@ -191,7 +203,8 @@ def _divide(work: Work, team: dict[int, float]) -> Entry | Whole | None:
     def compute(shard: int, division: Division) -> tuple[bytes, bool]:
         if (rows := rows_of(division)[shard]) not in done:
             began, work.num_computing = time.monotonic(), len(rows)
-            done[rows] = work.shard(rows)
+            with exchanges.gain.sheet.on("shards again" if done else "shards"):
+                done[rows] = work.shard(rows)
             seconds, fraction = time.monotonic() - began, len(rows) / work.rows
             if len(done) == 1:
                 kind.costs.add_shard(work.work * fraction, seconds)
@@ -223,7 +236,6 @@ def _take(work: Work, entry: Entry) -> Any:
         if exchanges.slot not in entry.sources.values():
             exchanges.gain.add_foreign(work.kind, work.work)
         if entry.division:
-            exchanges.gain.add("shared calls", 1)
             costs.result_bytes = len(entry.data) + (costs.result_bytes if costs.num_shared else 0.0)
             costs.num_shared, costs.num_exchanges = costs.num_shared + 1, costs.num_exchanges + 1
     return result
