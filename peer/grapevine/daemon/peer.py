@@ -119,6 +119,8 @@ class Peer(BasePeer):
                 has_common_data=not parts.algorithm.state.different_data,
                 min_samples=parts.min_samples,
                 is_local=is_local(config.listen) and parts.scenario.network is None,
+                ratio=config.compression,
+                shapes=parts.shapes,
             )
         self._evaluation = Evaluation(parts.task, config, self.runner.snapshot)
         self.monitor.evaluation = self._evaluation.latest

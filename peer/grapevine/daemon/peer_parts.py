@@ -96,6 +96,7 @@ class Parts:
     integers: the integer buffers of the model in the trainer, by name.
     data: the training set. None if another process computes the gradients, because then only that process may read the data.
     min_samples: how many samples the model needs at a time. BatchNorm can't compute the statistics of a single one.
+    shapes: of the trained parameters of a task.
     """
 
     task: Task | None
@@ -110,6 +111,7 @@ class Parts:
     integers: Mapping[str, Tensor]
     data: Dataset[Any] | None
     min_samples: int = 1
+    shapes: tuple[tuple[int, ...], ...] = ()
 
 
 def identity(config: Config, peer: int, schedule: Schedule, fingerprint: str) -> Identity:
@@ -156,6 +158,7 @@ def assemble(config: Config, peer: int, notify: Callable[[ChunkEvent], None]) ->
             integers=gradient_worker.integers,
             data=data if trainer_kind == "thread" else None,
             min_samples=1 + any(isinstance(layer, BatchNorm) for layer in master.module.modules()),
+            shapes=tuple((*each.shape,) for each in master.layout.parameters(master.vector).values()),
         )
     except BaseException:
         gradient_worker.close()

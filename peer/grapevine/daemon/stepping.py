@@ -14,11 +14,13 @@ from typing import Any, Final, Protocol
 import torch
 from torch import Tensor
 
+from grapevine.daemon.factor_sum import FactorSum
 from grapevine.daemon.vector_sum import VectorSum, time_limit, wait_for
 from grapevine.sharing.events import Begin, Copy, Donate, Failed, Result, StepEvent, Transfer
 from grapevine.sharing.lead import OTHER_MODEL, SMALL_BYTES, weighted_mean
+from grapevine.sharing.low_rank import compressed_bytes
 from grapevine.sharing.messages import Close, Done, Gradient, Message, Offer, Origin, decode, encode
-from grapevine.sharing.pace import Pace
+from grapevine.sharing.pace import Pace, cure_for
 from grapevine.sharing.steps import Steps
 from grapevine.transport.base import ExchangeKey, Transport
 
@@ -59,7 +61,7 @@ class Stepping:
         on_change: Callable[[], object] = lambda: None,
     ) -> None:
         self.steps = steps
-        self.pace = Pace()
+        self.pace = Pace(cure=cure_for(steps.ratio))
         self.small_bytes = SMALL_BYTES
         self.has_rounded = False  # whether a vector has travelled with 8 bits
         self._asked: tuple[float, Gradient, int] | None = None  # when, with what, and after how many steps alone
@@ -72,6 +74,7 @@ class Stepping:
         self._tasks: set[asyncio.Task[None]] = set()
         self._vector: Tensor | None = None  # the gradient of the loop while it waits
         self._vectors = VectorSum(steps.slot, transport)
+        self._factors = FactorSum(steps.slot, transport, steps.ratio)
         self._summing = asyncio.Lock()  # all sums use the same memory
         self._donates_to: tuple[int, ...] = ()
         self._state_of = Origin()  # which state the loop saves next
@@ -229,6 +232,8 @@ class Stepping:
         assert self._asked is not None
         asked_at, own, num_alone = self._asked
         num_bytes = 0 if done.vector is None else done.vector.nbytes
+        if num_bytes and own.about.shapes:
+            num_bytes = compressed_bytes(own.about.shapes, own.about.num_exact, self.steps.ratio)
         self.pace.add(
             (self.now - asked_at) / (1 + max(num_alone, 0)), own.samples, done.sum.weight, num_bytes, own.seconds
         )
@@ -291,11 +296,14 @@ class Stepping:
     async def _sum(self, close: Close) -> None:
         """Add up the gradients of a large model with the other machines, and report the result to the lead."""
         async with self._summing:
-            if self._neighbors.keys() >= {*close.weights, *close.receivers}:
+            machines = {*close.weights, *close.receivers}
+            if close.shapes and self.steps.ratio and len(machines) > 1:
+                total, lost = await self._factors.add_up(close, self._vector)
+            elif self._neighbors.keys() >= machines:
                 lost = None
                 # A machine that leaves must not cancel the sum of the others.
                 shared = self._neighbors[close.owners[0]].mean_of_neighbors(close)
-                total: Tensor | None = await asyncio.shield(shared)
+                total = await asyncio.shield(shared)
             else:
                 self.has_rounded |= close.wire != "fp32"
                 total, lost = await self._vectors.add_up(close, self._vector)

@@ -19,6 +19,7 @@ from grapevine.daemon.snapshots import Snapshots
 from grapevine.daemon.stepping import Stepping
 from grapevine.gossip.effects import Accumulated, AddUp, BatchGradient, MoreRows
 from grapevine.gossip.host import Stopped, Superseded
+from grapevine.sharing.contribution import Shapes
 from grapevine.sharing.events import Begin, Donate, Ended, Failed, Load, More, Result, StepEvent
 from grapevine.sharing.lead import LOCAL_BYTES
 from grapevine.sharing.messages import Done, Origin
@@ -35,7 +36,7 @@ class TaskSteps:
     """The training loop of a task, from the view of `Stepping`. All methods run on the event loop.
 
     has_common_data: whether all peers have the same data. Only then can a peer rest, or compute the rows of a straggler.
-    min_samples: as in `Parts`.
+    min_samples: as in `Parts`. ratio: of `--compress`, or 0. shapes: of the parameters.
     is_local: whether all peers are processes of this computer, without an emulated network.
     has_ended: whether the training is complete, because another peer has reached its limit."""
 
@@ -49,12 +50,17 @@ class TaskSteps:
         has_common_data: bool,
         min_samples: int = 1,
         is_local: bool = False,
+        ratio: float = 0.0,
+        shapes: Shapes = (),
     ) -> None:
         self.has_ended = False
         self._control = control
         self._runner = runner
         self._snapshots = snapshots
-        self._steps = Steps(control.peer, stragglers="redo" if has_common_data else "drop", can_rest=has_common_data)
+        self._steps = Steps(
+            control.peer, stragglers="redo" if has_common_data else "drop", can_rest=has_common_data, ratio=ratio
+        )
+        self._shapes = shapes if ratio else ()
         self._stepping = control.stepping = Stepping(self._steps, transport, self, {}, control.state_changed.set)
         if is_local:
             self._stepping.small_bytes = LOCAL_BYTES
@@ -91,9 +97,8 @@ class TaskSteps:
         Raises Superseded if this peer has copied the state of another one instead, and Stopped at the end of the training."""
         vector, self._done = effect.gradient, None
         num_exact = vector.numel() - min(self._runner.num_parameters, vector.numel())
-        self._stepping.add(
-            self._steps.task_gradient(effect.weight, part.num_samples, seconds, vector.numel(), num_exact), vector
-        )
+        gradient = self._steps.task_gradient(effect.weight, part.num_samples, seconds, vector.numel(), num_exact)
+        self._stepping.add(gradient._replace(about=gradient.about._replace(shapes=self._shapes)), vector)
         while self._done is None:
             await self._wait()
             if self._state is not None:

@@ -239,6 +239,7 @@ class Sharing:
             is_copy=number > 0,
             has_slow_links=None if request.full_precision else False,
             short_seconds=request.short_seconds,
+            ratio=request.compress_ratio,
         )
         stepping = Stepping(steps, host.transport, loop, self._neighbors)
         stepping.pace.is_whole = request.whole_batches

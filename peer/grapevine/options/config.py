@@ -428,6 +428,12 @@ class Config(BaseModel):
         return self.batch_size * (self.peers if is_larger else 1)
 
     @property
+    def compression(self) -> float:
+        """The ratio of `--compress`, or 0."""
+        method = self.method
+        return method.compress_ratio if isinstance(method, SharedBatchOptions) and method.compress else 0.0
+
+    @property
     def num_computing(self) -> int:
         """The number of peers that compute gradients."""
         return self.peers - (self.method.idle_peer is not None)

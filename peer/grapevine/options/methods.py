@@ -150,6 +150,11 @@ class SharedBatchOptions(Options):
         size = str(given.get("batch_size", CHUNKS))
         return {**cls.defaults, **({"chunks": 1} if size.isdecimal() and int(size) % CHUNKS else {})}
 
+    def conflict(self, config: RunOptions) -> str | None:
+        if self.compress_ratio != COMPRESS_RATIO and not self.compress:
+            return "--compress-ratio: this option needs --compress"
+        return None
+
 
 class DPSGDOptions(MixingOptions, RandomGraphs):
     pass

@@ -141,7 +141,11 @@ class Cluster:
         self._sharing.close()
         request = self._request
         self._split = split = SplitLoop(
-            self._daemon, request.min_peers, whole_batches=request.whole_batches, seed=request.seed
+            self._daemon,
+            request.min_peers,
+            whole_batches=request.whole_batches,
+            seed=request.seed,
+            ratio=request.compress_ratio,
         )
         split.num_cores, split.on_first_step = self.num_cores, self._before_first_step
         split.gradients.is_whole_process = self._optimizers is None

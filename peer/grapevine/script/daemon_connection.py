@@ -14,7 +14,7 @@ from torch import Tensor
 from grapevine.script.weights import exported
 from grapevine.sharing import channel
 from grapevine.sharing.channel import DaemonFailed, Joined, Message, Others, Resting, Start, Summed
-from grapevine.sharing.pace import too_slow
+from grapevine.sharing.pace import FOR_LARGE, too_slow
 from grapevine.state.snapshot import pack_tree
 from grapevine.system.own_process import print_notice
 
@@ -47,6 +47,7 @@ class DaemonConnection:
         self._connection = connection
         self.on_lost: Callable[[str], object] = lambda reason: None
         self._vectors: dict[int, int] = {}  # address of a vector -> its number
+        self.cure = FOR_LARGE  # for a slow link
         self._has_rested = self._has_rounded = False
         self._is_far_behind = False  # it rests behind a slow link, and has not got a state since
         self._joined: Joined | ClusterError | None = None
@@ -181,7 +182,7 @@ class DaemonConnection:
         self._is_far_behind = link_seconds > 0
         if not self._has_rested:
             self._has_rested = True
-            reason = too_slow(link_seconds) if link_seconds else "the steps are faster without it"
+            reason = too_slow(link_seconds, self.cure) if link_seconds else "the steps are faster without it"
             print_notice(f"this machine rests and gets the model later, because {reason}")
 
 

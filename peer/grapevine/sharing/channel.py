@@ -87,7 +87,7 @@ class Ready(NamedTuple):
     """The loop has its model, and reads its first batch now. It waits for `Start` or `Restore`. after: the kind of its last gradient.
 
     whole_seconds: the duration of a step with a whole batch. digest: identifies the state of the loop; None: unknown.
-    num_elements: the size of its gradient; 0: the machine must not rest."""
+    num_elements: the size of its gradient, as in `Join`; 0: the machine must not rest."""
 
     after: str
     whole_seconds: float

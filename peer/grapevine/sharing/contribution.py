@@ -3,12 +3,14 @@ gradient of the whole batch."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeAlias
 
 from grapevine.sharing.encoding import Amount, Bits, Number
 
 if TYPE_CHECKING:
     from torch import Tensor
+
+Shapes: TypeAlias = tuple[tuple[Number, ...], ...]
 
 
 class Contribution(NamedTuple):
@@ -27,7 +29,8 @@ class Contribution(NamedTuple):
     settings of the one with the most gradients apply.
     last_kind: if the script adds up the gradients of several optimizers before their steps, the number of the last one. Only after this
     one can a state be copied.
-    batch_size: the number of samples of the batches that the machines divide; 0: unknown, or they divide none."""
+    batch_size: the number of samples of the batches that the machines divide; 0: unknown, or they divide none.
+    shapes: with `--compress`, those of the gradients in the vector."""
 
     kind: str
     weight: Amount
@@ -39,6 +42,7 @@ class Contribution(NamedTuple):
     num_made: Number = 0
     last_kind: str = ""
     batch_size: Number = 0
+    shapes: Shapes = ()
 
 
 def optimizer_of(kind: str) -> str:

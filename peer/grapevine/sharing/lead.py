@@ -505,7 +505,9 @@ class Lead:
         first = next(iter(self._gradients.values()))
         size = first.num_elements, first.about.num_exact
         wire, kind = self.wire.format(size[0]), first.about.kind
-        self._closing = Close(self.origin.step, attempt, weights, receivers, size, wire, kind, self._grace())
+        self._closing = Close(
+            self.origin.step, attempt, weights, receivers, size, wire, kind, self._grace(), first.about.shapes
+        )
         self._have = set()
         self.outbox += [(slot, self._closing) for slot in (*weights, *receivers)]
 
@@ -546,7 +548,7 @@ class Lead:
             self._add(slot, is_awaited=False)
             self._send(slot, Welcome(after, donor, self.plan))
             if join.waits and slot not in self._was_held:
-                seconds = HOLD_SECONDS + HOLD_GRADIENTS * self.resting.link_seconds(slot, join)
+                seconds = HOLD_SECONDS + HOLD_GRADIENTS * join.shrinkage * self.resting.link_seconds(slot, join)
                 self._held[slot] = now + min(seconds, MAX_HOLD_SECONDS)
                 self._was_held.add(slot)
         self._gradients, self._backups = {}, Backups()

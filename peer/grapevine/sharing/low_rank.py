@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import Final
 
 import torch
@@ -151,6 +152,12 @@ class LowRank:
             torch.mm(p, q, out=target.view(matrix.shape))
         else:
             target.copy_((p @ q).view(target.shape))
+
+
+@lru_cache(maxsize=16)
+def compressed_bytes(shapes: tuple[tuple[int, ...], ...], num_exact: int, ratio: float) -> int:
+    """Return the bytes that stand for gradients with these shapes, and for so many further numbers."""
+    return LowRank(shapes, ratio).num_bytes + 4 * num_exact
 
 
 def _normalized(rows: Tensor) -> Tensor:

@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from grapevine.sharing.contribution import Contribution, Sum
+from grapevine.sharing.contribution import Contribution, Shapes, Sum
 from grapevine.sharing.encoding import Amount, Encoding, Number, valid
 from grapevine.sharing.parts import EMPTY, Part, Share
 
@@ -89,7 +89,8 @@ class Join(NamedTuple):
     the same optimizer.
     waits: the cluster must wait until this machine has the state, because it could not follow the last time.
     whole_seconds: how long this machine needs for a step alone; 0: unknown. num_elements: the size of its gradient; 0: unknown.
-    is_copy: whether this is a further process of a machine, whose output nobody sees."""
+    is_copy: whether this is a further process of a machine, whose output nobody sees.
+    ratio: of `--compress`, or 0. With it, `num_elements` counts the compressed bytes."""
 
     origin: Origin | None
     after: str = ""
@@ -97,6 +98,12 @@ class Join(NamedTuple):
     whole_seconds: Amount = 0.0
     is_copy: bool = False
     num_elements: Number = 0
+    ratio: Amount = 0.0
+
+    @property
+    def shrinkage(self) -> float:
+        """About how many times `num_elements` would be larger without `--compress`, at most."""
+        return max(self.ratio / 4, 1.0)
 
 
 class Probe(NamedTuple):
@@ -149,7 +156,7 @@ class Close(NamedTuple):
     attempt: greater than before if the step has to be repeated, because a machine was lost. weights: the weight of each gradient, by the
     number of its machine. receivers: machines that only get the result. size: the number of elements of the gradient, and how many of them,
     at the end, must be exact. wire: the format of the vectors. kind: that of the gradients.
-    grace: by how many seconds a machine may be late."""
+    grace: by how many seconds a machine may be late. shapes: as in `Contribution`; a late machine may not know them yet."""
 
     step: Number
     attempt: Number
@@ -159,6 +166,7 @@ class Close(NamedTuple):
     wire: WireName
     kind: str = ""
     grace: Amount = 0.0
+    shapes: Shapes = ()
 
     @property
     def owners(self) -> list[int]:

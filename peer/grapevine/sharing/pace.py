@@ -28,7 +28,8 @@ NEWS_SECONDS: Final = 10.0
 SHORT_SECONDS: Final = 0.1
 #: A larger gradient needs a fast link.
 LARGE_BYTES: Final = 1 << 20
-FOR_LARGE: Final = "a faster link or larger batches, or try DiLoCo: --local-steps 16"
+FOR_LARGE: Final = "--compress, a faster link or larger batches"
+FOR_COMPRESSED: Final = "a higher --compress-ratio, a faster link or larger batches"
 
 
 class _Step(NamedTuple):
@@ -173,7 +174,7 @@ class Pace:
         if self.num_machines == 1 or not self._steps or self.gain >= GOOD * self.num_machines:
             return "", ""
         if any(self._share.link_seconds):
-            return "gradients", too_slow(min(filter(None, self._share.link_seconds)))
+            return "gradients", too_slow(min(filter(None, self._share.link_seconds)), self._cure)
         if self.is_undivided:
             return "whole", "the batches can't be divided, so each machine computes whole ones"
         if self.num_gone:
@@ -202,6 +203,11 @@ class Pace:
         )
 
 
-def too_slow(link_seconds: float) -> str:
+def cure_for(ratio: float) -> str:
+    """Return the advice for a slow link. ratio: of `--compress`, or 0."""
+    return FOR_COMPRESSED if ratio else FOR_LARGE
+
+
+def too_slow(link_seconds: float, cure: str) -> str:
     """Return the reason why a machine rests whose link needs so long for a gradient."""
-    return f"a link needs {link_seconds:.1f} s for a gradient, longer than a step; use {FOR_LARGE}"
+    return f"a link needs {link_seconds:.1f} s for a gradient, longer than a step; use {cure}"

@@ -65,6 +65,9 @@ FIRST_LEAD_SECONDS: Final = 10.0
 #: The machine of a script sends a heartbeat to the leader after so many seconds without a gradient.
 HEARTBEAT_SECONDS: Final = 0.2
 NO_FINAL_MODEL: Final = "the other machines have ended the training, and this one could not copy the model"
+OTHER_RATIO: Final = (
+    "the leader has another value of --compress or --compress-ratio; use the same options on all machines"
+)
 #: Results that the loop has not asked for yet take at most so many bytes.
 MAX_KEPT_BYTES: Final = 1 << 29
 
@@ -78,7 +81,7 @@ class Steps:
     origin: the state of the model after the last result that this machine has received. None before the start.
     is_member: whether this machine gets the results of the steps.
     min_machines: how many machines must have joined before the first step. can_rest, short_seconds: as in `RestingMachines`.
-    is_copy: as in `Join`. has_slow_links: as in `Wire`. min_samples: as in `divide`. stragglers: as in `Lead`."""
+    is_copy, ratio: as in `Join`. has_slow_links: as in `Wire`. min_samples: as in `divide`. stragglers: as in `Lead`."""
 
     def __init__(
         self,
@@ -90,8 +93,10 @@ class Steps:
         is_copy: bool = False,
         has_slow_links: bool | None = False,
         short_seconds: float = 0.0,
+        ratio: float = 0.0,
     ) -> None:
         self.slot = slot
+        self.ratio = ratio
         self.outbox: list[tuple[int, Message]] = []
         self.events: list[StepEvent] = []
         self.links: set[int] = set()
@@ -111,7 +116,7 @@ class Steps:
         self._stragglers = stragglers
         self._can_rest = can_rest
         self._is_copy = is_copy
-        self._has_slow_links = has_slow_links
+        self._has_slow_links = None if ratio else has_slow_links
         self._short_seconds = short_seconds
         self._has_begun = False
         self._is_copying = False
@@ -480,11 +485,13 @@ class Steps:
             self._to_lead(End(self.slot, self.lead, self.next_step), now)
             return
         self._heard_at = now
-        if self._num_elements >= MIN_PROBED and self.lead != self.slot and self._has_to_probe:
+        join = Join(
+            self.origin, self._kind, self._waits, self._whole_seconds, self._is_copy, self._num_elements, self.ratio
+        )
+        if join.num_elements * join.shrinkage >= MIN_PROBED and self.lead != self.slot and self._has_to_probe:
             self._has_to_probe, useless = False, torch.zeros(self._probe_elements)
             for num_left in reversed(range(NUM_PROBES)):
                 self._to_lead(Probe(num_left, useless), now)
-        join = Join(self.origin, self._kind, self._waits, self._whole_seconds, self._is_copy, self._num_elements)
         self._to_lead(join, now)
 
     def _lose_lead(self, now: float) -> None:
@@ -562,6 +569,8 @@ class Steps:
         if lead is None:
             return
         match message:
+            case Join() if message.ratio != self.ratio:
+                self.outbox.append((peer, Refused(OTHER_RATIO)))
             case Join():
                 lead.join(peer, message, now)
             case Probe():

@@ -44,6 +44,8 @@ def simulate(
 
 
 def _check(config: Config) -> None:
+    if config.compression:
+        raise ConfigError("--compress: the simulator does not compress gradients; leave it out, or use grapevine up")
     if config.max_rounds is None and config.max_samples is None and config.max_seconds is None:
         if config.task == TIMING:
             raise ConfigError(

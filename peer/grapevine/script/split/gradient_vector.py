@@ -31,12 +31,13 @@ class GradientVector:
     gradients in main memory. Others get a copy (transfers.py).
 
     kind: identifies the shapes of the parameters and buffers. num_exact: the number of elements after the gradients.
-    marks: the elements for `Agreement`."""
+    marks: the elements for `Agreement`. real_shapes: of the gradients in the vector, where a complex number has two elements."""
 
     def __init__(self, parameters: Sequence[Tensor], buffers: MeanBuffers, adder: Adder, is_sparse: bool) -> None:
         """is_sparse: whether a parameter without a gradient gets a sparse one from the other machines."""
         self.parameters = parameters
         self.shapes = [parameter.shape for parameter in parameters]
+        self.real_shapes = tuple((*p.shape, 2) if p.is_complex() else (*p.shape,) for p in parameters)
         self._ids = [*map(id, parameters)]
         self._adder = adder
         self._is_sparse = [is_sparse] * len(parameters)

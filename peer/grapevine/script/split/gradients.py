@@ -103,6 +103,7 @@ class Gradients:
     Attributes that the owner can set:
     on_step: called with the optimizer after each step. Steps that GradScaler skips do not count, nor does a step inside another one.
     is_whole_process: whether all models in this process belong to the training, so that a new machine also needs those without optimizer.
+    compresses: whether the script runs with `--compress`.
     agreement: compares the machines in each sum; None: nobody does.
     num_whole: returns how many samples the batch of this step has on all machines together; 0: unknown.
     loss: the loss of the last whole batch, as this machine's part estimates it; None: unknown.
@@ -119,7 +120,7 @@ class Gradients:
         warn: Callable[[str], object] = lambda _: None,
     ) -> None:
         self.on_step: Callable[[Optimizer], object] = lambda _: None
-        self.is_whole_process = False
+        self.is_whole_process = self.compresses = False
         self.agreement: Agreement | None = None
         self.is_alone: Callable[[float, Callable[[], str], bool], bool] = lambda *_: False
         self.on_refusal: Callable[[str], object] = lambda _: None
@@ -377,6 +378,8 @@ class Gradients:
             settings=trained.settings.read(optimizer.param_groups),
             num_exact=vector.num_exact,
             last_kind="" if trained.last is None else str(trained.last.number),
+            # LBFGS estimates the curvature from differences of gradients, so it needs exact ones.
+            shapes=vector.real_shapes if self.compresses and not isinstance(optimizer, LBFGS) else (),
         )
         total = self._adder.add_up(vector.vector, contribution)
         if self.agreement is not None and total.weight:

@@ -37,7 +37,8 @@ from grapevine.sharing.channel import (
     TrainingEnded,
 )
 from grapevine.sharing.contribution import SKIPPED, Contribution, Sum, optimizer_of
-from grapevine.sharing.pace import Pace
+from grapevine.sharing.low_rank import compressed_bytes
+from grapevine.sharing.pace import Pace, cure_for
 from grapevine.sharing.parts import Share
 from grapevine.state.snapshot import BadSnapshot, digest_tree, pack_tree, unpack_tree
 from grapevine.system.own_process import print_notice, print_warning
@@ -74,11 +75,13 @@ class SplitLoop:
         *,
         whole_batches: bool = False,
         seed: int | None = None,
+        ratio: float = 0.0,
     ) -> None:
         """whole_batches: this machine computes whole batches. seed: that of the cluster. If it is unknown, this waits until the daemon has
-        joined the cluster; otherwise the first step does. Raises ClusterError."""
+        joined the cluster; otherwise the first step does. ratio: of `--compress`, or 0. Raises ClusterError."""
         self._num_steps = 0
-        self.pace = Pace(is_whole=whole_batches)
+        self._ratio, daemon.cure = ratio, cure_for(ratio)
+        self.pace = Pace(is_whole=whole_batches, cure=daemon.cure)
         self.num_cores = 0
         self._min_peers = min_peers
         self._pid = os.getpid()
@@ -104,6 +107,7 @@ class SplitLoop:
         self.batches = Batches(self._daemon.join().seed if seed is None else seed, self._begin, are_whole=whole_batches)
         self.gradients = Gradients(self, self._weight, print_warning)
         self.batches.random.accelerators = self.gradients.accelerators
+        self.gradients.compresses = bool(ratio)
         self.gradients.on_step = self._after_step
         self.gradients.agreement = Agreement(self._batch_mark, print_warning)
         self.gradients.is_alone = self._add_alone
@@ -199,8 +203,12 @@ class SplitLoop:
         self._last_sum_at += copying
         total = self._add_up(vector, contribution, max(now - copying - self._computes_since, 0.0))
         if total is not SKIPPED:
-            self._report_step(time.monotonic() - now + copying, contribution.weight, total.weight, vector.nbytes)
+            num_bytes = self._compressed_bytes(contribution) or vector.nbytes
+            self._report_step(time.monotonic() - now + copying, contribution.weight, total.weight, num_bytes)
         return total
+
+    def _compressed_bytes(self, about: Contribution) -> int:
+        return compressed_bytes(about.shapes, about.num_exact, self._ratio) if about.shapes else 0
 
     def _report_step(self, waiting: float, own: float, total: float, num_bytes: int) -> None:
         if self.gradients.is_in_step:
@@ -225,7 +233,7 @@ class SplitLoop:
         if self._has_begun:
             self._is_stale &= self.gradients.is_in_step
         else:
-            self._begin_if_due(contribution, vector.numel())
+            self._begin_if_due(contribution, self._compressed_bytes(contribution) or vector.numel())
         if self._is_stale:
             contribution = contribution._replace(weight=0.0, present=0)
         if self._skips:  # the state of another machine contains this step

@@ -1,0 +1,56 @@
+"""Tests `--compress` with `--split loader` and `--whole-batches`."""
+
+from __future__ import annotations
+
+import re
+from unittest.mock import Mock
+
+import pytest
+import torch
+
+from grapevine.script.split.shared_loop import SplitLoop
+from grapevine.sharing.channel import Ready
+from tests.ports import free_address
+from tests.script.calls.imagined import SCRIPTS
+from tests.script.machines import Start
+from tests.script.test_compress import COMPRESSED, RUN, result
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
+
+SCRIPT = str(SCRIPTS / "wide_loader.py")
+
+
+@pytest.mark.parametrize(("option", "dtype"), [("--split=loader", "float32"), ("--whole-batches", "bfloat16")])
+def test_two_machines_keep_equal_weights(machine: Start, option: str, dtype: str) -> None:
+    words = *RUN, option, "--join", free_address(), "--min-peers", "2", SCRIPT, dtype
+    (first := machine(*words)).wait_for("waiting")
+    second = machine(*words)
+    loss, weights = result(first)
+    assert result(second)[1] == weights
+    assert re.search(COMPRESSED, first.output, re.MULTILINE)
+    assert loss < result(machine(SCRIPT, dtype, PAUSE="0"))[0] + 0.1  # it begins at 1
+
+
+@pytest.mark.parametrize(
+    ("ratio", "num_bytes", "cure"), [(0, 1 << 18, "--compress,"), (64, 1 << 14, "--compress-ratio")]
+)
+def test_the_leader_learns_the_bytes_that_travel(ratio: float, num_bytes: int, cure: str) -> None:
+    daemon = Mock(allocate=torch.zeros, receive=lambda: None, num_others=0, must_export=False)
+    (loop := SplitLoop(daemon, seed=0, ratio=ratio)).activate()
+    try:
+        model = torch.nn.Linear(512, 512, bias=False)
+        optimizer = torch.optim.SGD(model.parameters())
+        for x in torch.utils.data.DataLoader(torch.utils.data.TensorDataset(torch.ones(40, 512)), 8):
+            model(*x).mean().backward()
+            optimizer.step()
+    finally:
+        loop.close()
+    (ready,) = (call.args[0] for call in daemon.send.call_args_list if isinstance(call.args[0], Ready))
+    assert ready.num_elements == pytest.approx(num_bytes, rel=0.01)
+    assert cure in daemon.cure
+
+
+def test_a_machine_without_the_option_is_refused(machine: Start) -> None:
+    words = "--split=loader", "--join", free_address(), "--min-peers", "2", SCRIPT, "float32"
+    machine(*RUN, *words).wait_for("waiting")
+    assert machine(*RUN[:-1], *words).wait_for("the leader has another value of --compress")
