@@ -223,7 +223,7 @@ def test_the_options_that_must_be_equal_on_all_peers() -> None:
 
 FROZEN = """
 addresses algorithm alpha backup_workers base_k batch_size budget certificates checkpoint checkpoint_every chunk_seconds
-chunks closing consensus_step
+chunks closing compress compress_ratio consensus_step
 degree device eval_every eval_samples head head_computes in_flight listen local_steps log_format
 log_level lr max_rounds max_samples max_seconds metrics_eval_every metrics_port min_peers optimizer outer_lr
 outer_momentum page partition peer peers preset probability quorum radius random_graph_every report resume
