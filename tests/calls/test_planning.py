@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 import pytest
 from hypothesis import given
@@ -78,3 +78,18 @@ def test_the_shards_have_all_rows_and_none_is_too_small(speeds: dict[int, float]
     division = divide_rows(speeds, rows, min_rows)
     assert sum(division.values()) == rows
     assert min(division.values()) >= min(rows, min_rows)
+
+
+def test_a_shard_grows_to_the_minimum_if_that_is_faster_than_one_machine_less() -> None:
+    assert divide_rows(plan([1.0, 0.85], COST._replace(rows=32, min_rows=16)).teams[1], 32, 16) == {0: 16, 1: 16}
+
+
+@given(st.lists(st.floats(0.1, 10), min_size=3, max_size=3), st.integers(0, 20), st.integers(1, 12))
+def test_no_allowed_division_is_faster(speeds: list[float], half: int, min_rows: int) -> None:
+    def seconds(counts: Iterable[tuple[int, int]]) -> float:
+        return max(count / speeds[machine] for machine, count in counts)
+
+    rows = 2 * half + 13  # odd, so that the shards are not rounded
+    every = ((a, b, rows - a - b) for a in range(rows + 1) for b in range(rows + 1 - a))
+    best = min(seconds(enumerate(each)) for each in every if not any(0 < count < min_rows for count in each))
+    assert seconds(divide_rows(dict(enumerate(speeds)), rows, min_rows).items()) == pytest.approx(best)

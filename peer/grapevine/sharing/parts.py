@@ -101,13 +101,30 @@ def _round_counts(speeds: Mapping[int, float], batch_size: int, min_samples: int
 
 
 def _useful_counts(speeds: Mapping[int, float], batch_size: int, min_samples: int) -> dict[int, int]:
-    """Like `_count_samples`, but leave out the slowest machines until no part is too small."""
-    speeds = dict(speeds)
-    while True:
-        counts = _count_samples(speeds, batch_size)
-        if len(speeds) == 1 or not any(0 < count < min_samples for count in counts.values()):
-            return counts
-        del speeds[min(speeds, key=speeds.__getitem__)]
+    """Like `_count_samples`, but a machine whose part would be too small gets min_samples or none, whichever ends the step sooner."""
+    counts = _count_samples(speeds, batch_size)
+    if not any(0 < count < min_samples for count in counts.values()):
+        return counts
+    fastest = sorted(speeds, key=lambda machine: -speeds[machine])
+    best, best_seconds = {fastest[0]: batch_size}, math.inf
+    for size in range(min(len(fastest), batch_size // min_samples), 0, -1):
+        counts = _clamped_counts({machine: speeds[machine] for machine in fastest[:size]}, batch_size, min_samples)
+        seconds = max(count / speeds[machine] for machine, count in counts.items())
+        if seconds <= best_seconds:
+            best, best_seconds = counts, seconds
+        if min_samples / speeds[fastest[size - 1]] < seconds:  # the slowest machine does not delay the step
+            break
+    return best
+
+
+def _clamped_counts(speeds: Mapping[int, float], batch_size: int, min_samples: int) -> dict[int, int]:
+    """Like `_count_samples`, but each machine gets at least min_samples. The batch must be large enough for that."""
+    counts = _count_samples(speeds, batch_size)
+    clamped = {machine: min_samples for machine, count in counts.items() if count < min_samples}
+    if not clamped:
+        return counts
+    others = {machine: speed for machine, speed in speeds.items() if machine not in clamped}
+    return clamped | _clamped_counts(others, batch_size - sum(clamped.values()), min_samples)
 
 
 def _count_samples(speeds: Mapping[int, float], batch_size: int) -> dict[int, int]:
