@@ -29,7 +29,7 @@ from grapevine.script.group_of_one import group_of_one
 from grapevine.script.optimizer_state import parameters_of
 from grapevine.script.patching import outside_compiler
 from grapevine.script.progress import ProgressReporter
-from grapevine.script.seeds import seed_generators, seeded_numpy
+from grapevine.script.seeds import common_entropy, seed_generators, seeded_numpy
 from grapevine.script.split import batches
 from grapevine.script.split.shared_loop import SplitLoop
 from grapevine.script.withheld import WithheldFiles
@@ -125,6 +125,7 @@ class Cluster:
             restore_random(unpack_tree(first), devices)
         self._hooks.on_first_step = self._begin
         self._sharing.enter_context(seeded_numpy())
+        self._sharing.enter_context(common_entropy(seed))
         self._sharing.enter_context(self._hooks.active())
         if not self._number:
             self._patches.enter_context(self._files.active())
