@@ -133,7 +133,8 @@ class Cost(NamedTuple):
     rows, min_rows: of a call, and of a shard. work: the number of elements of its inputs. whole_rate, shard_rate: work per second in the
     forward pass; 0: unknown. factor: the time of both passes, in forward passes. num_exchanges, result_bytes, gradient_bytes: for each
     call. sum_seconds: how long a call waits for its streamed all-reduce. sum_rate: the bytes per second of that. Both are 0 if unknown.
-    max_rows: for how many rows its device has memory; 0: it has not run out of memory."""
+    max_rows: for how many rows its device has memory; 0: it has not run out of memory. num_calls, num_shared: all calls so far, and the
+    divided ones. calls_per_sum: how many of them accumulate their gradients."""
 
     rows: Number
     min_rows: Number
@@ -147,6 +148,9 @@ class Cost(NamedTuple):
     sum_seconds: Amount = 0.0
     sum_rate: Amount = 0.0
     max_rows: Number = 0
+    num_calls: Number = 0
+    num_shared: Number = 0
+    calls_per_sum: Amount = 1.0
 
 
 Obstacle: TypeAlias = Literal["short", "results", "gradients", "rows", "slower"]

@@ -1,7 +1,7 @@
 """Calculates from measured times which machines share which kind of call.
 
 A call is shared by the team for which the sum of computation and communication is smallest. That can be one machine: then each machine
-computes the call whole."""
+computes the call whole, until a retry (retries.py) measures the shards again."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from functools import partial
 from typing import Final, NamedTuple, TypeAlias
 
 from grapevine.calls.messages import STREAMED_BYTES, Cost, Division, Obstacle, Plan, Status
+from grapevine.calls.retries import Retries
 from grapevine.sharing.parts import Divisions, divide
 
 #: An exchange costs so many seconds besides the round trip, and so many more for each machine.
@@ -25,8 +26,8 @@ BEGIN, CONTINUE = 0.9, 1.0
 #: The shards change if a call would otherwise take so much longer, as a fraction.
 IMBALANCE: Final = 0.04
 
-#: The earlier teams for each kind of call.
-History: TypeAlias = dict[int, Divisions[dict[int, float]]]
+#: The earlier teams and the retries for each kind of call.
+History: TypeAlias = dict[int, tuple[Divisions[dict[int, float]], Retries]]
 
 
 class Network(NamedTuple):
@@ -66,16 +67,38 @@ def make_plan(
         old = before.teams.get(kind)
         limit = (CONTINUE if old else BEGIN) * call.alone
         best = call.best_team(statuses)
-        if len(best) < 2 or call.seconds(best) > limit:
+        divisions, retries = history.setdefault(kind, (Divisions(IMBALANCE), Retries()))
+        if len(best) > 1 and call.seconds(best) <= limit:
+            retries.see_gain()
+        elif (hoped := _retry(call, costs, statuses, network, retries)) is not None:
+            call, limit = hoped, BEGIN * hoped.alone
+        else:
             obstacles[kind] = call.obstacle()
             continue
         is_worth, team = True, call.best_team(ready)
         if old and len(team) > 1:
             excess = partial(call.excess, best=team, ready=ready, limit=limit)
-            team = history.setdefault(kind, Divisions(IMBALANCE)).choose(old, team, excess)
+            team = divisions.choose(old, team, excess)
         if len(team) > 1 and call.seconds(team) <= limit:
             teams[kind] = team
     return Plan(teams, obstacles, is_worth)
+
+
+def _retry(
+    call: _Call, costs: Mapping[int, Cost], machines: Collection[int], network: Network, retries: Retries
+) -> _Call | None:
+    """Return the call without the measurements of its shared steps, if only these speak against sharing, and a retry is due."""
+    if not (num_shared := max(each.num_shared for each in costs.values())):
+        return None
+    cleared = {
+        machine: each._replace(shard_rate=max(each.shard_rate, each.whole_rate), sum_seconds=0.0)
+        for machine, each in costs.items()
+    }
+    hoped = _Call(cleared, machines, network)
+    if hoped.seconds(team := hoped.best_team(machines)) >= BEGIN * hoped.alone:
+        return None
+    newest, loss = max(costs.values(), key=lambda each: each.num_calls), call.seconds(team) / max(call.alone, 1e-9) - 1
+    return hoped if retries.is_due(newest.num_calls, num_shared, newest.calls_per_sum, loss) else None
 
 
 class _Call:

@@ -23,8 +23,6 @@ MEASURED_BYTES: Final = 1 << 22
 FOR_RATE, FOR_SECONDS = 2, 5
 #: If the script waits for less than this fraction of a sum, the backward pass has set its pace. The link then counts as this fast.
 HIDDEN, FAST_ENOUGH = 0.25, 1e12
-#: If they were too slow for sharing, they are tried again after so many times their duration.
-RETRY: Final = 200
 #: Before it is measured, a backward pass counts as so many forward passes.
 BACKWARD: Final = 2.0
 
@@ -55,8 +53,6 @@ class Costs:
         self._is_measured = len(self._whole) > 1 or seconds > LONG_SECONDS
         if time.monotonic() > self._shard_at + DOUBT_SECONDS:
             self._shards.clear()
-        if self._streams and time.monotonic() > self._shard_at + max(DOUBT_SECONDS, RETRY * max(self._streams)[0]):
-            self._streams.clear()
 
     def add_shard(self, work: float, seconds: float) -> None:
         if time.monotonic() > self._shard_at + DOUBT_SECONDS:
@@ -119,6 +115,9 @@ class Costs:
             min(seconds for seconds, _ in self._streams) if len(self._streams) >= FOR_SECONDS else 0.0,
             max(rate for _, rate in self._streams) if len(self._streams) >= FOR_RATE else 0.0,
             self.max_rows,
+            self.num_calls,
+            self.num_shared,
+            self.num_shared / self.num_sums if self.num_sums else 1.0,
         )
 
 
