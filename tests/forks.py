@@ -15,7 +15,13 @@ from grapevine.launch.forkserver import OPTIMIZER_MODULE, PRELOAD
 
 #: What the fork server imports for users.
 USUAL: Final = tuple(PRELOAD)
-FOR_TESTS: Final = (OPTIMIZER_MODULE, "grapevine.launch.loop_daemon", "grapevine.script.cluster", "pytest")
+FOR_TESTS: Final = (
+    OPTIMIZER_MODULE,
+    "grapevine.launch.loop_daemon",
+    "grapevine.launch.gossip_session",
+    "grapevine.script.cluster",
+    "pytest",
+)
 #: The imports of the scripts in tests/script/scripts, which take 10 s or more.
 FRAMEWORKS: Final = (
     "datasets",

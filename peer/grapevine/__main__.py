@@ -12,6 +12,7 @@ import os
 import signal
 
 from grapevine.system import own_process
+from grapevine.system.quick_imports import quick_imports
 
 own_process.repair_streams()
 
@@ -24,7 +25,8 @@ if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
 # many small matrices. On a busy machine, several threads need up to 20 times as long for that as one thread.
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 
-from grapevine.cli import main  # noqa: E402
+with quick_imports():
+    from grapevine.cli import main
 
 if __name__ == "__main__":
     main()

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import IO, Final
 
 from grapevine.launch.door import Door
-from grapevine.launch.gpus import find_gpus
+from grapevine.launch.gpus import Gpus, find_gpus
 from grapevine.launch.terminals import hidden_terminal
 from grapevine.launch.torchrun import torchrun_variables
 from grapevine.launch.workplaces import Workplaces, temporary_folder
@@ -29,6 +29,7 @@ from grapevine.sharing.channel import CLUSTER, CORES, FILES, FIRST, PRIVATE, STA
 from grapevine.system.event_loop import Signals
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.own_process import LAUNCHED, LAUNCHED_AT, command, print_notice
+from grapevine.system.quick_imports import quick_imports
 
 #: This text in the arguments of the script is replaced by the number of the process.
 NUMBER: Final = "{peer}"
@@ -92,11 +93,12 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
             VARIABLE: door.variable,
             FILES: files,
         }
-        threads = stack.enter_context(ThreadPoolExecutor(request.num_loops, "output"))
+        threads = stack.enter_context(ThreadPoolExecutor(request.num_loops + 1, "output"))
         # The copies get the default handlers of these signals, also if a shell has started this process with SIGINT ignored.
         stack.enter_context(Signals(interrupt, interrupt))
         warnings = Warnings(Path(files, "warnings"))
-        gpus = find_gpus()
+        # Counting the GPUs can need torch. A single copy gets all of them, so it does not wait for that.
+        gpus = find_gpus() if request.num_loops > 1 else Gpus()
         _print_notices(request, gpus.notice(request.num_loops))
         places, started_at = Workplaces(request, words, Path(files), stopped.is_set), time.time()
         stack.callback(places.close)
@@ -125,27 +127,38 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
         ended[0].add_done_callback(
             lambda first: events.call_later(0 if first.result() else LINGER_SECONDS, stop, "SIGTERM")
         )
-        # The scripts load torch at the same time as this process.
-        from grapevine.launch.loop_daemon import make_session
-
-        session = make_session(request, stopped)
-        connections = [asyncio.create_task(session.connect(i, door)) for i in range(request.num_loops)]
-
-        def forget(number: int, _: object) -> None:
-            session.forget(number)
-            if number not in session.joined:
-                connections[number].cancel()
-
-        for number, each in enumerate(ended):
-            each.add_done_callback(partial(forget, number))
+        if request.num_loops == 1:
+            threads.submit(_print_gpus_of_single_copy)
+        connections = _start_daemon(request, door, ended, stopped)
         code, *_ = await asyncio.gather(*ended)
-        await asyncio.to_thread(warnings.wait)
+        await asyncio.to_thread(warnings.finish)
         _, unfinished = await asyncio.wait(connections, timeout=LEAVE_SECONDS)
         for connection in unfinished:
             connection.cancel()
         if not await asyncio.to_thread(places.finish, has_succeeded=not code):
             code = code or 1
     return code if code >= 0 else 128 - code
+
+
+def _start_daemon(
+    request: ClusterRequest, door: Door, ended: Sequence[asyncio.Future[int]], stopped: asyncio.Event
+) -> list[asyncio.Task[None]]:
+    """Return a task for each running copy, which connects it to the cluster. ended: their exit codes."""
+    # The scripts load torch at the same time as this process.
+    with quick_imports():
+        from grapevine.launch.loop_daemon import make_session
+
+        session = make_session(request, stopped)
+    connections = [asyncio.create_task(session.connect(i, door)) for i in range(request.num_loops)]
+
+    def forget(number: int, _: object) -> None:
+        session.forget(number)
+        if number not in session.joined:
+            connections[number].cancel()
+
+    for number, each in enumerate(ended):
+        each.add_done_callback(partial(forget, number))
+    return connections
 
 
 def number_in_cluster(number: int) -> int:
@@ -161,6 +174,11 @@ def _print_notices(request: ClusterRequest, of_gpus: str | None) -> None:
         )
     if of_gpus:
         print_notice(of_gpus)
+
+
+def _print_gpus_of_single_copy() -> None:
+    if notice := find_gpus().notice(1):
+        print_notice(notice)
 
 
 def _open_logs(folder: Path | None, number: int) -> Sequence[IO[bytes] | None]:
@@ -198,19 +216,23 @@ class Warnings:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._timers: dict[str, threading.Timer] = {}
+        self._timers: dict[str, threading.Thread] = {}
+        self._has_ended = threading.Event()
 
     def see(self, number: int, output: bytes) -> None:
         for text in WARNING.findall(output.decode(errors="replace")):
             if text not in self._timers and len(self._timers) < LAST_LINES:
-                timer = self._timers[text] = threading.Timer(SAME_WARNING_SECONDS, self._show, (number, text))
+                timer = self._timers[text] = threading.Thread(target=self._show, args=(number, text))
                 timer.start()
 
     def _show(self, number: int, text: str) -> None:
+        self._has_ended.wait(SAME_WARNING_SECONDS)
         if not self.path.exists() or text not in self.path.read_text(errors="replace"):
             print_notice(f"process {number} warns: {text}")
 
-    def wait(self) -> None:
+    def finish(self) -> None:
+        """Show the remaining warnings at once, because the first copy has ended."""
+        self._has_ended.set()
         for timer in list(self._timers.values()):
             timer.join()
 

@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import Any
 
 from grapevine.launch.door import Door
-from grapevine.launch.gossip_session import GossipSession
 from grapevine.launch.session import Session
 from grapevine.options.request import ClusterRequest
 from grapevine.options.scripts import read_options
@@ -26,7 +25,11 @@ from grapevine.system.exit_codes import ConfigError
 
 
 def make_session(request: ClusterRequest, stopped: asyncio.Event | None = None) -> Session:
-    return (GossipSession if request.is_gossip else Session)(request, stopped)
+    if not request.is_gossip:
+        return Session(request, stopped)
+    from grapevine.launch.gossip_session import GossipSession  # other scripts need not wait for this import
+
+    return GossipSession(request, stopped)
 
 
 def request_of_join(addresses: list[str], file: str | None, typed: Mapping[str, Any]) -> ClusterRequest:

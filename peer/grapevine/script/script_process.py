@@ -31,9 +31,11 @@ if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
     signal.signal(signal.SIGINT, signal.SIG_DFL)
 
 from grapevine.system.exit_codes import ExitCode, UntestedTorch
+from grapevine.system.quick_imports import quick_imports
 
 try:
-    import grapevine.system.torch_internals  # noqa: F401
+    with quick_imports():
+        import grapevine.system.torch_internals  # noqa: F401
 except UntestedTorch as untested:
     sys.exit(untested.code)  # the daemon has the same error, and prints it once for all scripts
 
