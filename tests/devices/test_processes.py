@@ -90,7 +90,7 @@ def test_the_gain_of_shared_calls_does_not_count_the_upload_of_a_sum_as_work(mac
     output = run_two(machine, tmp_path, TRAIN, "steps=12", "sample=0.02", "slow_uploads")[0]
     found = re.search(r"12 steps in (\S+) s.*\n.*2 machines: (\S+) times as fast", output)
     assert found, output
-    assert float(found[1]) * float(found[2]) < 1.6 * 12 * 0.32
+    assert float(found[1]) * float(found[2]) < 1.6 * 12 * 0.32, output
 
 
 def test_local_steps_work_with_a_default_device(machine: Start, tmp_path: Path) -> None:

@@ -175,6 +175,39 @@ def test_a_script_gets_no_rank_and_batch_norm_gets_whole_small_batches(machine: 
     assert "BatchNorm needs 16 samples on each machine" in output
 
 
+SUMMARIZED: Final = """
+class Policy(nn.Sequential):
+    def forward(self, x, cache=None):
+        return super().forward(x)
+
+model = Policy(nn.Linear(4, 8), Slow(), nn.Linear(8, 1))
+optimizers = [torch.optim.SGD(model[at].parameters(), 0.1) for at in (0, 2)]
+for _ in range(8):
+    x = torch.randn(16, 4)
+    with torch.no_grad():
+        for _ in range(3):
+            model(x, Policy.parameters(model))
+    loss = model(x).square().mean()
+    loss.backward(retain_graph=True)
+    loss.backward()
+    for each in optimizers:
+        each.step()
+        each.zero_grad()
+"""
+
+
+def test_the_summary_the_log_and_the_traces_describe_the_run(machine: Start, tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(SEEDED + SUMMARIZED)
+    words, began = ["--log-level", "info", "--log-format", "json", "--tracing", "train.py"], time.monotonic()
+    output = machine(*QUIET, "--local", "2", *words, OTEL_TRACES_EXPORTER="console").finish()
+    total, *parts = map(float, re.findall(r"([\d.]+) s\b", re.findall(r"where the .*", output)[0]))
+    assert sum(parts) == pytest.approx(total)
+    assert 8 * 3 * 16 * 0.004 < total < time.monotonic() - began
+    assert int(re.findall(r": 8 steps in .* computed (\d+)%", output)[0]) >= 70, "generation is whole"
+    assert "the loss of the last backward pass" in output
+    assert all(f'"{key}": "{name}"' in output for key in ("event", "name") for name in ("plan", "leader")), output
+
+
 TROUBLED: Final = """
 warnings.warn("all processes have this")
 if sys.argv[1] == "1":

@@ -93,6 +93,10 @@ def test_a_machine_is_late_and_then_lost(machine: Start, tmp_path: Path) -> None
     second.wait_for_state("fast_forwarding")
     (tmp_path / "hold").unlink()
     second.wait_until(lambda found: 0 < found["script_part_ratio"] < 1)
+    second.wait_until(
+        lambda found: all(found[f"script_seconds_total {part}"] for part in ("start", "shards", "fast_forward"))
+    )
+    first.wait_until(lambda found: found["script_seconds_total waiting"])
     state = first.state()
     assert state["computed_again"]["1"] > 0
     assert (state["script"]["counter"], state["script"]["state"]) == ("tqdm bar", "training")

@@ -196,6 +196,7 @@ def test_the_page_of_a_script(browser: Browser) -> None:
     monitor.every = 100.0
     monitor.about = {**monitor.about, "algorithm": "shared-batch", "closing": "none", "task": "script"}
     training = ScriptStatus("alice", "cuda:1 NVIDIA A100", "training", "", 1.0, 1.4, "slower", "bob is slow", {2: 96})
+    training = training._replace(time_parts={"link": 1.0, "start": 3.0, "codec": 0.0})
     receive_records(
         monitor,
         member(1, version=11, script=training._replace(counter="Trainer", progress=0.425, seconds_left=600.0)),
@@ -209,6 +210,7 @@ def test_the_page_of_a_script(browser: Browser) -> None:
         expect(page.locator("#facts")).to_contain_text("fastest peer alone = 11.4")
         expect(page.locator("#reason")).to_have_text("The speed is not higher because bob is slow.")
         expect(page.locator("#progress")).to_have_text("42\u00a0% (Trainer), 10 min left")
+        expect(page.locator("#time-parts")).to_have_text("Peer 1: 4.0 sthe start 3.0 sthe link 1.0 s")
         expect(page.locator("#peer-1")).to_contain_text("alicecuda:1 NVIDIA A100")
         expect(page.locator("#peer-2")).to_contain_text("fast-forwards7 steps behind")
         expect(page.locator("#peer-2 [data-label^='rows computed again']")).to_have_text("96")

@@ -18,12 +18,13 @@ from dashboards.panels import (
     time_series,
     value_table,
 )
-from dashboards.promql import applied_samples, copy_label, idle, rate
-from grapevine.members.script_status import LIMITS, PROBLEMS, STATES
+from dashboards.promql import applied_samples, copy_label, idle, rate, share
+from grapevine.members.script_status import LIMITS, PROBLEMS, STATES, TIME_PARTS
 
 RUN = 'run="$run"'
 MACHINE = "{{host}} (peer {{peer}})"
 COLORS = {"training": GREEN, "fast_forwarding": YELLOW, **dict.fromkeys(PROBLEMS, RED)}
+SECONDS = "grapevine_script_seconds_total"
 ROWS = "grapevine_script_recomputed_rows_total"
 
 
@@ -198,6 +199,23 @@ def _speed() -> Section:
                 unit="percentunit",
                 width=THIRD,
                 most=1,
+            ),
+            time_series(
+                "Where the time goes",
+                "The measured parts of the recent time of all peers. Only with shared calls.",
+                Query(share(SECONDS, RUN, "part"), "{{part}}"),
+                unit="percentunit",
+                stacked=True,
+                most=1,
+                names=TIME_PARTS,
+            ),
+            time_series(
+                "Time since the start",
+                "The same parts since the start of the command, as the mean of the peers.",
+                Query(f"avg by (part) ({SECONDS}{{{RUN}}})", "{{part}}"),
+                unit="s",
+                stacked=True,
+                names=TIME_PARTS,
             ),
         ],
     )

@@ -58,6 +58,9 @@ _TEXTS: Final = {
     "checkpoint": "Save the training regularly in this folder. After all machines have stopped, the same command continues it",
     "checkpoint_every": f"Seconds between two checkpoints (default: {CHECKPOINT_SECONDS:g}, and more if saving takes long)",
     "listen": "Only for the first machine, if a router or a container passes connections on to it: the HOST:PORT at which they arrive",
+    "log_level": "Level of the daemon's log: debug, info, warning, error. info shows each new plan and leader (default: error)",
+    "log_format": "Format of the daemon's log: text or json (default: text)",
+    "tracing": "Export each new plan and leader, or the rounds of gossip, as OpenTelemetry spans. Needs grapevine-train[tracing]",
     "secret_file": "File with the secret of the cluster",
     "metrics_port": "Port of the web page and of /metrics. With --local, the first process has this port, and the others have the next "
     "ones. 0: any free port, -1: none (default: 0)",

@@ -22,6 +22,7 @@ from grapevine.calls.messages import Ask, Message, Progress, Totals, decode, enc
 from grapevine.daemon.call_checkpoints import CallCheckpoints
 from grapevine.daemon.call_sums import CallSums
 from grapevine.daemon.host_sum import HostSum
+from grapevine.daemon.plan_events import PlanEvents
 from grapevine.sharing import channel
 from grapevine.transport.base import Transport
 from grapevine.transport.client import PeerUnreachable
@@ -50,6 +51,7 @@ class Calling:
         neighbors: dict[int, Calling],
         addresses: Mapping[int, str],
         on_totals: Callable[[Totals, Totals], object],
+        changes: PlanEvents,
     ) -> None:
         self.member = member
         self.totals = Totals()
@@ -59,7 +61,7 @@ class Calling:
         self._transport = transport
         self._neighbors = neighbors
         self._addresses = addresses
-        self._on_totals = on_totals
+        self._on_totals, self._changes = on_totals, changes
         self._events = asyncio.get_running_loop()
         self._script: Connection | None = None
         self._writer = ThreadPoolExecutor(1, "reply to the script")
@@ -172,6 +174,7 @@ class Calling:
         self._timer = None
         peers.local = set(self._neighbors)
         leader = peers.leader(now)
+        self._changes.see_leader(leader, self.totals.steps)
         delay = getattr(self._transport.traffic().get(leader), "round_trip_seconds", math.nan)
         if not math.isnan(delay) and delay not in self._delays:
             self._delays.append(delay)
@@ -196,6 +199,7 @@ class Calling:
                 self._transport.send(peer, encoded.get(id(message)) or encoded.setdefault(id(message), encode(message)))
         for action in actions:
             self._act(action)
+        self._changes.see_plan(member.plan, member.status.costs, self.totals.steps)
         if self._timer is None or member.next_at < self._due_at:
             if self._timer is not None:
                 self._timer.cancel()

@@ -22,7 +22,7 @@ from grapevine.daemon.evaluation import Evaluation
 from grapevine.gossip.broadcast import Broadcast
 from grapevine.gossip.coordination import Coordination, Status
 from grapevine.members.records import State
-from grapevine.members.script_status import LIMITS, STATES, ScriptStatus
+from grapevine.members.script_status import LIMITS, STATES, TIME_PARTS, ScriptStatus
 from grapevine.options.config import Config
 from grapevine.report.figures import CLOSE_REASONS, Measured, PeerSummary
 from grapevine.report.totals import Exchanges, Totals
@@ -241,6 +241,12 @@ SECTIONS["Scripts"] = [
         "1 for the largest limit of grapevine_gain_ratio, 0 for the others. All are 0 if the gain is at least 75 % of the number of peers",
         {"limit": ", ".join(f"{name} ({text})" for name, text in LIMITS.items())},
         read=_of_script(lambda script: _chosen(script.limit, LIMITS)),
+    ),
+    Metric(
+        "grapevine_script_seconds_total",
+        "Where the time of the script has gone. The parts add up to the time since the start of its command. Only with shared calls",
+        {"part": ", ".join(f"{name} ({text})" for name, text in TIME_PARTS.items())},
+        read=_of_script(lambda script: dict(script.time_parts) or None),
     ),
     Metric(
         "grapevine_script_recomputed_rows_total",

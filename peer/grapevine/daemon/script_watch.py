@@ -12,7 +12,7 @@ from grapevine.calls.member import REST_AFTER
 from grapevine.calls.messages import START
 from grapevine.daemon.control_links import ControlLinks
 from grapevine.gossip.coordination import Status
-from grapevine.members.script_status import MAX_TEXT, ScriptStatus
+from grapevine.members.script_status import MAX_TEXT, TIME_PARTS, ScriptStatus
 from grapevine.sharing.channel import Advanced
 
 #: The time left follows from so many last changes of the progress. A script reports at most one in a second.
@@ -87,6 +87,7 @@ class ScriptWatch:
             advanced.counter,
             1.0 if is_complete else advanced.fraction,
             0.0 if is_complete else self._time_left.seconds(time.monotonic()),
+            {part: each / 1000 for part, each in zip(TIME_PARTS, totals.milliseconds, strict=False)},
         )
 
     def _state(self) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from torch import Tensor
 
@@ -24,6 +24,9 @@ from grapevine.report.totals import Exchanges, Totals
 from grapevine.training.accumulator import Samples
 from grapevine.transport.base import Transport
 
+if TYPE_CHECKING:
+    from grapevine.daemon.spans import PeerSpans
+
 #: The steps of so many seconds are reported together, so that short steps cost no time.
 REPORT_SECONDS: Final = 0.1
 
@@ -41,9 +44,10 @@ class SharingPeer(BasePeer):
         script: LoopLink,
         *,
         begins: bool,
+        spans: PeerSpans | None = None,
     ) -> None:
         schedule = make_schedule(config)
-        super().__init__(config, identity(config, peer, schedule, SCRIPT), schedule, make_transport)
+        super().__init__(config, identity(config, peer, schedule, SCRIPT), schedule, make_transport, spans=spans)
         self.totals, self.exchanges = Totals(quota=1), Exchanges()
         self._script = script
         self._idle = 0.0

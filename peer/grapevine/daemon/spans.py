@@ -4,6 +4,7 @@
       mix        a computation of the algorithm, for instance the averaging of models
       chunk      the gradient of one chunk. Its parent is the round whose parameters it uses, even if it ends later
       exchange   the exchange of vectors with one neighbour, in one phase
+    leader, plan a change in a cluster of scripts with shared calls
 
 The span of an exchange has an OpenTelemetry link to the span that the neighbour records for the same exchange. For this purpose, each peer
 sends the id of its span to the neighbour when it opens the exchange, as a W3C traceparent on the control stream. This id may arrive before
@@ -18,6 +19,7 @@ import asyncio
 import secrets
 import threading
 import time
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -85,6 +87,11 @@ class PeerSpans:
     def now(self) -> int:
         """Return the time in nanoseconds since 1970."""
         return self._epoch + time.perf_counter_ns()
+
+    def change(self, name: str, fields: Mapping[str, int | str]) -> None:
+        """Record an event as a span without duration."""
+        now, attributes = self.now(), {f"grapevine.{key}": value for key, value in fields.items()}
+        self._tracer.start_span(name, Context(), attributes=attributes, start_time=now).end(now)
 
     # rounds
 

@@ -19,6 +19,7 @@ from grapevine.daemon.loop_link import LoopLink
 from grapevine.daemon.peer import Peer
 from grapevine.daemon.peer_parts import warm_up
 from grapevine.daemon.sharing_peer import SharingPeer
+from grapevine.daemon.tracing import open_tracing
 from grapevine.launch.start import Slot
 from grapevine.members.deadlines import PRESETS
 from grapevine.options.config import Config
@@ -105,10 +106,17 @@ async def open_peer(slot: Slot, make_peer: Callable[..., P]) -> AsyncIterator[P]
 async def open_sharing_peer(slot: Slot, script: LoopLink) -> AsyncIterator[SharingPeer]:
     """Do the same as `open_peer` for a script that shares its calls or splits its loader. Raises Fatal and ConfigError."""
     _prepare_process(slot.config)
-    host = SharingPeer(slot.config, slot.number, partial(_make_transport, slot), script, begins=slot.begins)
-    check_open_files(len(host.schedule.links(0, slot.number)))
-    async with _serving_web(slot.config, host, slot.keyring):
-        yield host
+    spans = open_tracing(slot.config, slot.number)
+    try:
+        host = SharingPeer(
+            slot.config, slot.number, partial(_make_transport, slot), script, begins=slot.begins, spans=spans
+        )
+        check_open_files(len(host.schedule.links(0, slot.number)))
+        async with _serving_web(slot.config, host, slot.keyring):
+            yield host
+    finally:
+        if spans is not None:
+            await spans.close()
 
 
 def _prepare_process(config: Config) -> None:

@@ -22,6 +22,7 @@ from grapevine.daemon.base_peer import BasePeer, BoundPorts
 from grapevine.daemon.call_checkpoints import LOG_BYTES, CallCheckpoints
 from grapevine.daemon.calling import Calling
 from grapevine.daemon.loop_link import LoopLink
+from grapevine.daemon.plan_events import PlanEvents
 from grapevine.daemon.stepping import FINAL_SECONDS, Stepping
 from grapevine.launch import known_peers
 from grapevine.launch.addresses import page_address, page_port
@@ -29,7 +30,7 @@ from grapevine.launch.door import Door
 from grapevine.launch.process import open_sharing_peer
 from grapevine.launch.start import Slot, SlotSearch
 from grapevine.options.config import SCRIPT, Config
-from grapevine.options.request import SHARED_BATCH, SLOTS, ClusterRequest
+from grapevine.options.request import OF_LOGS, SHARED_BATCH, SLOTS, ClusterRequest
 from grapevine.security.keyring import find_keyring, is_loopback
 from grapevine.sharing.channel import FOR_CALLS, DaemonFailed, Joined, Left, Others
 from grapevine.sharing.steps import Steps
@@ -254,7 +255,14 @@ class Sharing:
         has_checkpoints = self._request.checkpoint is not None
         replica = Replica(Log(spare_bytes=LOG_BYTES if has_checkpoints else 0))
         member = Member(host.peer, options, host=self._number, is_copy=number > 0, replica=replica)
-        calling = Calling(member, host.transport, self._callings, host.control.neighbors.addresses, count)
+        calling = Calling(
+            member,
+            host.transport,
+            self._callings,
+            host.control.neighbors.addresses,
+            count,
+            PlanEvents(host.peer, host.control.spans),
+        )
         if has_checkpoints and not number:
             calling.use_checkpoints(CallCheckpoints(self._request, _seed_of(host.config)))
         return calling
@@ -288,4 +296,5 @@ def options_of(request: ClusterRequest, number: int) -> Mapping[str, object]:
         "min_peers": 1,
         "metrics_port": page_port(request.metrics_port, number),
         "log_level": "error",
+        **{name: request.options[name] for name in OF_LOGS if name in request.options},
     }

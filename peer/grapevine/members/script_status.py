@@ -71,10 +71,12 @@ class ScriptStatus(NamedTuple):
     counter: str = ""
     progress: float = 0.0
     seconds_left: float = math.nan
+    time_parts: Mapping[str, float] = MappingProxyType({})
 
     def is_valid(self, num_slots: int) -> bool:
         has_short_texts = all(len(each) <= MAX_TEXT for each in self if isinstance(each, str))
-        return has_short_texts and all(0 <= owner < num_slots for owner in self.recomputed)
+        has_times = all(part in TIME_PARTS and 0 <= each < math.inf for part, each in self.time_parts.items())
+        return has_short_texts and has_times and all(0 <= owner < num_slots for owner in self.recomputed)
 
 
 def representative(scripts: Iterable[tuple[float, ScriptStatus]]) -> ScriptStatus | None:

@@ -14,6 +14,8 @@ SLOTS: Final = 32
 #: BatchNorm is as good with so many samples on each machine as with the whole batch (Wu and He 2018, arXiv 1803.08494).
 MIN_BATCH_NORM: Final = 16
 COMPRESS_RATIO: Final = 64.0
+#: The options for the log and the traces of a script's daemon.
+OF_LOGS: Final = ("log_level", "log_format", "tracing")
 CHECKPOINT_SECONDS: Final = 30.0
 SHARED_BATCH: Final = "shared-batch"
 NO_CHECKPOINTS: Final = (

@@ -25,7 +25,7 @@ from grapevine.options.config import (
     validated,
 )
 from grapevine.options.methods import LocalStepsOptions
-from grapevine.options.request import MIN_BATCH_NORM, NO_CHECKPOINTS, SHARED_BATCH, SLOTS, ClusterRequest
+from grapevine.options.request import MIN_BATCH_NORM, NO_CHECKPOINTS, OF_LOGS, SHARED_BATCH, SLOTS, ClusterRequest
 from grapevine.options.sources import from_file, without_removed
 from grapevine.security.keyring import is_loopback
 from grapevine.system.exit_codes import ConfigError
@@ -36,11 +36,12 @@ from grapevine_topology.suggestion import suggest
 OF_ALL: Final = (
     *("algorithm", "partition", "whole_batches", "min_peers", "checkpoint", "checkpoint_every"),
     *("listen", "secret_file", "certificates", "metrics_port", "preset", "compress", "compress_ratio"),
+    *OF_LOGS,
 )
 #: The options of `Config` that a script has only with gossip, which is every algorithm but shared-batch.
 OF_GOSSIP: Final = (
     *("peers", "seed", "topology", "wire_dtype", "closing", "round_timeout", "in_flight", "weighting"),
-    *("start_timeout", "log_level", "local_steps", "budget", "random_graph_every", "consensus_step"),
+    *("start_timeout", "local_steps", "budget", "random_graph_every", "consensus_step"),
     *("outer_lr", "outer_momentum", "head"),
     *(name for name, option in CHOICE_OPTIONS.items() if option.choice in ("topology", "closing")),
 )
@@ -281,6 +282,8 @@ def _shared_conflicts(given: Mapping[str, Any], unchanged: set[str]) -> Iterator
         yield from _loader_conflicts(given, "--whole-batches" if given.get("whole_batches") else "--split loader")
         if "checkpoint" in given:
             yield NO_CHECKPOINTS
+        if given.get("tracing"):
+            yield "--tracing: a script that splits its loader records no spans; leave it out"
 
 
 def _loader_conflicts(given: Mapping[str, Any], cause: str) -> Iterator[str]:

@@ -89,7 +89,7 @@ def decode_script(message: wire.Digest | wire.StatusReply) -> ScriptStatus | Non
     if not message.HasField("script"):
         return None
     script = ScriptStatus(*(getattr(message.script, name) for name in ScriptStatus._fields))
-    return script._replace(recomputed=dict(script.recomputed))
+    return script._replace(recomputed=dict(script.recomputed), time_parts=dict(script.time_parts))
 
 
 def _shares(shares: Mapping[int, float]) -> list[wire.Share]:

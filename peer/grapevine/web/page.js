@@ -3,7 +3,7 @@
    never as HTML, because other peers can send any text. */
 
 const MAX_POINTS = 600, MAX_EVENTS = 200, RECONNECT_MS = 5000, SILENT_MS = 5000;
-const { REASONS, MAX_WAITS, ALONE_ROUNDS, STATES, PROBLEMS, FURTHER } = /*constants*/null; /* page.py explains them */
+const { REASONS, MAX_WAITS, ALONE_ROUNDS, STATES, PROBLEMS, TIME_PARTS, FURTHER } = /*constants*/null; /* page.py explains them */
 const CLOSING = { first: "non-blocking", none: "non-blocking", barrier: "blocking", quorum: "non-blocking (quorum)", deadline: "non-blocking (deadline)" };
 const EVENT_KINDS = { "keeps-up": "keeps up", still: "stalled", "goes-on": "continues", back: "returned", edge: "exchange" };
 const SVG = "http://www.w3.org/2000/svg";
@@ -119,6 +119,19 @@ function drawProgress() {
   $("progress").querySelector("i").style.width = `${100 * script.progress}%`;
   const left = script.seconds_left === null ? "" : `, ${duration(script.seconds_left)} left`;
   setText($("done"), `${percent(Math.floor(100 * script.progress) / 100)} (${script.counter})${left}`);
+}
+
+function drawTimes() {
+  const rows = current.peers.filter((row) => Object.values(row.script?.time_parts || {}).some(Boolean));
+  $("times").hidden = !rows.length;
+  $("time-parts").replaceChildren(...rows.map((row) => {
+    const seconds = row.script.time_parts, total = Object.values(seconds).reduce((sum, each) => sum + each);
+    const parts = Object.keys(TIME_PARTS).filter((part) => seconds[part] >= total / 1000);
+    const bar = element("div", { class: "bar", "aria-hidden": "true" }, ...parts.map((part) => element("i", { "data-part": part })));
+    parts.forEach((part, p) => { bar.children[p].style.width = `${100 * seconds[part] / total}%`; });
+    const keys = parts.map((part) => element("li", {}, element("i", { class: "swatch", "data-part": part }), `${TIME_PARTS[part]} ${duration(seconds[part])}`));
+    return element("div", {}, `Peer ${row.peer}: ${duration(total)}`, bar, element("ul", { class: "legend" }, ...keys));
+  }));
 }
 
 /* the end of the training */
@@ -439,7 +452,7 @@ function drawEvents() {
 
 function draw() {
   if (!current || !about) return;
-  drawHeader(); drawProgress(); drawEnd(); drawWarnings(); drawTopology(); drawLoss(); drawPeers(); drawLinks(); drawReasons(); drawEvents(); choosePanels();
+  drawHeader(); drawProgress(); drawEnd(); drawWarnings(); drawTopology(); drawLoss(); drawPeers(); drawTimes(); drawLinks(); drawReasons(); drawEvents(); choosePanels();
 }
 function receive(data) {
   if (data.about) { about = data.about; events = new Map(); curve = data.curve; }

@@ -13,7 +13,7 @@ from importlib import resources
 from typing import NamedTuple
 
 from grapevine.members.digest import ALONE_ROUNDS, MAX_SHARES, Digest
-from grapevine.members.script_status import PROBLEMS, STATES
+from grapevine.members.script_status import PROBLEMS, STATES, TIME_PARTS
 from grapevine.report.figures import CLOSE_REASONS, PeerSummary
 
 
@@ -45,6 +45,7 @@ def _constants() -> dict[str, object]:
         "MAX_WAITS": MAX_SHARES,
         "ALONE_ROUNDS": ALONE_ROUNDS,
         "STATES": STATES,
+        "TIME_PARTS": TIME_PARTS,
         "PROBLEMS": PROBLEMS,
         "FURTHER": [name for name in shown if name and name not in (*Digest._fields, "gain")],
     }

@@ -443,6 +443,26 @@ class ScriptStatus(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class TimePartsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.float
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.float = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     HOST_FIELD_NUMBER: _builtins.int
     DEVICE_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
@@ -455,6 +475,7 @@ class ScriptStatus(_message.Message):
     COUNTER_FIELD_NUMBER: _builtins.int
     PROGRESS_FIELD_NUMBER: _builtins.int
     SECONDS_LEFT_FIELD_NUMBER: _builtins.int
+    TIME_PARTS_FIELD_NUMBER: _builtins.int
     host: _builtins.str
     """The name of the computer, without its domain."""
     device: _builtins.str
@@ -481,6 +502,10 @@ class ScriptStatus(_message.Message):
     def recomputed(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
         """For each other machine, how many of its rows this one had to compute."""
 
+    @_builtins.property
+    def time_parts(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
+        """The seconds of each part of the time since the start, as in peer/grapevine/members/script_status.py. Only with shared calls."""
+
     def __init__(
         self,
         *,
@@ -496,10 +521,11 @@ class ScriptStatus(_message.Message):
         counter: _builtins.str = ...,
         progress: _builtins.float = ...,
         seconds_left: _builtins.float = ...,
+        time_parts: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["counter", b"counter", "device", b"device", "gain", b"gain", "host", b"host", "limit", b"limit", "part", b"part", "problem", b"problem", "progress", b"progress", "reason", b"reason", "recomputed", b"recomputed", "seconds_left", b"seconds_left", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counter", b"counter", "device", b"device", "gain", b"gain", "host", b"host", "limit", b"limit", "part", b"part", "problem", b"problem", "progress", b"progress", "reason", b"reason", "recomputed", b"recomputed", "seconds_left", b"seconds_left", "state", b"state", "time_parts", b"time_parts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

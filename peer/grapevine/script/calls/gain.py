@@ -170,7 +170,7 @@ class Gain:
             gain=_gain(recent),
             limit=limit,
             reason=reason,
-            milliseconds=tuple(int(1000 * each) for each in parts_of(self.sheet.read()).values()),
+            milliseconds=tuple(int(1000 * each) for each in parts_of(self.sheet.read()).values() if self.kinds),
         )
         return costs, self._totals
 
@@ -231,7 +231,8 @@ class Gain:
 
 def _gain(sums: Sums) -> float:
     parts = parts_of(sums)
-    alone = sums["all"] - sum(parts[name] for name in OF_CLUSTER) - sums["uploading"] + sums["alone"]
+    alone = sums["all"] - sum(parts[name] for name in OF_CLUSTER) + sums["alone"]
+    alone -= sums["uploading"] - sums["sharing upload"]  # the parts lack the first upload of a sum
     # Alone, the host launches a step while the device is still in the backward pass.
     alone -= min(sums["launching"], sums["alone"] / 2)
     return max(alone, 0.0) / sums["all"] if sums["all"] else 1.0

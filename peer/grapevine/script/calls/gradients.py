@@ -235,7 +235,8 @@ class PendingGradients:
             return vector
         if self._last_upload is not None:
             stopwatch, counted = self._last_upload
-            self._exchanges.gain.add("uploading", max(stopwatch.seconds() - counted, 0.0))
+            self._exchanges.gain.add("uploading", queued := max(stopwatch.seconds() - counted, 0.0))
+            self._exchanges.gain.sheet.queue("sharing upload", queued)
         began, stopwatch = time.monotonic(), Stopwatch(device)
         vector = upload(vector, device)
         stopwatch.stop()
