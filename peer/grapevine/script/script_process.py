@@ -168,6 +168,32 @@ def _watch(daemon: Connection | None, parent: int, folder: Path | None, report: 
     os._exit(ExitCode.LOST)
 
 
+def _report_end(error: BaseException, cluster: Cluster | None, hint: Callable[[BaseException], None]) -> int:
+    """Print why an exception has ended the script, and return the exit code. hint: prints advice for an error."""
+    if isinstance(error, ClusterError | UntestedTorch):
+        print_notice(str(error))
+        return error.code
+    if isinstance(error, TrainingComplete):
+        return 0
+    if isinstance(error, SystemExit):
+        if isinstance(error, Needless):
+            print_notice("this process ends here, because the first one needs it no longer")
+        elif not isinstance(error.code, int | None):
+            print(error.code, file=sys.stderr)  # noqa: T201
+        hint(error)
+        return error.code if isinstance(error.code, int) else int(error.code is not None)
+    if isinstance(error, KeyboardInterrupt):
+        print_notice("interrupted")
+        return ExitCode.INTERRUPTED
+    if cluster is not None and cluster.has_run_out(error):
+        return 0
+    print_error(error)
+    hint(error)
+    if cluster is not None and cluster.is_first_part:
+        print_notice(FIXED_SIZE)
+    return 1
+
+
 def main() -> NoReturn:
     """Run the script, and exit like it."""
     number, request, kind, *words = sys.argv[1:]
@@ -219,29 +245,8 @@ def main() -> NoReturn:
             cluster.activate()
             run(words, is_module=kind == "module")
             code = 0
-        except (ClusterError, UntestedTorch) as error:
-            print_notice(str(error))
-            code = error.code
-        except TrainingComplete:
-            code = 0
-        except SystemExit as ended:
-            code = ended.code if isinstance(ended.code, int) else int(ended.code is not None)
-            if isinstance(ended, Needless):
-                print_notice("this process ends here, because the first one needs it no longer")
-            elif not isinstance(ended.code, int | None):
-                print(ended.code, file=sys.stderr)  # noqa: T201
-            hint(ended)
-        except KeyboardInterrupt:
-            print_notice("interrupted")
-            code = ExitCode.INTERRUPTED
         except BaseException as error:
-            if cluster is not None and cluster.has_run_out(error):
-                code = 0
-            else:
-                print_error(error)
-                hint(error)
-                if cluster is not None and cluster.is_first_part:
-                    print_notice(FIXED_SIZE)
+            code = _report_end(error, cluster, hint)
         if children is not None:
             children.take_back()  # accelerate waits without `Popen.wait`
         is_unused = bool(unused and cluster and not cluster.is_used and not (children and children.has_trained))
