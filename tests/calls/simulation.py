@@ -121,6 +121,7 @@ class Simulation(io.TextIOBase):
             for module in (fast_forward, variables):  # the search would find the tensors of all machines
                 stack.enter_context(patch.object(module, "small_tensors", dict))
             stack.enter_context(redirect_stderr(self))
+            stack.enter_context(torch.enable_grad())  # greenlets share this mode, and leave `no_grad` in any order
             yield
 
 

@@ -125,6 +125,8 @@ def _run(main: Callable[[], object], words: Sequence[str], variables: Mapping[st
         sys.stdout, sys.stderr = (open(number, "w", buffering=1, closefd=False) for number in (1, 2))  # noqa: SIM115
         for name in ("torch", "random", "numpy.random"):
             import_module(name).seed()
+        for name in sys.modules.keys() & {"grapevine.system.own_process", "grapevine.launch.copies"}:
+            vars(sys.modules[name])["LAUNCHED_AT"] = time.time()  # the server has imported them long ago
         main()
         code = 0
     except SystemExit as end:
