@@ -13,6 +13,7 @@ from zlib import crc32
 
 import torch
 from torch import Tensor
+from torch.optim import LBFGS, Optimizer
 
 from grapevine.calls.messages import SMALL_BYTES
 from grapevine.options.request import COMPRESS_RATIO
@@ -22,8 +23,8 @@ from grapevine.script.calls.surroundings import Precision
 from grapevine.script.calls.transfers import upload
 from grapevine.sharing.low_rank import LowRank
 
-#: Each set of parameters has its own residuals, because a GAN discards what its generator's pass gives the discriminator. So many are kept.
-MAX_CODECS: Final = 8
+#: Residuals are dropped if none of so many last sums has used them, for instance those of an earlier model.
+MAX_AGE: Final = 32
 
 
 def planned_bytes(parameters: Sequence[Tensor], ratio: float) -> int:
@@ -48,17 +49,28 @@ class Compressing:
     def __init__(self, exchanges: Exchanges) -> None:
         self.scale = 1.0
         self._exchanges = exchanges
-        self._codecs: dict[object, LowRank] = {}
+        self._codecs: dict[object, tuple[int, LowRank]] = {}  # each with the number of its last sum
+        self._num_sums = self._phase = 0
+        self._needs_exact = False
+
+    def see_step(self, optimizer: Optimizer) -> None:
+        """Each phase of a training has its own residuals, because a GAN discards what its generator's pass gives the discriminator.
+        LBFGS estimates the curvature from differences of gradients, so it needs exact ones."""
+        self._phase = id(next((each for group in optimizer.param_groups for each in group["params"]), None))
+        self._needs_exact = isinstance(optimizer, LBFGS)
 
     def codec_for(self, layout: Layout) -> LowRank | None:
         """Return None if these gradients travel whole."""
-        if not self._exchanges.ratio or 4 * layout.size <= SMALL_BYTES:
+        if not self._exchanges.ratio or self._needs_exact or 4 * layout.size <= SMALL_BYTES:
             return None
-        key = *map(id, layout.parameters), *layout.stops
-        codec = self._codecs.pop(key, None) or LowRank(
-            [each.shape for each in layout.parameters], self._exchanges.ratio
+        self._num_sums += 1
+        self._codecs = {key: each for key, each in self._codecs.items() if each[0] + MAX_AGE >= self._num_sums}
+        key, shapes = (
+            (self._phase, *map(id, layout.parameters), *layout.stops),
+            [each.shape for each in layout.parameters],
         )
-        self._codecs = dict([*self._codecs.items(), (key, codec)][-MAX_CODECS:])
+        codec = self._codecs[key][1] if key in self._codecs else LowRank(shapes, self._exchanges.ratio)
+        self._codecs[key] = self._num_sums, codec
         return codec
 
     def add_up(

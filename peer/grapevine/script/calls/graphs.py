@@ -53,7 +53,9 @@ def twins_of(results: Sequence[Tensor]) -> dict[int, int]:
 
 
 def dependencies(results: Sequence[Tensor]) -> dict[int, frozenset[int]]:
-    """Return the results on which each result depends directly, by their numbers. Of equal results, the first one counts."""
+    """Return the results on which each result depends directly, by their numbers. Of equal results, the first one counts.
+
+    The keys have the order in which the call has computed them."""
     edges = {(each.grad_fn, each.output_nr): number for number, each in reversed([*enumerate(results)]) if each.grad_fn}
     if len(edges) < 2:
         return {}
@@ -61,4 +63,5 @@ def dependencies(results: Sequence[Tensor]) -> dict[int, frozenset[int]]:
     for node in sorted(_nodes(results, ()), key=node_number):
         found = ({edges[edge]} if edge in edges else behind.get(edge[0], ()) for edge in node.next_functions)
         behind[node] = frozenset().union(*found)
-    return {number: behind[node] for (node, _), number in edges.items() if behind[node]}
+    in_order = sorted(edges.items(), key=lambda pair: node_number(pair[0][0]))
+    return {number: behind[node] for (node, _), number in in_order if behind[node]}

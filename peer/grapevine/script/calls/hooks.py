@@ -47,6 +47,8 @@ from grapevine.system.torch_internals import ORIGINAL_MODULE, UNSCALE_GRADIENTS,
 MAX_KINDS = 64
 #: So many first calls of a model show whether the script changes weights between its backward pass and its step.
 WATCHED_CALLS = 3
+#: So many optimizers, each with its own backward pass, can make the first step together.
+MAX_OPTIMIZERS = 4
 
 
 class Hooks:
@@ -225,6 +227,7 @@ class Hooks:
             pending.is_eager |= self._weights is not None and self._weights != self._sample_weights()
             self._weights = None
             pending.step()
+            pending.compressing.see_step(optimizer)
             self._replays.step()
             self._unread.before_step(each for group in optimizer.param_groups for each in group["params"])
             if not forward.optimizers.all():
@@ -254,7 +257,8 @@ class Hooks:
         steps = self.parts[0].gain.steps
         if optimizer in self._stepped:
             return self._stepped[optimizer] == steps
-        return not self._stepped or (steps > 1 and self._num_passes > 0)
+        is_later = steps > 1 or len(self.parts[2].optimizers.all()) > MAX_OPTIMIZERS
+        return not steps or (is_later and self._num_passes > 0)
 
     @contextmanager
     def _timed_pass(self, loss: Any) -> Iterator[None]:

@@ -6,7 +6,6 @@ import time
 from collections.abc import Hashable, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
-from graphlib import TopologicalSorter
 from typing import Any, Final
 
 import torch
@@ -371,7 +370,7 @@ class ModuleCall(Work):
             set().union(*recipe.depends.values()),
         )
         needs = {number: recipe.depends.get(number, ()) for number in range(len(columns)) if number not in recipe.twins}
-        for number in TopologicalSorter(needs).static_order() if earlier else needs:
+        for number in [*(each for each in needs if not needs[each]), *recipe.depends]:
             column, first = columns[number], columns[number][0]
             device = torch.device("cpu") if number in recipe.on_host else call.shards.device
             before = [*token, *(each for other in needs[number] for each in tokens[other])] * first.requires_grad
