@@ -91,6 +91,10 @@ def test_a_machine_is_late_and_then_lost(machine: Start, tmp_path: Path) -> None
     (tmp_path / "hold").touch()
     first.wait_until(lambda found: found["script_recomputed_rows_total 1"] > 0)
     second.wait_for_state("fast_forwarding")
+    far = (
+        first.metrics()["script_progress_ratio"] + 40 / 100_000
+    )  # a machine that is only a little behind skips no call
+    first.wait_until(lambda found: found["script_progress_ratio"] > far)
     (tmp_path / "hold").unlink()
     second.wait_until(lambda found: 0 < found["script_part_ratio"] < 1)
     second.wait_until(

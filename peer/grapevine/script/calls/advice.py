@@ -62,11 +62,8 @@ class Advice(NamedTuple):
         parts = parts_of(self.sums)
         main = max(self.kinds, key=lambda kind: (kind.costs.forward, self.sums[whole_account(kind)]))
         whole = max(self.kinds, key=lambda kind: self.sums[whole_account(kind)])
-        savings = parts | {
-            "start": 0.0,
-            "fast_forward": 0.0,
-            "shards": parts["shards"] - self.sums["alone"] / self.num_machines,
-        }
+        savings = {name: seconds for name, seconds in parts.items() if name not in ("start", "fast_forward")}
+        savings["shards"] -= self.sums["alone"] / self.num_machines
         # Batches that are too small for shared calls are too small for --split loader too. Very short steps gain from neither.
         is_small = parts["whole"] > parts["shards"] and self._why_whole(whole) in ("norm", "rows")
         if is_small or self.sums["all"] < SHORT_SECONDS / 4 * self.sums["steps"]:
