@@ -6,7 +6,9 @@ from __future__ import annotations
 import gc
 import logging
 import os
+import shutil
 import sys
+import tempfile
 import threading
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass
@@ -15,6 +17,7 @@ from pathlib import Path
 import hypothesis
 import pytest
 
+from grapevine.launch.workplaces import temporary_name
 from tests import forks, ports
 from tests.script.scripts.open_end import OpenEnd
 
@@ -51,6 +54,16 @@ def frozen_objects() -> None:
 def state_folder(tmp_path_factory: pytest.TempPathFactory) -> None:
     """Make the peers in tests store their secrets in a temporary folder, and not in the home folder of the user."""
     os.environ["XDG_STATE_HOME"] = str(tmp_path_factory.mktemp("state"))
+
+
+@pytest.fixture(scope="session", autouse=True)
+def deleted_private_copies(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Delete the temporary folders of the commands that tests have killed with all their processes."""
+    yield
+    names = {temporary_name(Path(folder)) for folder, _, _ in os.walk(tmp_path_factory.getbasetemp())}
+    for path in Path(tempfile.gettempdir()).iterdir():
+        if path.name.rpartition("-")[0] in names:
+            shutil.rmtree(path, ignore_errors=True)
 
 
 @pytest.fixture(autouse=True)

@@ -21,10 +21,15 @@ from grapevine.system.mirror import PREFIX
 from grapevine.system.own_process import print_notice
 
 
+def temporary_name(cwd: Path) -> str:
+    """Return the name, without its number, of the temporary folder of each command that runs in `cwd`."""
+    return f"{PREFIX}{crc32(os.fsencode(cwd)):08x}"
+
+
 @contextmanager
 def temporary_folder() -> Iterator[str]:
     """Yield a new folder for a command. Its name is the same in each run if possible, because caches have paths of data in their keys."""
-    name = f"{PREFIX}{crc32(os.fsencode(Path.cwd())):08x}"
+    name = temporary_name(Path.cwd())
     for number in count():
         with suppress(FileExistsError):
             os.mkdir(folder := os.path.join(tempfile.gettempdir(), f"{name}-{number}"), 0o700)
