@@ -57,7 +57,9 @@ def main() -> None:
     try:
         _run()
     except SystemExit as end:
-        if Background.busy:  # the interpreter would wait for the code of the task, which still runs
+        # The interpreter would wait for the code of a task that still runs. `run` has closed everything, and has no code of the user
+        # in this process, so it saves the time for unloading torch.
+        if Background.busy or sys.argv[1:2] == ["run"]:
             exit_at_once(end.code if isinstance(end.code, int) else 0)
         raise
 
