@@ -8,7 +8,6 @@ import sys
 if __name__ == "__main__" and not sys.flags.safe_path:
     sys.path.append(sys.path.pop(0))
 
-import os
 import signal
 
 from grapevine.system import own_process
@@ -23,7 +22,7 @@ if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
 
 # This variable must be set before numpy is imported. It lets numpy use only one thread. The computation of a MATCHA schedule factorises
 # many small matrices. On a busy machine, several threads need up to 20 times as long for that as one thread.
-os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+own_process.set_own_variable("OPENBLAS_NUM_THREADS", "1")
 
 with quick_imports():
     from grapevine.cli import main

@@ -28,7 +28,7 @@ from grapevine.options.request import ClusterRequest
 from grapevine.sharing.channel import CLUSTER, CORES, FILES, FIRST, PRIVATE, STARTED, VARIABLE, WARNINGS
 from grapevine.system.event_loop import Signals
 from grapevine.system.exit_codes import ConfigError
-from grapevine.system.own_process import LAUNCHED, LAUNCHED_AT, command, print_notice
+from grapevine.system.own_process import LAUNCHED, LAUNCHED_AT, command, own_variables, print_notice
 from grapevine.system.quick_imports import quick_imports
 
 #: This text in the arguments of the script is replaced by the number of the process.
@@ -260,10 +260,8 @@ class ScriptCopy:
         self._log = log
         self._last = b""
         self._was_stopped = False
-        env = {
-            **{name: value for name, value in os.environ.items() if name not in (*RANKS, CLUSTER, FIRST)},
-            **variables,
-        }
+        hidden = {*RANKS, CLUSTER, FIRST, *own_variables}
+        env = {**{name: value for name, value in os.environ.items() if name not in hidden}, **variables}
         env |= {"PWD": str(folder)} if folder else {}
         with nullcontext() if is_shown else hidden_terminal() as terminal:
             self._terminal, inner = (terminal[0] if terminal else None), (terminal[1] if terminal else None)

@@ -17,6 +17,16 @@ on_warning: list[Callable[[str], object]] = []
 #: When this process has begun to run Grapevine, and the environment variable with that time of the command which has started a script.
 LAUNCHED_AT, LAUNCHED = time.time(), "GRAPEVINE_LAUNCHED"
 
+#: The environment variables that Grapevine has set for its own processes. A script does not get them.
+own_variables: set[str] = set()
+
+
+def set_own_variable(name: str, value: str) -> None:
+    """Set one of `own_variables`, unless the user has set it."""
+    if name not in os.environ:
+        os.environ[name] = value
+        own_variables.add(name)
+
 
 def command(module: str, *arguments: str) -> list[str]:
     """Return the command that runs a module in a new process, as `python -m` does.
