@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Sequence
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -137,7 +139,7 @@ class Script:
         self.shared_at: list[int] = []
         self.refused: Sequence[int] = ()
         self._sleep = sleep
-        self._kinds = exchanges.gain.kinds = [Kind(1, "training", 0, backward=2.0), Kind(2, "validation", 0)]
+        self._kinds = exchanges.gain.kinds = [Kind(1, "training", 0), Kind(2, "validation", 0)]
         for kind in self._kinds:
             kind.recipe = Recipe("")
         self._kinds[0].costs.trained_bytes = 4 * job.size
@@ -167,9 +169,14 @@ class Script:
         kind.costs.num_calls += 1
         position = self.exchanges.next_position(is_training=kind.number == 1)
         self.forward.renew()
-        kind.costs.add_call(ROWS, ROWS)
         call = Call(self, kind, batch)
         return call, carry_out(call, position)
+
+    @contextmanager
+    def _timed(self, account: str) -> Iterator[None]:
+        sheet = self.exchanges.gain.sheet
+        with sheet.also_in(self._kinds[0].costs.laps.accounts), sheet.on(account):
+            yield
 
     def _step(self, step: int) -> None:
         exchanges, weights, divided = self.exchanges, self.optimizer.weights, list[Call]()
@@ -177,14 +184,20 @@ class Script:
         for batch in range(step * self.job.accumulation, (step + 1) * self.job.accumulation):
             call, loss = self._call(self._kinds[0], batch)
             self.figures.append(("loss", step, loss))
+            began = time.monotonic()
             if call.sources:
                 divided.append(call)
-                own += call.gradient(call.sources.get(exchanges.slot, []), 2)
+                with self._timed("shards"):
+                    own += call.gradient(call.sources.get(exchanges.slot, []), 2)
+                self._kinds[0].costs.backward += time.monotonic() - began
             elif exchanges.is_exact:
                 weights.grad[:USED] += call.gradient(range(ROWS), 2)
+                exchanges.gain.add_whole_backward(time.monotonic() - began)
         if any(exchanges.slot in call.sources for call in divided):
             self.shared_at.append(step)
-        if divided and (total := self._add_up(divided, own)) is not None:
+        with self._timed("sharing"):
+            total = self._add_up(divided, own) if divided else None
+        if total is not None:
             weights.grad += total
             exchanges.drift.see_sum([weights])
         optimizer: Any = self.optimizer
@@ -216,11 +229,11 @@ class Script:
             name, 1, calls[-1].mark, dict(sorted(rows.items())), self.job.size, fill, seconds, are_gradients=True
         )
         if self.job.streams and (opened := self.exchanges.open_stream(total, 0)) is not None:
-            (role, vector), link = opened, self.exchanges.link
+            self._sleep(seconds / 4)  # the rest of the backward pass
+            role, vector, link = opened.role(), opened.vector, self.exchanges.link
             if role:
-                self._sleep(seconds / 4)  # the rest of the backward pass
                 fill([slot], vector)
                 link.send_progress(total.size)
-            if not role or link.progress(waits=True) == total.size:
+            if role == "" or (role and link.progress(waits=True) == total.size):
                 return vector
         return self.exchanges.add_up(total)

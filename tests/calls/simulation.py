@@ -7,9 +7,10 @@ from __future__ import annotations
 import heapq
 import io
 import itertools
+import math
 import random
 import tempfile
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, redirect_stderr, suppress
 from functools import partial
@@ -31,7 +32,7 @@ from grapevine.script.calls import fast_forward, variables
 from grapevine.script.calls.exchanges import Exchanges, Needless
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.sharing import channel
-from tests.calls.script import Job, Script, read_state, restore_state
+from tests.calls.script import ROWS, Job, Script, read_state, restore_state
 
 #: An all-reduce fails after so many seconds.
 REDUCE_SECONDS: Final = 1.0
@@ -144,6 +145,7 @@ class Process:
         self.links: dict[int, _Link] = {}
         self.paused_until = {"script": 0.0, "daemon": 0.0}
         self.had_donor = False
+        self.num_messages = Counter[int]()  # that it has sent or received in each step
         self.state = b""
         self.thread = greenlet(self._run)
         self.exchanges = Exchanges(self, slot)  # type: ignore[arg-type]
@@ -399,6 +401,8 @@ class _Link:
         self._free_at = 0.0
 
     def send_message(self, message: Message) -> None:
+        for end in (self._sender, self.peer):
+            end.num_messages[end.exchanges.gain.steps] += 1
         seconds = BYTE_SECONDS * len(getattr(message, "data", b""))
         if not isinstance(message, Status | Probe):  # these are most of the messages and of the bytes
             if self._simulation.trace is not None:
@@ -411,6 +415,17 @@ class _Link:
         delay = simulation.delay * simulation.random.uniform(0.5, 1.5) if len(pair) > 1 else 0.0
         self._free_at = max(self._free_at, max(simulation.now, simulation.stalled.get(pair, 0.0)) + delay) + seconds
         simulation.at(self._free_at, lambda: self.is_cut or event())
+
+
+def control_messages(machines: int) -> float:
+    """Return how many messages a follower sends and receives in a steady step. The steps take about 0.2 s with any number of machines."""
+    simulation = Simulation(Job(steps=24, forward=0.06 * ROWS / math.ceil(ROWS / machines), validate_every=99))
+    for slot in range(machines):
+        simulation.at(0.0, partial(simulation.start, slot, min_machines=machines))
+    simulation.run(100)
+    follower, steps = simulation.processes[1], range(10, 20)
+    assert set(steps) <= set(follower.script.shared_at + simulation.processes[0].script.shared_at)
+    return sum(follower.num_messages[step] for step in steps) / len(steps)
 
 
 def _short(message: Any) -> str:

@@ -17,7 +17,7 @@ from grapevine.calls.messages import PREFIX, Message, decode, encode, join, spli
 from grapevine.sharing.messages import Close
 
 MARK = Fingerprint((0.1,), (1.0, 2.0), ((3.0, 4.0),))
-COSTS = {5: m.Cost(24, 1, 24.0, 100.0, 100.0, 3.0, 2.0, 10.0, 1e6)}
+COSTS = {5: m.Cost(24, 1, 100.0, 3.0, 2.0, 2.0, 10.0, 1e6)}
 ENTRY = m.Entry((2, 0), "call", MARK, {0: 3, 1: 3}, {0: 0, 1: 0}, False, 0.1, 0.2, join([b"a", b"b"]))
 SHARDS = m.Shards((2, 0), "call", MARK, 5, {0: 3, 1: 3}, (1,), seconds=0.1, data=join([b"b"]))
 EXAMPLES: list[Message] = [
@@ -40,8 +40,8 @@ EXAMPLES: list[Message] = [
     m.NeedState((2, 1)),
     m.Offer((2, 1), 100),
     m.Fact(1, False, b"order"),
-    m.Measure(),
-    m.Probe(1, bytes(10)),
+    m.Measure(True),
+    m.Probe(bytes(10)),
     m.Notice("a sentence"),
     m.Ask((2, 0), "entry", costs=COSTS, totals=m.Totals(loss=1.0), data=b"x"),
     m.View(offer=m.Offer((2, 1), 100), save_after=(1,), data=b"x"),

@@ -12,7 +12,7 @@ from grapevine.calls.messages import Cost, Obstacle, Plan, Status
 from grapevine.calls.planning import Network, divide_rows, make_plan
 
 #: Both passes take 0.3 s on a machine with the rate 1.
-COST = Cost(120, 1, 0.1, 1.0, 1.0, 3.0, 2.0, 1e3, 1e6)
+COST = Cost(120, 1, 1.0, 0.3, 0.0, 2.0, 1e3, 1e6)
 FAST, SLOW = Network({}, 1e9, 1e9), Network({}, 1e6, 1e6)
 
 
@@ -24,7 +24,8 @@ def plan(
     ready: Sequence[int] | None = None,
 ) -> Plan:
     statuses = {
-        slot: Status(costs={1: cost._replace(whole_rate=rate, shard_rate=rate)}) for slot, rate in enumerate(rates)
+        slot: Status(costs={1: cost._replace(rate=rate, whole_seconds=cost.whole_seconds / rate)})
+        for slot, rate in enumerate(rates)
     }
     return make_plan(statuses, [*statuses] if ready is None else ready, network, before or Plan(), {})
 
@@ -51,9 +52,10 @@ def test_a_slow_machine_gets_nothing_if_the_smallest_shard_would_delay_the_other
     [
         ([1.0, 1.0], COST, SLOW, "gradients"),
         ([1.0, 1.0], COST._replace(result_bytes=1e7), SLOW, "results"),
-        ([1.0, 1.0], COST._replace(work=0.0005, gradient_bytes=0.0), FAST, "short"),
+        ([1.0, 1.0], COST._replace(whole_seconds=0.0015, gradient_bytes=0.0), FAST, "short"),
         ([1.0, 1.0], COST, FAST._replace(delay={1: 0.1}), "short"),
         ([1.0, 1.0], COST._replace(min_rows=64), FAST, "rows"),
+        ([1.0, 1.0], COST._replace(shared_seconds=0.31, obstacle="waiting"), FAST, "waiting"),
         ([1.0, 0.05], COST, FAST, "slower"),
     ],
 )

@@ -33,22 +33,37 @@ def shared_calls(cost: Cost, num_calls: int, network: Network = FAST) -> list[in
     history: History = {}
     plan, shared = Plan(), list[int]()
     for number in range(num_calls):
-        status = Status(costs={1: cost._replace(num_calls=5 + number, num_shared=5 + len(shared))})
+        status = Status(costs={1: cost._replace(num_laps=5 + number, num_shared=5 + len(shared))})
         plan = make_plan({0: status, 1: status}, [0, 1], network, plan, history)
         shared += [number] * bool(plan.teams)
     return shared
 
 
-@pytest.mark.parametrize("cost", [COST._replace(shard_rate=0.25), COST._replace(sum_seconds=0.45)])
-def test_retries_that_take_twice_as_long_go_on_but_cost_little(cost: Cost) -> None:
-    shared = shared_calls(cost, 1600)
+def test_retries_that_take_twice_as_long_go_on_but_cost_little() -> None:
+    shared = shared_calls(COST._replace(shared_seconds=0.6), 2400)
     assert shared[0] < 8
-    assert shared[-1] > 1000
-    assert len(shared) < 0.015 * 1600
+    assert shared[-1] > 1800
+    assert len(shared) < 0.015 * 2400
 
 
-def test_a_retry_covers_whole_steps_of_accumulated_calls() -> None:
-    assert len(shared_calls(COST._replace(sum_seconds=0.45, calls_per_sum=10.0), 150)) == 40
+def test_whole_calls_are_tried_again_within_one_percent_of_the_time() -> None:
+    assert 4 <= 1000 - len(shared_calls(COST._replace(shared_seconds=0.15), 1000)) <= 10
+
+
+def test_no_whole_call_is_tried_if_a_machine_lacks_the_memory() -> None:
+    assert len(shared_calls(COST._replace(shared_seconds=0.15, max_rows=60), 1000)) == 1000
+
+
+@pytest.mark.slow
+def test_a_retry_finds_that_whole_calls_were_only_slow_at_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As on a GPU that a batch does not fill, a shard takes as long as a whole batch."""
+    compute = Script.compute
+    monkeypatch.setattr(Script, "compute", lambda self, _: compute(self, 1 if self.exchanges.gain.steps > 1 else 9))
+    simulation = prepare(Schedule(Job(steps=300, validate_every=999), (1.0, 1.0), delay=0.005))
+    simulation.run(200)
+    shared = set(simulation.processes[0].script.shared_at)
+    assert shared >= set(range(10, 50))
+    assert len(shared - set(range(250))) <= 12
 
 
 def test_a_link_that_is_known_to_be_too_slow_gets_no_retry() -> None:

@@ -2,30 +2,40 @@
 
 from __future__ import annotations
 
+import random
+
 import pytest
 
 from grapevine.calls.fingerprints import Fingerprint
 from grapevine.calls.leader import Leader, Options
-from grapevine.calls.messages import Cost, Message, Probe, Result, Shards, Status
-from grapevine.sharing.planning import NUM_PROBES
+from grapevine.calls.messages import Cost, Measure, Message, Result, Shards, Status
+from grapevine.calls.probing import PROBE_BYTES
 
 SIZE = 25_000_000
-SLOW_SUMS = Cost(64, 1, 1.0, 1.0, 1.0, 3.0, 2.0, 0.0, 4.0 * SIZE, sum_rate=100e6)
 
 
+@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("busy", [0.0, 0.8], ids=["idle cores", "busy cores"])
 @pytest.mark.parametrize(
-    ("host", "probed", "rounds"),
-    [(1, 110e6, True), (1, 1e9, False), (0, 10e6, False)],
-    ids=["a slow link", "busy cores", "one host"],
+    ("host", "rate", "delay", "rounds"),
+    [(1, 110e6, 0.0, True), (1, 1e6, 0.0, True), (1, 1e9, 0.0, False), (1, 1e9, 0.01, False), (0, 10e6, 0.0, False)],
+    ids=["1 Gbit/s", "8 Mbit/s", "a fast link", "a long fast link", "one host"],
 )
-def test_slow_sums_are_only_rounded_if_the_probes_of_a_link_are_slow(host: int, probed: float, rounds: bool) -> None:
-    sent: list[Message] = []
-    leader = Leader(0, Options(), lambda _, message: sent.append(message))
-    statuses = {slot: Status((5, 0), host=slot * host, costs={1: SLOW_SUMS}) for slot in (0, 1)}
-    for number in range(NUM_PROBES):
-        leader.probe(1, Probe(NUM_PROBES - 1 - number, bytes(10_000)), number * 10_000 / probed)
-    leader.make_plan(statuses, 1.0)
+def test_only_a_slow_link_gets_8_bits(
+    host: int, rate: float, delay: float, rounds: bool, busy: float, seed: int
+) -> None:
+    sent, now, chance = list[Message](), 0.0, random.Random(seed)
+    leader, cost = (
+        Leader(0, Options(), lambda _, message: sent.append(message)),
+        Cost(64, 1, 1.0, 3.0, gradient_bytes=4 * SIZE),
+    )
+    statuses = {slot: Status((5, 0), host=slot * host, costs={1: cost}) for slot in (0, 1)}
+    leader.make_plan(statuses, now)
+    for request in (each for each in sent if isinstance(each, Measure)):
+        now += delay + PROBE_BYTES * request.is_large / rate + (chance.random() < busy) * chance.uniform(0.004, 0.02)
+        leader.probe(1, now)
+    assert now < 3
     for slot in statuses:
-        leader.add(slot, Shards((5, 1), "sum", Fingerprint(), 1, {0: 32, 1: 32}, (slot,), SIZE, may_round=True), 1.0)
-    leader.proceed(statuses, 1.0)
+        leader.add(slot, Shards((5, 1), "sum", Fingerprint(), 1, {0: 32, 1: 32}, (slot,), SIZE, may_round=True), now)
+    leader.proceed(statuses, now)
     assert {"int8" in each.close for each in sent if isinstance(each, Result) and each.close} == {rounds}

@@ -43,7 +43,7 @@ def of_calls(batch: int) -> Planner:
 
     def plan(speeds: dict[int, float]) -> Sizes:
         nonlocal before
-        costs = {slot: Cost(batch, 1, batch, rate, rate, 1.0, 0.0, 0.0, 0.0) for slot, rate in speeds.items()}
+        costs = {slot: Cost(batch, 1, rate, batch / rate) for slot, rate in speeds.items()}
         statuses = {slot: Status(costs={1: cost}) for slot, cost in costs.items()}
         before = make_plan(statuses, statuses, Network({}, 1e9, 1e9), before, history)
         return tuple(divide_rows(before.teams[1], batch, 1).values())

@@ -16,12 +16,10 @@ from grapevine.calls.messages import (
     START,
     Entry,
     Heal,
-    Measure,
     Message,
     Notice,
     Plan,
     Position,
-    Probe,
     Result,
     Shards,
     Status,
@@ -29,9 +27,10 @@ from grapevine.calls.messages import (
     encode,
 )
 from grapevine.calls.planning import History, Network, make_plan
+from grapevine.calls.probing import Probing
 from grapevine.calls.routes import make_route
 from grapevine.sharing.messages import Close
-from grapevine.sharing.planning import MIN_PROBED, MIN_ROUNDED, Links
+from grapevine.sharing.planning import MIN_PROBED, MIN_ROUNDED
 
 #: How long the first training call waits until enough machines have reached it.
 START_SECONDS: Final = 120.0
@@ -40,11 +39,6 @@ FIRST_SECONDS: Final = 10.0
 JOIN_SECONDS: Final = 2.0
 #: A machine that was late gets no rows for the first time. The pause doubles up to the limit, unless it is then on time for as long.
 MIN_PAUSE_SECONDS, MAX_PAUSE_SECONDS = 0.25, 30.0
-#: Bytes per second of an all-gather or all-reduce, unless a link is known to be slow.
-FAST_RATE: Final = 300e6
-#: The same for an all-reduce inside one host, until it is measured. Links on which the sums are slower than the last rate count as slow.
-HOST_RATE: Final = 5e9
-SLOW_RATE: Final = 140e6
 #: Gradients travel with 8 bits on a slow link if they would otherwise take this fraction of the time of their computation.
 SENDING: Final = 0.1
 ROUNDED: Final = "a link is slow, so gradients travel with 8 bits for each value; --full-precision forbids this"
@@ -93,11 +87,9 @@ class Leader:
         self._decided: deque[tuple[Position, float]] = deque(maxlen=MAX_OPEN)
         self._standings: dict[int, _Standing] = {}
         self._usual: dict[tuple[int, bool], float] = {}  # as in `Exchange`, by the kind and by whether it is a sum
-        self._links = Links()
-        self._probed: dict[int, bool] = {}  # whether the measurement of a link is complete
+        self._probing = Probing()
         self._serial = 0
         self._owners: set[int] = set()  # of all large sums so far
-        self._measured_rate = 0.0  # as in `_slow_rate`, from these sums
         self._planned_at = -math.inf
         self._announced: set[str] = set()
 
@@ -118,18 +110,19 @@ class Leader:
         self.plan = plan
         self._agreement.keep(())
 
-    def probe(self, machine: int, probe: Probe, now: float) -> None:
-        if probe.data:  # a machine without a link to measure sends none
-            self._links.add(machine, len(probe.data), probe.num_left, now)
-        self._probed[machine] = not probe.num_left
+    def probe(self, machine: int, now: float) -> None:
+        self._probing.add(machine, now)
+        self._measure(now)
+
+    def _measure(self, now: float) -> None:
+        if (request := self._probing.request(now)) is not None:
+            self._send(*request)
 
     def forget(self, machine: int) -> None:
         """Handle the end of the link to a machine. Another one can get its number."""
         self._standings.pop(machine, None)
-        self._probed.pop(machine, None)
-        self._links.forget(machine)
+        self._probing.forget(machine)
         self._owners.discard(machine)
-        self._measured_rate = 0.0
 
     def proceed(self, statuses: Mapping[int, Status], now: float) -> float:
         """Decide what can be decided. Return when this must be called again at the latest."""
@@ -241,8 +234,8 @@ class Leader:
         weights = {machine: float(machine in entry.sources.values()) for machine in sorted(exchange.received)}
         wanting = (slot for slot, each in statuses.items() if (each.is_exact or each.is_copying) and not each.has_ended)
         used = [exchange.received[machine] for machine in entry.sources.values()]
-        first, rate = used[0], self._slow_rate(statuses)
-        is_slow = rate is not None and first.size >= MIN_ROUNDED and 4 * first.size / rate > SENDING * exchange.seconds
+        first, rate = used[0], self._probing.rate(statuses)
+        is_slow = first.size >= MIN_ROUNDED and 4 * first.size / rate > SENDING * exchange.seconds
         rounds = is_slow and self.options.may_round and all(each.may_round and each.is_finite for each in used)
         if rounds and not first.are_factors:
             self._announce(ROUNDED, statuses)
@@ -273,20 +266,19 @@ class Leader:
             (max(cost.gradient_bytes, cost.result_bytes) for each in running.values() for cost in each.costs.values()),
             default=0.0,
         )
-        for machine in running.keys() - self._probed.keys() if largest >= MIN_PROBED else ():
-            self._probed[machine] = False
-            self._send(machine, Measure())
+        firsts = {status.host: slot for slot, status in sorted(running.items(), reverse=True)}
+        if largest >= MIN_PROBED:
+            self._probing.watch(slot for host, slot in firsts.items() if host != statuses[self._slot].host)
+            self._measure(now)
         # In an all-reduce among n hosts, each sends 2 (n - 1) / n vectors.
-        num_hosts = len({status.host for status in running.values()})
-        volume = max(2 - 2 / max(num_hosts, 1), 1.0)
-        measured = max((cost.sum_rate for each in running.values() for cost in each.costs.values()), default=0.0)
-        if num_hosts > 1 and measured * volume < SLOW_RATE and not self._measured_rate:
-            self._measured_rate = measured * volume
-        rate = self._slow_rate(running) or FAST_RATE
-        rounded = rate * (4 if rate < FAST_RATE and self.options.may_round and largest >= 4 * MIN_ROUNDED else 1)
-        delays = {slot: status.delay for slot, status in running.items()}
-        network = Network(delays, rate / volume, rounded / volume if num_hosts > 1 else HOST_RATE)
-        ready = [slot for slot, status in running.items() if self._is_ready(slot, status, now)]
+        rate = self._probing.rate(running) / max(2 - 2 / max(len(firsts), 1), 1.0)
+        rounded = rate * (4 if self.options.may_round and largest >= 4 * MIN_ROUNDED else 1)
+        network = Network({slot: status.delay for slot, status in running.items()}, rate, rounded)
+        ready = [
+            slot
+            for slot, status in running.items()
+            if self._is_ready(slot, status, now) and not self._probing.is_pending(firsts[status.host])
+        ]
         plan = make_plan(running, ready, network, self.plan, self._history)
         self._agreement.keep(plan.teams)
         if plan != self.plan:
@@ -300,7 +292,7 @@ class Leader:
     def _is_ready(self, machine: int, status: Status, now: float) -> bool:
         """Return whether a machine can get rows. While others share calls, it must first arrive in time without rows."""
         standing = self._standing(machine)
-        if not status.position or not self._probed.get(machine, True) or now < standing.paused_until:
+        if not status.position or now < standing.paused_until:
             return False
         is_sharing = (
             bool(self.plan.teams and self._decided)
@@ -308,18 +300,9 @@ class Leader:
         )
         if status.holds or not status.is_exact:
             return status.holds
-        is_in_team = any(machine in team for team in self.plan.teams.values())
+        is_in_team = status.is_near and any(machine in team for team in self.plan.teams.values())
         is_recent = bool(self._decided) and standing.on_time >= self._decided[max(len(self._decided) - 3, 0)][0]
         return is_in_team or (is_recent if is_sharing else status.is_near)
-
-    def _slow_rate(self, statuses: Mapping[int, Status]) -> float | None:
-        """Return the bytes per second of the slowest link, or None if no link is known to be slow."""
-        if len({status.host for status in statuses.values()}) < 2:
-            return None
-        if seconds := max(self._links.seconds(machine, 1) for machine in statuses):
-            return 1 / seconds
-        # Busy cores make sums slow too, so the probes must confirm their rate.
-        return self._measured_rate or None if min(map(self._links.rate, statuses)) < SLOW_RATE else None
 
 
 def _essential(statuses: Mapping[int, Status]) -> set[int]:

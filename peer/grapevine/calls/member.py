@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections import deque
 from collections.abc import Iterable
 from typing import Final, Literal, NamedTuple, TypeAlias
@@ -15,6 +14,7 @@ from grapevine.calls.leader import Leader, Options
 from grapevine.calls.messages import (
     Ask,
     Compute,
+    Cost,
     Entries,
     Entry,
     Fact,
@@ -41,13 +41,12 @@ from grapevine.calls.messages import (
     split,
 )
 from grapevine.calls.peers import Peers
+from grapevine.calls.probing import PROBE_BYTES
 from grapevine.calls.replica import Replica, before
 from grapevine.calls.request import Request
+from grapevine.calls.statuses import Publisher
 from grapevine.sharing.messages import Close
-from grapevine.sharing.planning import NUM_PROBES, PROBE_ELEMENTS
 
-#: The pause between two statuses.
-STATUS_SECONDS: Final = 0.1
 #: A script without the right weights waits so long for a machine that has them. One that has ended waits so long for those that need it.
 DONOR_SECONDS: Final = 60.0
 #: After it has saved its state for a machine with little memory, a script waits so long for a plan that gives this machine rows.
@@ -111,6 +110,7 @@ class Member:
         self.next_at = 0.0
         self._replica = replica or Replica()
         self._copying = Copying()
+        self._publisher = Publisher(slot)
         self._request = Request(Ask(()), 0.0, is_open=False)
         self._own: deque[Message] = deque()  # from this machine to itself
         self._reducing: set[Position] = set()
@@ -125,11 +125,8 @@ class Member:
     def ask(self, ask: Ask, now: float) -> None:
         """Handle a request of the script."""
         request = self._request = Request(ask, now)
-        if any(
-            cost.whole_rate and kind not in (*self.plan.teams, *self.plan.obstacles)
-            for kind, cost in (ask.costs or {}).items()
-        ):
-            self.peers.published_at = -math.inf  # a new kind of call needs a plan at once
+        if ask.costs is not None and (self._may_change_plan(ask.costs) or self._may_change_plan(self.status.costs)):
+            self._publisher.hurry()
         self.status = self.status._replace(
             position=ask.position,
             stepped=ask.stepped,
@@ -152,13 +149,21 @@ class Member:
                     request.fact = message
                 case Offer():
                     self._offer(message)
-                case Notice() | Mark():
+                case Notice() | Mark() if not (isinstance(message, Mark) and self.plan.teams):
                     self.outbox += [(machine, message) for machine in self.peers.links]
         if ask.is_exact:
             self._replica.pass_by(ask.position)
         if self.status.has_ended:
             self._publish(now)
         self._proceed(now)
+
+    def _may_change_plan(self, costs: dict[int, Cost]) -> bool:
+        """Return whether a kind of call has no plan, or is shared at a loss."""
+        return any(
+            cost.shared_seconds > cost.whole_seconds if kind in self.plan.teams else kind not in self.plan.obstacles
+            for kind, cost in costs.items()
+            if cost.rate
+        )
 
     def resume(self, messages: Iterable[Entry | Fact], frontier: Position, position: Position, file: str) -> None:
         """Continue from a checkpoint, before the first request of the script. messages, frontier: as in `Saved`. file: the state."""
@@ -179,6 +184,7 @@ class Member:
         self.peers.links.add(peer)
         self.outbox += [(peer, fact) for fact in self._facts]
         self.outbox.append((peer, self.status))
+        self._publisher.hurry()
 
     def link_down(self, peer: int, now: float) -> None:
         self.peers.remove(peer)
@@ -186,6 +192,7 @@ class Member:
         self._askers.pop(peer, None)
         self._copying.forget(peer)
         self._request.sent_to = None
+        self._publisher.hurry()
         self._proceed(now)
 
     def receive(self, peer: int, message: Message, now: float) -> None:
@@ -221,12 +228,14 @@ class Member:
             self._own.append(message)
         else:
             self.outbox.append((machine, message))
+            if isinstance(message, Shards | Result):
+                self._publisher.reached.add(machine)
 
     def _receive(self, peer: int, message: Message, now: float) -> None:
         request = self._request
         match message:
             case Status():
-                self.peers.statuses[peer] = message
+                self.peers.see(peer, message)
             case Shards() if is_valid(message):
                 self.peers.reach(peer, message.position)
                 self.leader.add(peer, message, now)
@@ -262,12 +271,10 @@ class Member:
                     self._publish(now)
             case Fact():
                 self._learn(message)
-            case Measure():
-                data = bytes(4 * PROBE_ELEMENTS if peer not in self.peers.local else 0)
-                for num_left in reversed(range(NUM_PROBES)):
-                    self._send(peer, Probe(num_left, data))
+            case Measure(is_large):
+                self._send(peer, Probe(bytes(PROBE_BYTES * is_large)))
             case Probe():
-                self.leader.probe(peer, message, now)
+                self.leader.probe(peer, now)
             case Notice():
                 self._notices.append(message)
             case _:
@@ -324,7 +331,7 @@ class Member:
                     self._request.needs_in_team = machine
 
     def _publish(self, now: float) -> None:
-        """Send the status of this machine to all others."""
+        """Send the status of this machine to those that need it."""
         others, replica, copying = self.peers.live(now), self._replica, self._copying
         status = self.status._replace(frontier=replica.frontier)
         backlog = replica.log.backlog(status.position)
@@ -341,19 +348,19 @@ class Member:
             released=copying.released(status, others),
             delay=self.peers.delay,
         )
-        self.outbox += [(machine, self.status) for machine in self.peers.links]
-        self.peers.published_at = now
+        self.outbox += self._publisher.publish(self.status, self.peers, now)
 
     # progress
 
     def _proceed(self, now: float) -> None:
         """Do all that is possible or due now."""
         self.peers.run(now)
-        is_due = now >= self.peers.published_at + STATUS_SECONDS
+        is_due = now >= self._publisher.due_at
         if is_due:
             self._publish(now)
-        others, leader = self.peers.live(now), self.peers.leader(now)
+        others = self.peers.live(now)
         statuses = {self.slot: self.status, **others}
+        leader = min(statuses)
         if leader != self.slot:
             self.leader.follow(self.plan)
         elif is_due:
@@ -371,7 +378,7 @@ class Member:
             self._send(*fetch)
         if self._request.is_open and self._is_answered(others, now):
             self._reply(others)
-        self.next_at = min(deadline, self.peers.published_at + STATUS_SECONDS)
+        self.next_at = min(deadline, self._publisher.due_at)
 
     def _copy(self, others: dict[int, Status], now: float) -> None:
         copying, ask = self._copying, self._request.ask

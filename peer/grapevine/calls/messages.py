@@ -127,33 +127,29 @@ class Result(NamedTuple):
     busy: Amount | None = None
 
 
-class Cost(NamedTuple):
-    """What a machine has measured of one kind of call, which is a module with similar inputs.
+Obstacle: TypeAlias = Literal["short", "results", "gradients", "rows", "slower", "waiting", "codec", "again"]
 
-    rows, min_rows: of a call, and of a shard. work: the number of elements of its inputs. whole_rate, shard_rate: work per second in the
-    forward pass; 0: unknown. factor: the time of both passes, in forward passes. num_exchanges, result_bytes, gradient_bytes: for each
-    call. sum_seconds: how long a call waits for its streamed all-reduce. sum_rate: the bytes per second of that. Both are 0 if unknown.
-    max_rows: for how many rows its device has memory; 0: it has not run out of memory. num_calls, num_shared: all calls so far, and the
-    divided ones. calls_per_sum: how many of them accumulate their gradients."""
+
+class Cost(NamedTuple):
+    """What a machine has measured of one kind of call, which is a module with similar inputs. A measurement of 0 is unknown.
+
+    rows, min_rows: of a call, and of a shard. rate: elements of the inputs per second in the forward pass. whole_seconds, shared_seconds:
+    of a call, with its backward pass and its exchanges. num_exchanges, result_bytes, gradient_bytes: for each call.
+    max_rows: for how many rows its device has memory; 0: it has not run out of memory. num_laps, num_shared: the steps with such calls,
+    or the calls of an evaluation, and the shared ones among them. obstacle: what has cost these the most time."""
 
     rows: Number
     min_rows: Number
-    work: Amount
-    whole_rate: Amount
-    shard_rate: Amount
-    factor: Amount
-    num_exchanges: Amount
-    result_bytes: Amount
-    gradient_bytes: Amount
-    sum_seconds: Amount = 0.0
-    sum_rate: Amount = 0.0
+    rate: Amount
+    whole_seconds: Amount
+    shared_seconds: Amount = 0.0
+    num_exchanges: Amount = 0.0
+    result_bytes: Amount = 0.0
+    gradient_bytes: Amount = 0.0
     max_rows: Number = 0
-    num_calls: Number = 0
+    num_laps: Number = 0
     num_shared: Number = 0
-    calls_per_sum: Amount = 1.0
-
-
-Obstacle: TypeAlias = Literal["short", "results", "gradients", "rows", "slower"]
+    obstacle: Obstacle = "short"
 
 
 class Plan(NamedTuple):
@@ -168,7 +164,7 @@ class Plan(NamedTuple):
 
 
 class Status(NamedTuple):
-    """The state of a machine, and its sign of life. To all machines.
+    """The state of a machine, and its sign of life. statuses.py decides who gets it.
 
     position: of its script. frontier: its log is complete up to here. stepped: the position of its last optimizer step with the right
     weights. is_exact: whether its script has the right weights. loaded: where it has last copied them. is_copy: whether this is a further
@@ -177,7 +173,8 @@ class Status(NamedTuple):
     is_copying: it fetches a state. holds: the others must wait until it has caught up after that. released: machines that have ended, and
     that this one does not need any more. delay: the round trip to its leader. host: the same number for the processes of one daemon.
     lacks_memory: its script waits until another machine has computed the present call. is_resuming: it fast-forwards to a checkpoint, so it
-    will have the right weights."""
+    will have the right weights. leader: the machine that it follows; -1: that one may be lost. steady: from a leader, the machines for
+    which it vouches."""
 
     position: Position = ()
     frontier: Position = ()
@@ -196,7 +193,15 @@ class Status(NamedTuple):
     host: Number = 0
     lacks_memory: bool = False
     is_resuming: bool = False
+    leader: Number = -1
+    steady: tuple[Number, ...] = ()
     costs: dict[Number, Cost] = {}  # noqa: RUF012
+
+    @property
+    def is_steady(self) -> bool:
+        """Whether the machine trains in step with the others, and needs only its leader."""
+        is_special = self.has_ended or self.has_left or self.is_copying or self.holds or self.lacks_memory
+        return self.position > START and self.is_exact and self.is_near and not (is_special or self.is_resuming)
 
 
 class Fetch(NamedTuple):
@@ -243,13 +248,14 @@ class Fact(NamedTuple):
 
 
 class Measure(NamedTuple):
-    """The request of the leader for `Probe` messages."""
+    """The request of the leader for a `Probe`."""
+
+    is_large: bool
 
 
 class Probe(NamedTuple):
-    """Useless bytes, with which the leader measures a link. num_left: how many more follow."""
+    """Useless bytes, with which the leader measures a link."""
 
-    num_left: Number
     data: Data
 
 

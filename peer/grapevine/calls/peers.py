@@ -28,14 +28,13 @@ class Peers:
         self.has_met_first = False
         self.num_transfers = 0
         self.delay = 0.0
-        self.published_at = -math.inf
         self._slot = slot
         self._heard_at: dict[int, float] = {}
         self._limits: dict[int, float] = {}
         self._ran_at = math.inf
 
     def hear(self, peer: int, now: float) -> bool:
-        """Record a message of a machine. Return whether it was unknown or silent before."""
+        """Record a sign of life of a machine, and of those for which it vouches. Return whether it was unknown or silent before."""
         self.run(now)
         limit, is_new = self._limits.get(peer, SILENT_SECONDS), not self._is_live(peer, now)
         was_silent = is_new and peer in self._heard_at
@@ -43,15 +42,23 @@ class Peers:
             min(2 * limit, MAX_SILENT_SECONDS) if was_silent else max(SILENT_DECAY * limit, SILENT_SECONDS)
         )
         self._heard_at[peer] = now
+        if (status := self.statuses.get(peer)) is not None and self._slot in status.steady:
+            self._heard_at.update((each, now) for each in status.steady if each in self._heard_at)
         return is_new
+
+    def is_overdue(self, peer: int, now: float) -> bool:
+        """Return whether another machine is halfway to being silent."""
+        return peer != self._slot and now > self._heard_at[peer] + SILENT_SECONDS / 2
+
+    def see(self, peer: int, status: Status) -> None:
+        self.statuses[peer], self.stepped = status, max(self.stepped, status.stepped)
+        self.has_met_first |= not status.is_copy
 
     def run(self, now: float) -> None:
         """Record that this machine runs. The time in which it was paused or busy does not count as silence of the others."""
         if now - self._ran_at > SILENT_SECONDS / 2 or (self.num_transfers and now > self._ran_at):
             self._heard_at = {peer: at + now - self._ran_at for peer, at in self._heard_at.items()}
         self._ran_at = now
-        self.stepped = max([self.stepped, *(status.stepped for status in self.statuses.values())])
-        self.has_met_first |= any(not status.is_copy for status in self.statuses.values())
 
     def reach(self, peer: int, position: Position) -> None:
         """Record that the script of a machine is at this position, which can be newer than its status."""

@@ -1,45 +1,55 @@
-"""Decides when a kind of call is shared again, after its shared steps were slower than whole ones.
+"""Decides from measured times whether a kind of call is shared or whole, and when the slower way is tried again.
 
-Whole calls don't measure shards or sums. So only a retry shows that the cause, such as another program, has gone. Retries back off
-exponentially, and each pause is proportional to the time that the retry would lose."""
+Only a retry shows that the cause, such as another program or a warm-up, has gone. Each pause is proportional to the time that a retry
+loses. The clock is the number of laps, as in `Cost`."""
 
 from __future__ import annotations
 
 from typing import Final
 
-#: A retry shares so many steps. They are the majority of the measurements that a machine keeps.
-STEPS: Final = 4
-#: The first pause is as long as the expected loss. It grows by the first factor with each retry, up to the second one.
-BACKOFF, MAX_BACKOFF = 4, 256
-#: A step of a retry counts as losing at least this fraction of a whole step, because resting processes must catch up.
+#: Whole calls become shared ones if these take at most this fraction of their time.
+MARGIN: Final = 0.9
+#: A measurement needs so many laps in a row. The first one is a warm-up.
+SHARED_LAPS, WHOLE_LAPS = 4, 2
+#: A pause is so many times as long as the loss of a retry, so retries cost less than 1 % of the time.
+PAUSE: Final = 128
+#: Sharing is retried sooner after it has begun to lose: the first pause is as long as the loss, and grows by this factor.
+BACKOFF: Final = 4
+#: A lap of a retry counts as losing at least this fraction of a lap, because machines must catch up.
 MIN_LOSS: Final = 0.5
 
 
 class Retries:
-    """The retries of one kind of call. Its clock is the number of calls."""
+    """The choice for one kind of call. pays: whether shared calls are the faster ones."""
 
     def __init__(self) -> None:
+        self.pays = True
         self._backoff = 1
-        self._paused_at: int | None = None
-        self._until_calls = self._until_shared = 0.0  # a retry ends at the first of the two
+        self._since: int | None = None  # the beginning of the present pause or retry
+        self._retry: tuple[int, float] | None = None  # it ends at so many laps of its way, or at so many laps in all
+        self._length = 0  # of the last retry, which is longer than planned if laps are shorter than the way of a plan
 
-    def see_gain(self) -> None:
-        """Record that sharing pays."""
-        self._paused_at = None
-
-    def is_due(self, num_calls: int, num_shared: int, calls_per_step: float, loss: float) -> bool:
-        """Return whether the call is shared although that does not seem to pay. loss: the fraction by which it would take longer."""
-        if num_calls < self._until_calls and num_shared < self._until_shared:
-            return True
-        length = STEPS * max(calls_per_step, 1)
-        if self._paused_at is None:
-            self._paused_at = num_calls
-            if num_shared > self._until_shared + length * self._backoff:  # it has paid for long, so the cause is new
+    def shares(self, num_laps: int, num_shared: int, shared: float, whole: float, slowest: float) -> bool:
+        """Return whether the next calls are shared. shared, whole: the seconds of a call; 0: unknown. slowest: those of a whole call on
+        the slowest machine."""
+        since = self._since = num_laps if self._since is None else min(self._since, num_laps)
+        if (pays := shared <= whole * (1 if self.pays else MARGIN)) != self.pays:
+            if not pays and num_laps > since + SHARED_LAPS * self._backoff:  # it has paid for long, so the cause is new
                 self._backoff = 1
-        pause = length * max(loss, MIN_LOSS) * self._backoff
-        if num_calls < self._paused_at + pause:
-            return False
-        # Machines that are behind get a limited time to catch up.
-        self._until_calls, self._until_shared = num_calls + BACKOFF * length + pause / BACKOFF, num_shared + length
-        self._paused_at, self._backoff = None, min(BACKOFF * self._backoff, MAX_BACKOFF)
-        return True
+            self.pays, self._since, self._retry, self._length = pays, num_laps, None, 0
+            return pays
+        num_tried, length = (num_laps - num_shared, WHOLE_LAPS) if pays else (num_shared, SHARED_LAPS)
+        if self._retry is not None:
+            if num_tried < self._retry[0] and num_laps < self._retry[1]:
+                return not pays
+            self._length = num_tried - self._retry[0] + length
+            self._since, self._retry = num_laps, None
+        elif shared and whole:
+            loss = max((slowest / shared if pays else shared / whole) - 1, MIN_LOSS)
+            pause = max(length, self._length) * loss * (PAUSE if pays else self._backoff)
+            if num_laps >= since + pause:
+                # Machines that are behind get a limited time to catch up.
+                self._retry = num_tried + length, num_laps + BACKOFF * length + pause / BACKOFF
+                self._backoff = 1 if pays else min(BACKOFF * self._backoff, PAUSE)
+                return not pays
+        return pays

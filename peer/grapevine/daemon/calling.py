@@ -116,7 +116,7 @@ class Calling:
     def parts(self) -> dict[int, float]:
         """Return which part of the largest call each machine computes."""
         costs, teams = self.member.status.costs, self.member.plan.teams
-        kind = max(teams.keys() & costs.keys(), key=lambda kind: costs[kind].work * costs[kind].factor, default=None)
+        kind = max(teams.keys() & costs.keys(), key=lambda kind: costs[kind].whole_seconds, default=None)
         return {} if kind is None else {slot: rate / sum(teams[kind].values()) for slot, rate in teams[kind].items()}
 
     # events

@@ -51,6 +51,9 @@ class Imagined(Exchanges):
     def lookup(self, position: Position, **_: Any) -> Entry | None:
         return None
 
+    def ask(self, *_: Any, **__: Any) -> list[Any]:
+        return []
+
     def begin(self, *_: Any) -> None:
         pass
 

@@ -88,7 +88,7 @@ def test_a_wait_is_for_the_slowest_machine_and_then_for_the_link(
 
     monkeypatch.setattr("grapevine.script.calls.exchanges.time", clock)
     exchanges = Exchanges(Mock(), 0)
-    monkeypatch.setattr(exchanges.link, "ask", ask)
+    monkeypatch.setattr(exchanges.link, "answers", ask)
     clock.now += 2
     exchanges.gather(Shards((1, 0), "", Fingerprint()), Mock())
     parts = parts_of(exchanges.gain.sheet.read())
@@ -99,7 +99,7 @@ def test_a_wait_is_for_the_slowest_machine_and_then_for_the_link(
     ("seconds", "plan", "compressed", "ending"),
     [
         ({"shards": 1, "link gradients": 3}, Plan(), 0.1, "expect a gain of up to 3.1"),
-        ({"shards": 1, "link gradients": 3}, Plan(), 1.0, "--local-steps 16"),
+        ({"shards": 1, "link gradients": 3}, Plan(), 1.0, "or accumulation"),
         ({"whole 1": 4, "script": 1}, Plan({}, {1: "gradients"}), 0.1, "expect a gain of up to 2.5"),
         ({"whole 1": 1, "script": 5}, Plan({}, {1: "rows"}), 0.1, "--min-batch-norm"),
         ({"shards": 3, "script": 2, "waiting": 1}, Plan(), 0.1, "--split loader"),

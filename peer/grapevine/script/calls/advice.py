@@ -118,7 +118,7 @@ class Advice(NamedTuple):
 
     def _fewer_bytes(self, kind: Kind) -> str:
         if not self.is_remote or kind.compressed > WORTH_COMPRESSING:
-            return "use larger batches or accumulation, or try DiLoCo: --local-steps 16"
+            return "use larger batches or accumulation"
         sums, saved = self.sums, self.sums["link gradients"] * (1 - kind.compressed)
         for account in {whole_account(each) for each in self.kinds if self._why_whole(each) == "gradients"}:
             saved += sums[account] * (1 - 1 / self.num_machines)

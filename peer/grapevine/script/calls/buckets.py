@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 
 from grapevine.calls.messages import FAILED, Role
+from grapevine.script.calls.exchanges import Stream
 from grapevine.script.calls.gradient_layout import GRAD, Gradients, Layout
 from grapevine.script.calls.group import Group, GroupFailed
 from grapevine.script.calls.link import Link
@@ -29,7 +30,7 @@ MIN_CPU_BYTES: Final = 1 << 22
 
 
 class Buckets:
-    """One streamed sum. vectors: (one on the device, the one that this process shares with its daemon); on the CPU they can be the same.
+    """One streamed sum. role: the one that this process expects. flat: a vector on the device; None: that of the stream serves.
     staging, group: None if the role needs none. patience: how many seconds it waits for the group.
 
     is_spoiled: whether a gradient has changed after it had left. hook_seconds: how long this class has delayed a backward pass on the CPU.
@@ -40,13 +41,15 @@ class Buckets:
         layout: Layout,
         role: Role,
         link: Link,
-        vectors: tuple[Tensor, Tensor],
+        stream: Stream,
+        flat: Tensor | None,
         staging: Staging | None,
         group: Group | None,
         patience: float,
     ) -> None:
         self.is_spoiled, self.hook_seconds = False, 0.0
-        self._layout, self._role, self._link, (self._flat, self._vector) = layout, role, link, vectors
+        self._layout, self._role, self._link, self.stream = layout, role, link, stream
+        self._flat, self._vector = stream.vector if flat is None else flat, stream.vector
         self._staging, self._group, self._patience = staging, group, patience
         self._has_failed = False
         self._waiting = deque(_cut(layout, MIN_CPU_BYTES if self._flat.is_cpu else MIN_BYTES))  # not flattened yet
@@ -93,7 +96,8 @@ class Buckets:
             self._ready[parameter] = gradient
         while self._num_ready < len(layout.parameters) and layout.parameters[self._num_ready] in self._ready:
             self._num_ready += 1
-        if self._num_ready and layout.stops[self._num_ready - 1] >= self._waiting[0].stop and not self._has_failed:
+        is_full = self._num_ready and layout.stops[self._num_ready - 1] >= self._waiting[0].stop
+        if is_full and not self._has_failed and self.stream.role():
             with self._guarded(), torch.no_grad():
                 self._flatten(self._ready, self._num_ready)
                 self._send(layout.stops[self._num_ready - 1])
@@ -189,6 +193,7 @@ class Buckets:
         """Give the sum up, and wait until nothing uses its memory."""
         if self._group is not None and (self._waiting or self._reducing):  # the others wait for these buckets
             self._group.fail("a process has left a sum")
+        self.stream.role()
         self._link.send_progress(FAILED)
         while self._link.has_stream:
             self._link.progress(waits=True)

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from typing import Any, NamedTuple
 
 import torch
@@ -77,6 +78,10 @@ class DividedCall:
     def _shards_of(self, machines: Sequence[int]) -> list[range]:
         return [rows for rows, machine in self.sources.items() if machine in machines]
 
+    def timed(self) -> AbstractContextManager[None]:
+        """Count a `with` block for the lap of this call."""
+        return self.exchanges.gain.sheet.also_in(self.kind.costs.laps.accounts)
+
     def collect(
         self, like: Sequence[Tensor], dims: Sequence[int], values: Callable[[range], Sequence[Tensor | None]]
     ) -> list[Tensor] | None:
@@ -97,7 +102,7 @@ class DividedCall:
                             value.detach().as_subclass(Tensor).to("cpu", torch.float32)
                         )
 
-        with self.exchanges.inside(), torch.no_grad():
+        with self.timed(), self.exchanges.inside(), torch.no_grad():
             if self.sources:
                 name = f"{self.kind.number} {[tuple(each.shape) for each in like]} {self._rows}"
                 total = self.exchanges.add_up(
@@ -290,7 +295,8 @@ class _Call(torch.autograd.Function):
         call, inputs = _call_of(context), context.inputs
         if context.call is None:
             context.inputs = ()
-        return None, None, *call.backward(inputs)
+        with call.timed():
+            return None, None, *call.backward(inputs)
 
 
 class _Result(torch.autograd.Function):

@@ -10,6 +10,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import cache
 from multiprocessing.connection import Connection
 from typing import Final, Literal, NamedTuple
 
@@ -115,6 +116,14 @@ class Sum(NamedTuple):
         )
 
 
+class Stream(NamedTuple):
+    """An all-reduce that was announced. role: waits for the leader's answer; call it before the next request, and before the vector is
+    used. It returns "" if the vector has the sum already, and None if the machines must use `add_up`."""
+
+    vector: Tensor
+    role: Callable[[], Role | None]
+
+
 class Exchanges:
     """slot: the number of this machine. position: of the last event. is_exact: whether the weights are right; otherwise the script
     fast-forwards. settings: as in `Fingerprint`. status: the fields of the next request that others set. adopts: whether this machine
@@ -209,11 +218,15 @@ class Exchanges:
         kind: int | None = None,
     ) -> list[Message]:
         """Send a request to the daemon, and return the answers to the messages. Raises ClusterError and Needless."""
+        self.link.send(self._request(position)._replace(until=until, saved=saved, kind=kind), *messages)
+        return self._answers()
+
+    def _request(self, position: Position) -> Ask:
         costs, totals = self.gain.report()
-        ask = self.status._replace(
-            position=position, until=until, is_exact=self.is_exact, costs=costs, totals=totals, saved=saved, kind=kind
-        )
-        answers, view = self.link.ask(ask, *messages), self.link.view
+        return self.status._replace(position=position, is_exact=self.is_exact, costs=costs, totals=totals)
+
+    def _answers(self) -> list[Message]:
+        answers, view = self.link.answers(), self.link.view
         if view.stop == "needless":
             raise Needless(0)
         if view.stop == "forgotten":
@@ -224,12 +237,16 @@ class Exchanges:
         self.on_reply()
         return answers
 
-    def _meet(self, shards: Shards, what: Literal["results", "gradients"]) -> list[Message]:
-        """Send shards, and return the answers. All machines have left the last exchange together. So this one waits for machines as long
-        as another one was busy for longer, and then for the link. That needs no common clock."""
+    def _send(self, shards: Shards) -> None:
+        busy = max(time.monotonic() - self.met_at, 0.0)
+        self.link.send(self._request(shards.position), shards._replace(busy=busy))
+
+    def _meet(self, what: Literal["results", "gradients"]) -> list[Message]:
+        """Return the answers to the shards that were sent. All machines have left the last exchange together. So this one waits for
+        machines as long as another one was busy for longer, and then for the link. That needs no common clock."""
         sheet, busy = self.gain.sheet, max(time.monotonic() - self.met_at, 0.0)
         with sheet.on(f"link {what}"):
-            answers = self.ask("", shards.position, shards._replace(busy=busy))
+            answers = self._answers()
             longest = self.link.view.busy
             is_late = longest is None or any(isinstance(each, Compute | Whole) for each in answers)
             sheet.divert("waiting", math.inf if is_late else (longest or 0.0) - busy)
@@ -375,21 +392,26 @@ class Exchanges:
         total.fill(tuple(total.rows), vector)
         return vector
 
-    def open_stream(self, total: Sum, group_size: int, *, takes_part: bool = True) -> tuple[Role, Tensor] | None:
-        """Begin an all-reduce before the vector is complete. Return (the role of this machine, the vector). Without a role, the vector has
-        the sum already. None: the machines must use `add_up`. group_size: as in `Shards`. takes_part: False refuses it."""
+    def open_stream(self, total: Sum, group_size: int, *, takes_part: bool = True) -> Stream | None:
+        """Announce an all-reduce before the vector is complete. None: the machines must use `add_up`. group_size: as in `Shards`.
+        takes_part: False refuses it."""
         position = self.next_sum()
         entry = self.lookup(position, will_exchange=True)
         is_decided = entry is not None and entry.name == total.name and self.is_exact
         if not (is_decided or self.is_open(position)) or (vector := self._shared_vector(total)) is None:
             return None
         own = (self.slot,) if self.slot in total.rows and takes_part and not is_decided else ()
-        self._meet(total.shards(position)._replace(shards=own, is_streamed=True, group_size=group_size), "gradients")
-        self.gain.gap()
-        view, entry = self.link.view, self.link.entry(position)
-        if view.role or (entry is not None and self._accepts_sum(entry, total, has_sum=view.has_vector)):
-            return view.role, vector
-        return None
+        self._send(total.shards(position)._replace(shards=own, is_streamed=True, group_size=group_size))
+
+        @cache
+        def role() -> Role | None:
+            self._meet("gradients")
+            self.gain.gap()
+            view, entry = self.link.view, self.link.entry(position)
+            has_sum = view.role or (entry is not None and self._accepts_sum(entry, total, has_sum=view.has_vector))
+            return view.role if has_sum else None
+
+        return Stream(vector, role)
 
     def _shared_vector(self, total: Sum) -> Tensor | None:
         try:
@@ -427,7 +449,8 @@ class Exchanges:
             computed.update(request.shards)
             began = time.monotonic()
             own = contribute(shards._replace(division=request.division, shards=request.shards))
-            answers = self._meet(own._replace(seconds=seconds + time.monotonic() - began), waits_for)
+            self._send(own._replace(seconds=seconds + time.monotonic() - began))
+            answers = self._meet(waits_for)
             if (whole := next((each for each in answers if isinstance(each, Whole)), None)) is not None:
                 return whole
             request, seconds = next((each for each in answers if isinstance(each, Compute)), None), 0.0

@@ -34,7 +34,7 @@ OF_CLUSTER: Final = ("trials", "shards", "waiting", "link", "codec", "sharing")
 
 class Gain:
     """kinds: all kinds of calls. steps: of the optimizers. loss: of the last backward pass. num_machines: the most that were connected.
-    num_local: the processes of this host. whole_accounts: those of the whole training calls in this step."""
+    num_local: the processes of this host. whole_calls: the seconds of the whole training calls in this step."""
 
     def __init__(self, slot: int) -> None:
         self.kinds: list[Kind] = []
@@ -43,7 +43,8 @@ class Gain:
         self.num_machines = 1
         self.min_batch_norm = self.num_local = 1
         self.sheet = Timesheet()
-        self.whole_accounts: set[str] = set()
+        self.whole_calls = defaultdict[Kind, float](float)
+        self._backward = 0.0  # the seconds of their backward passes
         self._before = self.sheet.read()  # at `begin`
         self._slot = slot
         self._view = View()
@@ -109,6 +110,13 @@ class Gain:
         self.add("alone", seconds / fraction * relative * efficiency)
         self.add("inefficient", seconds * (1 - efficiency))
 
+    def add_whole_backward(self, seconds: float) -> None:
+        """Record a backward pass without its divided calls. It counts for the whole calls of the step, by their forward passes."""
+        forward, self._backward = sum(self.whole_calls.values()), self._backward + seconds
+        for kind, own in self.whole_calls.items() if forward else ():
+            kind.costs.laps.accounts["whole"] += seconds * own / forward
+            kind.costs.whole_backward = self._backward / forward
+
     def add_foreign(self, kind: Kind, work: float) -> None:
         """Record a call of which this machine has computed nothing."""
         fastest = max([kind.costs.whole_rate, *self._view.plan.teams.get(kind.number, {}).values()])
@@ -121,7 +129,8 @@ class Gain:
 
     def step(self) -> None:
         """Record the end of a step."""
-        self.whole_accounts.clear()
+        self.whole_calls.clear()
+        self._backward = 0.0
         if self._began_at is not None:
             seconds = time.monotonic() - self._began_at - self._sums["all"]
             self.add("all", seconds)

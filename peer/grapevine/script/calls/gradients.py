@@ -121,7 +121,7 @@ class PendingGradients:
         self._streaming.num_passes += bool(backward.parameters)
         with exchanges.inside():
             self._repair_own()
-            began, opened = time.monotonic(), None
+            opened = None
             # Other parameters could get gradients from another thread while their sum is added.
             layout = (
                 _layout_of(passes)
@@ -158,7 +158,7 @@ class PendingGradients:
                 seconds = stopwatch.seconds() - (opened.hook_seconds if isinstance(opened, Buckets) else 0.0)
             self._seconds, self._last_seconds = self._seconds + seconds, seconds
             if has_sum and layout is not None:
-                self._end(layout, began if isinstance(opened, Buckets) else None, seconds)
+                self._end(layout)
         return seconds
 
     def _repair_own(self) -> None:
@@ -204,8 +204,14 @@ class PendingGradients:
         """All-reduce the gradients of all passes so far, and add them to `.grad`."""
         if not self._passes:
             return
-        exchanges, began = self._exchanges, time.monotonic()
-        with exchanges.inside(), torch.inference_mode(False), torch.no_grad():
+        exchanges = self._exchanges
+        largest = max((one.kind.costs for one in self._passes), key=lambda costs: costs.trained_bytes)
+        with (
+            exchanges.gain.sheet.also_in(largest.laps.accounts),
+            exchanges.inside(),
+            torch.inference_mode(False),
+            torch.no_grad(),
+        ):
             try:
                 self._repair_own()
                 total = self._sum(self._passes, layout := _layout_of(self._passes), self._seconds)
@@ -216,7 +222,7 @@ class PendingGradients:
                     return
                 opened = self._streaming.open(layout, total) if layout.is_streamed and not self._has_streamed else None
                 if opened is not None and self._streaming.finish(opened, layout, self.own):
-                    self._end(layout, began if isinstance(opened, Buckets) else None)
+                    self._end(layout)
                     return
                 if (vector := exchanges.add_up(total)) is None:
                     add_zeros(layout.parameters)
@@ -292,17 +298,13 @@ class PendingGradients:
             layout.dtype,
         )
 
-    def _end(self, layout: Layout, began: float | None = None, computing: float = 0.0, num_bytes: int = 0) -> None:
-        """Record that `.grad` has the sum of all passes. began: when its buckets began. computing: the seconds of a pass since then.
-        num_bytes: of its factors, if it was compressed."""
+    def _end(self, layout: Layout, num_bytes: int = 0) -> None:
+        """Record that `.grad` has the sum of all passes. num_bytes: of its factors, if it was compressed."""
         passes, num_bytes = self._passes, num_bytes or layout.size * layout.dtype.itemsize
         self._exchanges.drift.see_sum(layout.parameters)
         for one in passes:
             one.kind.costs.num_sums += 1 / len(passes)
             one.kind.costs.gradient_bytes += num_bytes / len(passes)
-        if began is not None:
-            waited = max(time.monotonic() - began - computing, 1e-6)
-            passes[-1].kind.costs.add_stream(waited, len(passes), num_bytes, waited + computing)
         self.discard()
 
 

@@ -20,13 +20,14 @@ from torch.nn.parameter import is_lazy
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 from torch.utils.data import DataLoader
 
+from grapevine.script.calls.advice import whole_account
 from grapevine.script.calls.compressing import compressed_fraction, planned_bytes
 from grapevine.script.calls.digests import fingerprint, number_of
 from grapevine.script.calls.exchanges import Exchanges
 from grapevine.script.calls.fast_forward import FastForward
 from grapevine.script.calls.gradients import PendingGradients
 from grapevine.script.calls.group import Group
-from grapevine.script.calls.kinds import BACKWARD, Kind
+from grapevine.script.calls.kinds import Kind
 from grapevine.script.calls.later import Later
 from grapevine.script.calls.logged import log
 from grapevine.script.calls.module_call import ModuleCall
@@ -182,7 +183,7 @@ class Hooks:
         forward.modules.add(model or owner)
         label = type(getattr(owner, ORIGINAL_MODULE, owner)).__name__
         number = number_of(label, [tuple(each.shape) for each in parameters], key)
-        kind = Kind(number, label, exchanges.gain.steps, backward=BACKWARD if is_training and model is None else 0.0)
+        kind = Kind(number, label, exchanges.gain.steps)
         trained = [each for each in parameters if each.requires_grad and is_training]
         kind.costs.trained_bytes = planned_bytes(trained, exchanges.ratio)
         kind.compressed = 1.0 if exchanges.ratio else compressed_fraction(trained)
@@ -214,8 +215,6 @@ class Hooks:
             exchanges.gain.steps += 1
             exchanges.gain.step()
         forward.before_call(position, is_between_passes=not pending)
-        work.kind.costs.add_call(work.rows, work.work)
-        work.kind.last_step = exchanges.gain.steps
         return carry_out(work, position)
 
     # steps
@@ -265,8 +264,12 @@ class Hooks:
         """Count a backward pass for the largest whole call of the step. Divided calls count their own part of it."""
         gain = self.parts[0].gain
         self.has_partial_loss, self._num_passes = self._num_passes > 0, self._num_passes + 1
-        account = max(gain.whole_accounts, key=gain.sheet.read().__getitem__, default="script")
-        is_queued = account != "script" and type(loss) is Tensor and has_streams(loss.device)
+        if not gain.whole_calls:
+            yield
+            return
+        before, queued = gain.sheet.read(), 0.0
+        account = max(map(whole_account, gain.whole_calls), key=before.__getitem__)
+        is_queued = type(loss) is Tensor and has_streams(loss.device)
         began, stopwatch = time.monotonic(), Stopwatch(loss.device) if is_queued else None
         with gain.sheet.on(account):
             yield
@@ -274,8 +277,9 @@ class Hooks:
             stopwatch.stop()
             # Reading this stopwatch would wait for the device, so the pass before stands for this one.
             if self._last_pass is not None and self._last_pass[0].has_ended():
-                gain.sheet.queue(account, self._last_pass[0].seconds() - self._last_pass[1])
+                gain.sheet.queue(account, queued := max(self._last_pass[0].seconds() - self._last_pass[1], 0.0))
             self._last_pass = stopwatch, time.monotonic() - began
+        gain.add_whole_backward(gain.sheet.read()[account] - before[account] + queued)
 
     def _seeing_loss(self, backward: Method) -> Method:
         def new(tensors: Any, *args: Any, **options: Any) -> Any:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import math
 import time
-from collections import deque
+from collections import defaultdict, deque
 from typing import Final
 
-from grapevine.calls.messages import Cost
+from grapevine.calls.messages import SMALL_BYTES, Cost, Obstacle
 from grapevine.script.calls.doubts import Doubts
+from grapevine.script.calls.laps import Laps
 from grapevine.script.calls.recipe import ARGUMENTS, MIXES, ONE_ROW, Recipe
 from grapevine.sharing.medians import median
 
@@ -18,31 +19,24 @@ NUM_RATES: Final = 7
 LONG_SECONDS: Final = 0.02
 #: A machine without shards counts as twice as fast after so many seconds, so that it is measured again.
 DOUBT_SECONDS: Final = 30.0
-#: Streamed sums of at least so many bytes are measured. Their rate counts from the first number of sums on, and their time from the second.
-MEASURED_BYTES: Final = 1 << 22
-FOR_RATE, FOR_SECONDS = 2, 5
-#: If the script waits for less than this fraction of a sum, the backward pass has set its pace. The link then counts as this fast.
-HIDDEN, FAST_ENOUGH = 0.25, 1e12
-#: Before it is measured, a backward pass counts as so many forward passes.
-BACKWARD: Final = 2.0
 
 
 class Costs:
     """What the calls of a kind take. Its numbers are sums over all calls so far.
 
     rows, work: of the largest recent call. trained_bytes: of the gradient. forward, backward: seconds of this machine's shards.
-    max_rows: as in `Cost`."""
+    max_rows: as in `Cost`. whole_backward: the time of the last backward pass of whole calls, in forward passes."""
 
-    def __init__(self, backward: float) -> None:
+    def __init__(self) -> None:
         self.rows = self.work = self.trained_bytes = self.num_calls = self.num_shared = self.max_rows = 0
         self.num_sums = self.num_exchanges = self.result_bytes = self.gradient_bytes = 0.0
         self.forward = self.backward = 0.0
-        self._usual_backward = backward
+        self.laps = Laps()
+        self.whole_backward = 0.0
         self._whole: deque[float] = deque(maxlen=NUM_RATES)
         self._shards: deque[float] = deque(maxlen=NUM_RATES)
         self._shard_at = 0.0
         self._is_measured = False
-        self._streams: deque[tuple[float, float]] = deque(maxlen=NUM_RATES)  # as `sum_seconds` and `sum_rate` in `Cost`
 
     def add_call(self, rows: int, work: int) -> None:
         if work >= self.work or not self.num_calls % NUM_RATES:
@@ -60,13 +54,6 @@ class Costs:
         self._shards.append(work / max(seconds, 1e-7))
         self._shard_at, self.forward = time.monotonic(), self.forward + seconds
 
-    def add_stream(self, waited: float, num_calls: int, num_bytes: int, seconds: float) -> None:
-        """Record a streamed sum. waited: the time that it has added to so many calls. seconds: its duration, with the backward pass."""
-        if num_bytes >= MEASURED_BYTES:
-            self._streams.append(
-                (waited / num_calls, num_bytes / seconds if waited > HIDDEN * seconds else FAST_ENOUGH)
-            )
-
     @property
     def whole_rate(self) -> float:
         return max(self._whole) if self._is_measured else 0.0
@@ -81,13 +68,27 @@ class Costs:
     @property
     def factor(self) -> float:
         """The time of both passes, in forward passes."""
-        return 1 + (self.backward / self.forward if self.backward and self.forward else self._usual_backward)
+        return 1 + (self.backward / self.forward if self.backward and self.forward else self.whole_backward)
 
     @property
     def seconds(self) -> float:
-        """The time of both passes of a whole call; 0: unknown."""
-        rate = max(self.whole_rate, self.shard_rate)
-        return self.work * self.factor / rate if rate else 0.0
+        """The time of both passes of a whole call; 0: unknown. The first calls are slow, but a whole call is as efficient as a shard."""
+        whole = self.laps.paces["whole"] or (self.whole_rate and self.factor / self.whole_rate)
+        paces = whole, self.shard_rate and self.factor / self.shard_rate
+        return self.work * min(filter(None, paces), default=0.0)
+
+    def _obstacle(self, result_bytes: float) -> Obstacle:
+        """Return what has cost the shared calls the most time."""
+        accounts, lost = self.laps.shared_accounts, defaultdict[Obstacle, float](float)
+        efficiency = min(self.shard_rate / self.whole_rate, 1.0) if self.shard_rate and self.whole_rate else 1.0
+        lost["short"], lost["waiting"] = (
+            accounts["sharing"] + accounts["shards"] * (1 - efficiency),
+            accounts["waiting"],
+        )
+        lost["results" if result_bytes > SMALL_BYTES else "short"] += accounts["link results"]
+        lost["gradients" if self.trained_bytes > SMALL_BYTES else "short"] += accounts["link gradients"]
+        lost["codec"], lost["again"] = accounts["codec"], accounts["shards again"]
+        return max(lost, key=lost.__getitem__)
 
     def report(self, min_rows: int, steps: int) -> Cost:
         """steps: how many the optimizers have made since the first call. Until it is measured, each one counts as one all-reduce."""
@@ -105,19 +106,16 @@ class Costs:
         return Cost(
             self.rows,
             min_rows,
-            float(self.work),
-            self.whole_rate,
-            self.shard_rate,
-            self.factor,
+            self.shard_rate or self.whole_rate,
+            self.seconds,
+            self.work * self.laps.paces["shared"],
             exchanges,
             results,
             gradients,
-            min(seconds for seconds, _ in self._streams) if len(self._streams) >= FOR_SECONDS else 0.0,
-            max(rate for _, rate in self._streams) if len(self._streams) >= FOR_RATE else 0.0,
             self.max_rows,
-            self.num_calls,
-            self.num_shared,
-            self.num_shared / self.num_sums if self.num_sums else 1.0,
+            self.laps.count,
+            self.laps.num_shared,
+            self._obstacle(results),
         )
 
 
@@ -127,11 +125,11 @@ class Kind:
     backward pass needs all rows on each machine. whole_seconds: the time of its whole calls. untried_step: that of the first divided call
     since the last trial. draws: as in its first recipe with a form, on which all machines agree."""
 
-    def __init__(self, number: int, label: str, first_step: int, *, backward: float = 0.0) -> None:
+    def __init__(self, number: int, label: str, first_step: int) -> None:
         self.number = number
         self.label = label
         self.first_step = self.last_step = first_step
-        self.costs = Costs(backward)
+        self.costs = Costs()
         self.recipe: Recipe | None = None
         self.due: float = 1
         self.doubts = Doubts()
@@ -141,6 +139,13 @@ class Kind:
         self.is_whole = False
         self.whole_seconds = 0.0
         self.compressed = 1.0  # the fraction of its gradient's bytes that would remain if the user added --compress
+
+    def add_call(self, rows: int, work: int, step: int, *, is_training: bool) -> None:
+        """Record that a call begins. Without training, it ends the lap of the call before."""
+        if step != self.last_step or not is_training:
+            self.costs.laps.end()
+        self.costs.add_call(rows, work)
+        self.last_step = step
 
     def learn(self, recipe: Recipe) -> None:
         """Record the result of a trial. An obstacle that can vanish, such as the filling of a cache, is tried again at growing intervals.

@@ -61,22 +61,29 @@ class Link:
 
     def ask(self, ask: Ask, *messages: Message) -> list[Message]:
         """Send a request with these messages, and wait for the reply. Return the answers to them."""
-        if self._is_broken:  # a signal has interrupted a message, and the script goes on
+        self.send(ask, *messages)
+        return self.answers()
+
+    def send(self, ask: Ask, *messages: Message) -> None:
+        """The first half of `ask`."""
+        if self.is_open and not self._is_broken:
+            data, self.outbox, self._number = join([*self.outbox, *map(encode, messages)]), [], self._number + 1
+            file, self._new_file, cached = self._new_file, "", self.view.frontier
+            with suppress(OSError):
+                self._send(
+                    ask._replace(cached=cached, vector=file, is_half=self._is_half, number=self._number, data=data)
+                )
+
+    def answers(self) -> list[Message]:
+        """The second half of `ask`."""
+        if self._is_broken:  # the daemon has ended, or a signal has interrupted a message and the script goes on
             self.close()
             self._on_lost()
-        if not self.is_open:
+        if not self.is_open or self.view.number == self._number:
             return []
-        data, self.outbox, self._number = join([*self.outbox, *map(encode, messages)]), [], self._number + 1
         try:
-            view = self._request(
-                ask._replace(
-                    cached=self.view.frontier,
-                    vector=self._new_file,
-                    is_half=self._is_half,
-                    number=self._number,
-                    data=data,
-                )
-            )
+            while not (isinstance(view := self._receive(None), View) and view.number == self._number):
+                pass
         except (EOFError, OSError):
             self.close()
             self._on_lost()
@@ -99,13 +106,6 @@ class Link:
         if sentence != self._shown:
             self._shown = sentence
             print_notice(sentence)
-
-    def _request(self, ask: Ask) -> View:
-        self._new_file = ""
-        self._send(ask)
-        while not (isinstance(view := self._receive(None), View) and view.number == ask.number):
-            pass
-        return view
 
     def _send(self, message: Message) -> None:
         self._is_broken = True

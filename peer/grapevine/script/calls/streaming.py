@@ -13,7 +13,7 @@ from torch import Tensor
 
 from grapevine.calls.messages import Role
 from grapevine.script.calls.buckets import Buckets
-from grapevine.script.calls.exchanges import Exchanges, Sum
+from grapevine.script.calls.exchanges import Exchanges, Stream, Sum
 from grapevine.script.calls.gradient_layout import Gradients, Layout
 from grapevine.script.calls.group import START_SECONDS, Group
 from grapevine.script.calls.transfers import Staging, has_streams
@@ -47,8 +47,8 @@ class Streaming:
         is_usual = self._last_passes.count(self.num_passes) == 2
         return is_usual and self._may_overlap and (device.type == "cpu" or has_streams(device))
 
-    def open(self, layout: Layout, total: Sum) -> Buckets | Tensor | None:
-        """Begin a streamed sum. Return its buckets, or the sum if this machine has no part in it. None: there is no such sum."""
+    def open(self, layout: Layout, total: Sum) -> Buckets | Stream | None:
+        """Begin a streamed sum. Return its buckets, or only the stream if this machine has no part in it. None: there is no such sum."""
         assert layout.device is not None
         group_size, flat, has_room = self._group.size_for(layout.device), None, True
         if self._exchanges.slot in total.rows and (group_size or layout.device.type != "cpu"):
@@ -60,16 +60,19 @@ class Streaming:
                 self._may_overlap = has_room = False
         if (opened := self._exchanges.open_stream(total, group_size, takes_part=has_room)) is None:
             return None
-        role, vector = opened
+        # The backward pass does not wait for the leader's answer, unless a group of processes depends on it.
+        is_sender = self._exchanges.slot in total.rows and has_room and not group_size
+        role: Role | None = "vector" if is_sender else opened.role()
         if not role:
-            return vector if math.isfinite(vector.sum()) else None
+            return opened
         # The name has the sizes of the shards. With new ones, a compiler or cuDNN may need long in one of the processes.
         patience = (GROUP_SECONDS if total.name in self._names else START_SECONDS) + GROUP_FACTOR * total.seconds
         self._names += [] if total.name in self._names else [total.name]
-        staging, group = self._staging_for(layout.device, role, vector), None if role == "vector" else self._group
-        return Buckets(
-            layout, role, self._exchanges.link, (vector if flat is None else flat, vector), staging, group, patience
+        staging, group = (
+            self._staging_for(layout.device, role, opened.vector),
+            None if role == "vector" else self._group,
         )
+        return Buckets(layout, role, self._exchanges.link, opened, flat, staging, group, patience)
 
     def _staging_for(self, device: torch.device, role: Role, vector: Tensor) -> Staging | None:
         if device.type == "cpu" or role in ("group", "member"):
@@ -80,14 +83,16 @@ class Streaming:
         return self._staging
 
     def finish(
-        self, opened: Buckets | Tensor, layout: Layout, gradients: Gradients, queued: Callable[[], float] = float
+        self, opened: Buckets | Stream, layout: Layout, gradients: Gradients, queued: Callable[[], float] = float
     ) -> bool:
         """Add the result of `open` to `.grad`, and return whether that has worked. gradients: as in `Buckets.finish`.
         queued: returns for how long the device was still in the backward pass."""
         with torch.no_grad():
-            if isinstance(opened, Tensor):
-                layout.add_to_grad(opened, layout.flags(opened).tolist(), gradients)
-                return True
+            stream = opened if isinstance(opened, Stream) else opened.stream
+            if isinstance(opened, Stream) or not stream.role():
+                if has_sum := stream.role() is not None and math.isfinite(stream.vector.sum()):
+                    layout.add_to_grad(stream.vector, layout.flags(stream.vector).tolist(), gradients)
+                return has_sum
             with opened.aborting(), self._exchanges.gain.sheet.on("link gradients"):
                 has_sum = opened.finish(gradients)
                 self._exchanges.gain.sheet.divert("shards", queued())

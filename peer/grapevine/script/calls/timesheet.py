@@ -16,6 +16,7 @@ class Timesheet:
     def __init__(self) -> None:
         self._seconds = defaultdict[str, float](float)
         self._open = ["start"]
+        self._lap: defaultdict[str, float] | None = None
         self._at = time.monotonic()
         self._queued = "script", 0.0
 
@@ -43,11 +44,22 @@ class Timesheet:
             self._book()
             self._open.pop()
 
+    @contextmanager
+    def also_in(self, lap: defaultdict[str, float]) -> Iterator[None]:
+        """Add the seconds of a `with` block to these accounts too, except for such blocks inside it."""
+        self._book()
+        outer, self._lap = self._lap, lap
+        try:
+            yield
+        finally:
+            self._book()
+            self._lap = outer
+
     def divert(self, account: str, seconds: float) -> None:
         """Count so many of the seconds since the last call of a method for another account."""
         if self.phase != "fast_forward":
             seconds = min(max(seconds, 0.0), time.monotonic() - self._at)
-            self._seconds[account] += seconds
+            self._add(account, seconds)
             self._at += seconds
 
     def queue(self, account: str, seconds: float) -> None:
@@ -68,7 +80,12 @@ class Timesheet:
             hidden = min(seconds, queued)
             self._seconds[owner] += hidden
             seconds, self._queued = seconds - hidden, (owner, queued - hidden)
+        self._add(account, seconds)
+
+    def _add(self, account: str, seconds: float) -> None:
         self._seconds[account] += seconds
+        if self._lap is not None:
+            self._lap[account] += seconds
 
 
 def parts_of(accounts: Mapping[str, float]) -> dict[str, float]:

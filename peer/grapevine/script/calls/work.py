@@ -105,8 +105,9 @@ def rows_of(division: Division) -> dict[int, range]:
 def carry_out(work: Work, position: Position) -> Any:
     """Return the result of a call. If the device has too little memory for its rows, another machine must compute them."""
     exchanges, work.position = work.exchanges, position
+    work.kind.add_call(work.rows, work.work, exchanges.gain.steps, is_training=work.is_training)
     try:
-        with exchanges.gain.sheet.on("sharing"):
+        with exchanges.gain.sheet.also_in(work.kind.costs.laps.accounts), exchanges.gain.sheet.on("sharing"):
             return _carry_out(work, position)
     except torch.OutOfMemoryError as error:
         if not (work.is_pure and work.num_computing and exchanges.is_exact and exchanges.link.view.can_copy):
@@ -141,8 +142,9 @@ def _carry_out(work: Work, position: Position) -> Any:
                 entry = _share(work, team)
             if entry is not None and entry.position == position and (result := _take(work, entry)) is not MISSING:
                 return result
+    kind.costs.laps.add("whole", work.work)
     if work.is_training:
-        exchanges.gain.whole_accounts.add(account)
+        exchanges.gain.whole_calls.setdefault(kind, 0.0)
     is_inside = entry is not None and entry.position != position
     if (work.has_parts and not (work.is_pure and entry is not None and not is_inside)) or (
         is_inside and not exchanges.is_exact
@@ -158,10 +160,13 @@ def _carry_out(work: Work, position: Position) -> Any:
         work.wait_for_device()
     seconds = time.monotonic() - began
     kind.whole_seconds += seconds
+    if work.is_training:
+        exchanges.gain.whole_calls[kind] += seconds
     exchanges.gain.add_rows(work.num_samples, work.num_samples, is_training=work.is_training)
     if data is None:
         exchanges.drift.see_whole_call()
         return _log(work, position, result)
+    was_measured = kind.costs.whole_rate
     kind.costs.add_whole(work.work, seconds)
     is_marked = position[0] <= FIRST_MARKED or not position[0] % MARKED_EVERY or seconds > MARKED_SECONDS
     exchanges.record(
@@ -174,6 +179,10 @@ def _carry_out(work: Work, position: Position) -> Any:
         )
     )
     exchanges.drift.see_whole_call()
+    if kind.costs.whole_rate and not was_measured and exchanges.is_exact:  # so the plan arrives before the next call
+        exchanges.gain.report_at_once()
+        with exchanges.inside():
+            exchanges.ask("", (*position, 0))
     return result
 
 
@@ -233,7 +242,9 @@ def _take(work: Work, entry: Entry) -> Any:
     result = work.take(entry)
     if result is not MISSING:
         exchanges.gain.add_rows(0, work.rows, is_training=work.is_training)
-        if exchanges.slot not in entry.sources.values():
+        has_rows = exchanges.slot in entry.sources.values()
+        costs.laps.add("shared" if has_rows and exchanges.is_exact else "logged", work.work)
+        if not has_rows:
             exchanges.gain.add_foreign(work.kind, work.work)
         if entry.division:
             costs.result_bytes = len(entry.data) + (costs.result_bytes if costs.num_shared else 0.0)

@@ -1,0 +1,35 @@
+"""The stopwatch for shared and whole calls."""
+
+from __future__ import annotations
+
+from grapevine.script.calls.laps import Laps, Way
+
+
+def run(laps: Laps, way: Way, *seconds: float, work: float = 1.0) -> float:
+    for each in seconds:
+        laps.add(way, work)
+        laps.accounts.update(shards=each / 2, waiting=each / 2, trials=100.0)
+        laps.end()
+    return laps.paces[way]
+
+
+def test_a_warm_up_and_trials_do_not_count() -> None:
+    laps = Laps()
+    assert not run(laps, "shared", 50, 2, 2)
+    assert run(laps, "shared", 2) == 2
+    assert run(laps, "whole", 50, 8, work=2) == 4
+
+
+def test_four_slow_laps_change_nothing_and_five_do() -> None:
+    laps = Laps()
+    assert run(laps, "shared", *[1] * 10, *[5] * 4) == 1
+    assert run(laps, "shared", 5) == 5
+
+
+def test_a_retry_replaces_the_earlier_times_and_a_single_small_batch_does_not() -> None:
+    laps = Laps()
+    run(laps, "shared", *[5] * 10)
+    run(laps, "whole", 3, 3)
+    assert run(laps, "shared", 1, 1, 1, 1) == 1
+    assert run(laps, "whole", 3, work=0.1) == 3
+    assert (laps.count, laps.num_shared) == (17, 14)
