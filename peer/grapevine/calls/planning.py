@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping
-from functools import partial
+from functools import lru_cache, partial
 from typing import Final, NamedTuple, TypeAlias
 
 from grapevine.calls.messages import Cost, Division, Obstacle, Plan, Status
@@ -35,7 +35,12 @@ class Network(NamedTuple):
 
 def divide_rows(speeds: Mapping[int, float], rows: int, min_rows: int) -> Division:
     """Return how many of the rows each machine computes. Machines without rows are left out."""
-    parts = divide(dict(sorted(speeds.items())), rows, min_rows)
+    return dict(_divided(tuple(sorted(speeds.items())), rows, min_rows))
+
+
+@lru_cache(maxsize=256)
+def _divided(speeds: tuple[tuple[int, float], ...], rows: int, min_rows: int) -> Division:
+    parts = divide(dict(speeds), rows, min_rows)
     counts = {machine: len(range(rows)[part.of(rows)]) for machine, part in parts.items()}
     return {machine: count for machine, count in counts.items() if count}
 

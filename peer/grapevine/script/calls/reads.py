@@ -30,7 +30,7 @@ from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.patching import Method, patched
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_warning
-from grapevine.system.torch_internals import script_operators
+from grapevine.system.torch_internals import LoaderIterator, script_operators
 
 METHODS: Final = ("item", "tolist", "numpy", "__bool__", "__float__", "__int__", "__index__", "__repr__")
 #: These are methods, and also functions of torch.
@@ -148,7 +148,7 @@ def seen_reads(current: Callable[[], Reads | None]) -> Iterator[None]:
         @wraps(method)
         def new(*args: Any, **options: Any) -> Any:
             nonlocal is_busy
-            if torch.compiler.is_compiling() and name in FUNCTIONS and args:  # it no longer knows torch's own function
+            if name in FUNCTIONS and torch.compiler.is_compiling() and args:  # it no longer knows torch's own function
                 return getattr(torch.ops.aten, name)(*args, **options)
             if torch.compiler.is_compiling() or is_busy or (reads := current()) is None:
                 return method(*args, **options)
@@ -162,7 +162,23 @@ def seen_reads(current: Callable[[], Reads | None]) -> Iterator[None]:
 
         return new
 
+    def unseen(load: Method) -> Method:
+        """The reads of a data set are many, and are never logged."""
+
+        def new(iterator: Any) -> Any:
+            nonlocal is_busy
+            if torch.compiler.is_compiling() or is_busy or current() is None:
+                return load(iterator)
+            is_busy = True
+            try:
+                return load(iterator)
+            finally:
+                is_busy = False
+
+        return new
+
     with ExitStack() as patches:
+        patches.enter_context(patched(LoaderIterator, "__next__", unseen))
         for name in (*METHODS, *FUNCTIONS):
             patches.enter_context(patched(Tensor, name, partial(replace, name)))
         operators = script_operators()
