@@ -42,6 +42,8 @@ MIN_PAUSE_SECONDS, MAX_PAUSE_SECONDS = 0.25, 30.0
 #: Gradients travel with 8 bits on a slow link if they would otherwise take this fraction of the time of their computation.
 SENDING: Final = 0.1
 ROUNDED: Final = "a link is slow, so gradients travel with 8 bits for each value; --full-precision forbids this"
+#: The first calls are tried and measured. So no process rests before so many training calls, or before a few that take so many seconds.
+FIRST_CALLS, FEW_CALLS, FEW_SECONDS = 8, 4, 2.0
 #: An unchanged plan is repeated after so many seconds, because machines may have followed another leader meanwhile.
 PLAN_SECONDS: Final = 0.5
 #: At most so many entries are open at a time.
@@ -90,7 +92,7 @@ class Leader:
         self._probing = Probing()
         self._serial = 0
         self._owners: set[int] = set()  # of all large sums so far
-        self._planned_at = -math.inf
+        self._planned_at, self._began_at = -math.inf, math.inf
         self._announced: set[str] = set()
 
     def add(self, machine: int, shards: Shards, now: float) -> None:
@@ -280,6 +282,10 @@ class Leader:
             if self._is_ready(slot, status, now) and not self._probing.is_pending(firsts[status.host])
         ]
         plan = make_plan(running, ready, network, self.plan, self._history)
+        position = max((status.position for status in statuses.values()), default=())
+        self._began_at = min(self._began_at, now if position > START else math.inf)
+        if position < (FEW_CALLS if now > self._began_at + FEW_SECONDS else FIRST_CALLS,):
+            plan = plan._replace(is_worth=True)
         self._agreement.keep(plan.teams)
         if plan != self.plan:
             for machine in {slot for team in self.plan.teams.values() for slot in team} if not plan.teams else ():

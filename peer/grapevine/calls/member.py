@@ -12,6 +12,7 @@ from grapevine.calls.exchange import is_valid
 from grapevine.calls.facts import Facts
 from grapevine.calls.leader import Leader, Options
 from grapevine.calls.messages import (
+    START,
     Ask,
     Compute,
     Cost,
@@ -51,8 +52,8 @@ from grapevine.sharing.messages import Close
 DONOR_SECONDS: Final = 60.0
 #: After it has saved its state for a machine with little memory, a script waits so long for a plan that gives this machine rows.
 TEAM_SECONDS: Final = 1.0
-#: A further process of a machine rests after so many training calls if no call is worth sharing.
-REST_AFTER: Final = 8
+#: A machine is not near if its log lacks more than so many training calls.
+MISSING_CALLS: Final = 8
 APART: Final = "machines {} and {} have different {}. They share no call now, so each has the result of its own script"
 
 
@@ -336,7 +337,7 @@ class Member:
         status = self.status._replace(frontier=replica.frontier)
         backlog = replica.log.backlog(status.position)
         # The backlog only shows the entries that have arrived.
-        has_log = replica.head(others)[:1] <= (max(replica.frontier, status.position, (0,))[0] + REST_AFTER,)
+        has_log = replica.head(others)[:1] <= (max(replica.frontier, status.position, (0,))[0] + MISSING_CALLS,)
         self.status = status._replace(
             # A first process that is only a little behind must not fast-forward after its copies.
             frontier=replica.frontier if self._is_needed or not status.is_copy else (),
@@ -430,7 +431,7 @@ class Member:
             return request.fact.is_decided
         if ask.until == "end":
             return bool(self._askers) or not self._is_awaited(others, now)
-        if self._copying.donor is not None or self._is_resting:
+        if self._copying.donor is not None or self.is_resting:
             return False
         if request.needs_in_team is not None:
             return now > request.at + TEAM_SECONDS or any(
@@ -459,9 +460,9 @@ class Member:
         return have_ended or now > self._request.at + DONOR_SECONDS
 
     @property
-    def _is_resting(self) -> bool:
+    def is_resting(self) -> bool:
         """Whether this is a further process that would only take processor time from the first one."""
-        is_useless = not self.plan.is_worth and self.status.position > (REST_AFTER,)
+        is_useless = not self.plan.is_worth and self.status.position > START
         return self.status.is_copy and is_useless and not self._is_needed
 
     @property
@@ -478,7 +479,7 @@ class Member:
         if self._replica.is_lost:
             return "forgotten"
         is_idle = (
-            status.is_copy and not status.has_ended and (self._is_resting or not (status.is_exact and status.is_near))
+            status.is_copy and not status.has_ended and (self.is_resting or not (status.is_exact and status.is_near))
         )
         have_ended = self.peers.has_met_first and all(each.has_ended or each.is_copy for each in others.values())
         return "needless" if is_idle and have_ended else ""

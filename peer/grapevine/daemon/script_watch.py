@@ -8,7 +8,6 @@ import time
 from collections import deque
 from typing import Final
 
-from grapevine.calls.member import REST_AFTER
 from grapevine.calls.messages import START
 from grapevine.daemon.control_links import ControlLinks
 from grapevine.gossip.coordination import Status
@@ -103,7 +102,7 @@ class ScriptWatch:
             return "starting"
         if is_cut_off(control):
             return "cut_off"
-        if status.is_copy and not member.plan.is_worth and status.position > (REST_AFTER,):
+        if member.is_resting:
             return "resting"
         if not (status.is_exact and status.is_near):
             return "fast_forwarding"

@@ -12,8 +12,7 @@ from typing import Final, TypeVar
 import torch
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
-from grapevine.calls.member import REST_AFTER
-from grapevine.calls.messages import Fact
+from grapevine.calls.messages import START, Fact
 from grapevine.options.request import NO_CHECKPOINTS, ClusterRequest
 from grapevine.script import stop_signals
 from grapevine.script.calls.exchanges import Exchanges, Needless
@@ -228,7 +227,7 @@ class Cluster:
             self._daemon.export(trained_parameters(self._hooks.parts[2].training), exchanges.gain.steps)
         if (loss := self._hooks.loss) is not None:
             exchanges.gain.loss = loss
-        if self.num_cores and not self._number and exchanges.position > (REST_AFTER + 1,):
+        if self.num_cores and not self._number and exchanges.position > START:
             before, after = (
                 (self.num_cores, self._num_threads)
                 if exchanges.link.view.plan.is_worth
