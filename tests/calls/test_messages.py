@@ -41,7 +41,7 @@ EXAMPLES: list[Message] = [
     m.Offer((2, 1), 100),
     m.Fact(1, False, b"order"),
     m.Measure(True),
-    m.Probe(bytes(10)),
+    m.Probe(0, 0.5, bytes(10)),
     m.Notice("a sentence"),
     m.Ask((2, 0), "entry", costs=COSTS, totals=m.Totals(loss=1.0), data=b"x"),
     m.View(offer=m.Offer((2, 1), 100), save_after=(1,), data=b"x"),

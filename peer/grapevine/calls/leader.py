@@ -112,8 +112,8 @@ class Leader:
         self.plan = plan
         self._agreement.keep(())
 
-    def probe(self, machine: int, now: float) -> None:
-        self._probing.add(machine, now)
+    def probe(self, machine: int, waited: float, now: float) -> None:
+        self._probing.add(machine, waited, now)
         self._measure(now)
 
     def _measure(self, now: float) -> None:

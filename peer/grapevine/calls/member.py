@@ -42,7 +42,7 @@ from grapevine.calls.messages import (
     split,
 )
 from grapevine.calls.peers import Peers
-from grapevine.calls.probing import PROBE_BYTES
+from grapevine.calls.probing import NUM_PARTS, PROBE_BYTES
 from grapevine.calls.replica import Replica, before
 from grapevine.calls.request import Request
 from grapevine.calls.statuses import Publisher
@@ -273,9 +273,11 @@ class Member:
             case Fact():
                 self._learn(message)
             case Measure(is_large):
-                self._send(peer, Probe(bytes(PROBE_BYTES * is_large)))
-            case Probe():
-                self.leader.probe(peer, now)
+                for num_left in reversed(range(NUM_PARTS if is_large else 1)):
+                    self._send(peer, Probe(num_left, self.peers.waited, bytes(PROBE_BYTES // NUM_PARTS * is_large)))
+            case Probe(num_left, waited):
+                if not num_left:
+                    self.leader.probe(peer, waited + self.peers.waited, now)
             case Notice():
                 self._notices.append(message)
             case _:

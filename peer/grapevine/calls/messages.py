@@ -254,8 +254,10 @@ class Measure(NamedTuple):
 
 
 class Probe(NamedTuple):
-    """Useless bytes, with which the leader measures a link."""
+    """Useless bytes, with which the leader measures a link. num_left: how many more follow. waited: as in `Peers`."""
 
+    num_left: Number
+    waited: Amount
     data: Data
 
 

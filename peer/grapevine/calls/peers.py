@@ -18,7 +18,8 @@ class Peers:
     """links: the machines with a link. local: those of this daemon; the host adds them.
     statuses: the last one of each. stepped: the last optimizer step that any of them has reported.
     has_met_first: whether one of them was no further process of a machine. delay: the round trip to the leader; the host sets it.
-    num_transfers: how many large vectors travel, behind which statuses can wait for long; the host counts them."""
+    num_transfers: how many large vectors travel, behind which statuses can wait for long; the host counts them.
+    waited: the seconds for which this daemon has waited for a core; the host sets it before the messages of a probe."""
 
     def __init__(self, slot: int) -> None:
         self.links: set[int] = set()
@@ -27,7 +28,7 @@ class Peers:
         self.stepped: Position = ()
         self.has_met_first = False
         self.num_transfers = 0
-        self.delay = 0.0
+        self.delay = self.waited = 0.0
         self._slot = slot
         self._heard_at: dict[int, float] = {}
         self._limits: dict[int, float] = {}

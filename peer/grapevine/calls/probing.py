@@ -1,6 +1,7 @@
-"""Measures whether the link to another host is slow. The leader asks for one probe at a time, in turn an empty and a large one.
+"""Measures whether a link is slow. The leader asks for one probe at a time. A round has a large one between two empty ones.
 
-Only the shortest round trip of each size counts. Busy cores delay some probes, but a slow link delays all large ones."""
+Busy cores delay probes too. So a round only speaks for a slow link if it is still slow without the time for which both daemons have
+waited for a core. One fast round shows that the link is fast."""
 
 from __future__ import annotations
 
@@ -10,47 +11,54 @@ from typing import Final
 
 from grapevine.calls.messages import Measure
 
-PROBE_BYTES: Final = 1 << 19
+#: A large probe has so many bytes, in so many messages.
+PROBE_BYTES, NUM_PARTS = 1 << 20, 8
 #: A link is slow below so many bytes per second. 1 Gbit/s is slow, and 2.5 Gbit/s is not.
 SLOW_RATE: Final = 160e6
-#: One fast probe ends a measurement. So do so many large probes, or a few best ones that have taken the same time up to this fraction.
-MAX_PROBES, FEW_PROBES, SPREAD = 40, 4, 0.03
-#: It also ends if its probes have taken so many seconds. After that time, the other links no longer wait for a probe.
+#: So many rounds must speak for a slow link.
+NUM_SLOW: Final = 3
+#: The plan waits for at most so many rounds. The other links wait so many seconds for a probe.
+MAX_ROUNDS: Final = 8
 MAX_SECONDS: Final = 2.0
-#: A slow link gets a further probe after so many times the duration of one.
+#: Until a link has been fast, it gets a further round after so many times the duration of one.
 PAUSE: Final = 500
 
 
 class _Link:
-    """empty: the shortest round trip without bytes. best: the shortest ones of large probes."""
+    """asked_at: when the open probe was requested. probes: the round trips of the present round, each with `waited`."""
 
     def __init__(self) -> None:
-        self.empty, self.best = math.inf, list[float]()
-        self.count, self.seconds, self.ended_at = 0, 0.0, 0.0
         self.asked_at: float | None = None
-        self.is_known = False
+        self.probes: list[tuple[float, float]] = []
+        self._empty = self._large = math.inf  # the shortest round trips
+        self._num_rounds = self._num_slow = 0
+        self._ended_at = 0.0
+
+    @property
+    def _is_fast(self) -> bool:
+        return self._num_rounds > 0 and (self._large - self._empty) * SLOW_RATE < PROBE_BYTES
+
+    @property
+    def is_known(self) -> bool:
+        is_clear = self._num_slow >= NUM_SLOW or (self._is_fast and self._num_rounds >= NUM_SLOW)
+        return is_clear or self._num_rounds >= MAX_ROUNDS
 
     @property
     def rate(self) -> float:
-        seconds = self.best[0] - self.empty if self.best else 0.0
-        return PROBE_BYTES / seconds if seconds * SLOW_RATE > PROBE_BYTES else math.inf
+        return math.inf if self._is_fast or self._num_slow < NUM_SLOW else PROBE_BYTES / (self._large - self._empty)
 
-    def add(self, seconds: float, now: float) -> None:
-        self.count, self.seconds, self.ended_at, self.asked_at = self.count + 1, self.seconds + seconds, now, None
-        if self.count % 2:
-            self.empty = min(self.empty, seconds)
-            return
-        best = self.best = sorted([*self.best, seconds])[:FEW_PROBES]
-        is_repeated = len(best) == FEW_PROBES and best[-1] - best[0] < SPREAD * (best[0] - self.empty)
-        self.is_known |= best[0] * SLOW_RATE < PROBE_BYTES
-        self.is_known |= is_repeated or self.count >= 2 * MAX_PROBES or (len(best) > 1 and self.seconds > MAX_SECONDS)
+    def add(self, seconds: float, waited: float, now: float) -> None:
+        self.probes.append((seconds, waited))
+        self.asked_at, self._ended_at = None, now
+        if len(self.probes) == 3:
+            ((first, before), (large, _), (last, after)), self.probes = self.probes, []
+            self._empty, self._large = min(self._empty, first, last), min(self._large, large)
+            self._num_rounds += 1
+            self._num_slow += (large - self._empty - abs(after - before)) * SLOW_RATE > PROBE_BYTES
 
     def is_due(self, now: float) -> bool:
-        if self.asked_at is not None:
-            return False
-        if not self.is_known or self.count % 2:
-            return True
-        return self.rate < math.inf and now > self.ended_at + PAUSE * self.best[0]
+        is_old = not self._is_fast and now > self._ended_at + PAUSE * self._large
+        return self.asked_at is None and (bool(self.probes) or not self.is_known or is_old)
 
 
 class Probing:
@@ -72,17 +80,17 @@ class Probing:
         for machine, link in self._links.items():
             if link.is_due(now):
                 link.asked_at = now
-                return machine, Measure(is_large=bool(link.count % 2))
+                return machine, Measure(is_large=len(link.probes) == 1)
         return None
 
-    def add(self, machine: int, now: float) -> None:
-        """Handle a probe."""
+    def add(self, machine: int, waited: float, now: float) -> None:
+        """Handle the end of a probe. waited: how long both daemons have waited for a core so far."""
         if (link := self._links.get(machine)) is not None and link.asked_at is not None:
-            link.add(now - link.asked_at, now)
+            link.add(now - link.asked_at, waited, now)
 
     def is_pending(self, machine: int) -> bool:
         return machine in self._links and not self._links[machine].is_known
 
     def rate(self, machines: Iterable[int]) -> float:
         """Return the bytes per second of the slowest link to these machines. Infinite: none is known to be slow."""
-        return min((link.rate for link in map(self._links.get, machines) if link and link.is_known), default=math.inf)
+        return min((link.rate for link in map(self._links.get, machines) if link), default=math.inf)

@@ -18,12 +18,13 @@ import torch
 from torch import Tensor
 
 from grapevine.calls.member import Action, Download, Member, Reduce, Reply, Saved
-from grapevine.calls.messages import Ask, Message, Progress, Totals, decode, encode
+from grapevine.calls.messages import Ask, Measure, Message, Probe, Progress, Totals, decode, encode
 from grapevine.daemon.call_checkpoints import CallCheckpoints
 from grapevine.daemon.call_sums import CallSums
 from grapevine.daemon.host_sum import HostSum
 from grapevine.daemon.plan_events import PlanEvents
 from grapevine.sharing import channel
+from grapevine.system.run_queue import waited_seconds
 from grapevine.transport.base import Transport
 from grapevine.transport.client import PeerUnreachable
 
@@ -141,6 +142,8 @@ class Calling:
 
     def _receive(self, peer: int, message: Message) -> None:
         if not self._is_closed:
+            if isinstance(message, Measure) or (isinstance(message, Probe) and not message.num_left):
+                self.member.peers.waited = waited_seconds()
             self.member.receive(peer, message, self._events.time())
             self._carry_out()
 

@@ -1,0 +1,16 @@
+"""How long this process has waited for a core."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+
+
+def waited_seconds() -> float:
+    """Return the sum for all threads that are alive. Only Linux reports it; elsewhere it is 0."""
+    nanoseconds = 0
+    with suppress(OSError):
+        for thread in os.listdir("/proc/self/task"):
+            with suppress(OSError, IndexError), open(f"/proc/self/task/{thread}/schedstat", "rb", buffering=0) as file:
+                nanoseconds += int(file.read(100).split()[1])
+    return nanoseconds / 1e9
