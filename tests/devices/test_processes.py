@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import json
 import re
+from itertools import compress
 from pathlib import Path
 from statistics import median
 from typing import Any, Final
 
 import pytest
+import torch
 
+from tests.devices import compressed
 from tests.devices.device import IS_FAKE, device_type
 from tests.ports import free_address
 from tests.script.machines import Start
@@ -106,3 +109,18 @@ def test_peers_train_and_evaluate_a_task_on_the_device(machine: Start) -> None:
     peers = [machine(*words, "--peer", str(peer), "--save", f"{peer}.safetensors") for peer in range(2)]
     outputs = [peer.finish() for peer in peers]
     assert any("target loss 0.3 reached" in output for output in outputs), outputs
+
+
+def test_compress_copies_only_factors_and_gives_the_same_gradient_with_and_without_tf32(machine: Start) -> None:
+    words = [*QUIET, "--compress", "--join", free_address(), "--min-peers", "2", compressed.__file__]
+    first, second = (printed("steps", each.finish()) for each in [machine(*words), machine(*words, "tf32")])
+    own, other = (torch.tensor([step["gradient"] for step in steps]) for steps in (first, second))
+    ranks = torch.linalg.matrix_rank(torch.stack([own, other]), rtol=0.01)
+    is_compressed = (ranks.amin(0) > 0) & (ranks.amax(0) <= 4)
+    assert is_compressed.sum() >= 3
+    assert (own - other)[is_compressed].norm() < 1e-5 * own[is_compressed].norm()
+    if IS_FAKE:
+        steps = [*compress(first, is_compressed), *compress(second, is_compressed)]
+        assert median(step["syncs"] for step in steps) <= 6
+        for name in ("to_host_bytes", "to_device_bytes"):
+            assert median(step[name] for step in steps) < 0.1 * 4 * compressed.NUM_MATRICES * compressed.SIDE**2

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import re
+import signal
 from pathlib import Path
 
 import pytest
@@ -46,6 +48,21 @@ def test_a_killed_and_a_late_machine_leave_equal_weights(machine: Start, open_en
     open_end.end()
     assert_trained(machine, "float32", second, late)
     assert "different" not in second.output
+
+
+def test_a_straggler_that_pauses_has_equal_weights(machine: Start, open_end: OpenEnd) -> None:
+    words = *RUN, "--join", free_address(), "--min-peers", "2", WIDE, "float32"
+    (first := machine(*words)).wait_for("waiting")
+    (slow := machine(*words, PAUSE="0.012")).wait_for(COMPRESSED, count=12)
+    pid = int(re.findall(r"^pid (\d+)", slow.output, re.MULTILINE)[0])
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        first.wait_for_more("^step", 3)
+    finally:
+        os.kill(pid, signal.SIGCONT)
+    slow.wait_for_more(COMPRESSED, 15)
+    open_end.end()
+    assert_trained(machine, "float32", first, slow)
 
 
 def test_bfloat16_continues_from_a_checkpoint(machine: Start, open_end: OpenEnd) -> None:

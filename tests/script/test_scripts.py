@@ -107,6 +107,18 @@ def test_frameworks_share_the_work_with_the_variables_of_torchrun(script: str, m
         assert found[name]["rows"] < expected["rows"]
 
 
+def test_the_micro_batches_of_trainer_are_compressed(machine: Start, tmp_path: Path) -> None:
+    path = str(SCRIPTS / "trainer_wide.py")
+    words = *RUN, "--compress", "--join", free_address(), "--min-peers", "2", path
+    started = [start_in(machine, tmp_path / name, *words, PAUSE="0.02") for name in "ab"]
+    started.append(machine(path, PAUSE="0"))
+    first, second, alone = (results(each.finish(seconds=LIMIT_SECONDS))["trainer_wide"] for each in started)
+    assert math.dist(first["weights"], second["weights"]) == 0
+    assert first["figures"]["compressed"] >= 8 > alone["figures"]["compressed"]
+    assert first["figures"]["loss"] == pytest.approx(alone["figures"]["loss"], rel=0.03)
+    assert first["rows"] <= MOST_ROWS * alone["rows"]
+
+
 @pytest.mark.parametrize("group", range(NUM_GROUPS))
 def test_each_habit_has_the_result_of_one_process(group: int, machine: Start, tmp_path: Path) -> None:
     names = [*habits.HABITS]

@@ -10,9 +10,9 @@ needs a checkpoint. The first sum only chooses a subspace, so other machines may
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import lru_cache
-from typing import Final
+from typing import Any, Final
 
 import torch
 from torch import Tensor
@@ -50,17 +50,24 @@ class _Matrix:
         self.shape, self.rank = (shape[0], math.prod(shape[1:])), rank
         self.first = slice(start, start + rank * shape[0])
         self.residual: Tensor | None = None
-        self.q: Tensor | None = None
+        self._q: Tensor | None = None
         self.p = self.own_q = torch.zeros(0, device="cpu")
         self._noise: Tensor | None = None
 
     def directions(self, device: torch.device) -> Tensor:
-        """Return Q with columns of norm 1. The noise starts the iteration, and revives columns that have become zero."""
+        """Return Q with columns of norm 1. Noise starts the iteration."""
+        return self._noise_on(device) if self._q is None else self._q.to(device)
+
+    def follow(self, q: Tensor) -> None:
+        """Keep the directions of a summed Q for the next step. Noise revives columns that have become zero."""
+        self._q = _normalized(q).add_(self._noise_on(q.device), alpha=1e-4)
+
+    def _noise_on(self, device: torch.device) -> Tensor:
         if self._noise is None or self._noise.device != device:
             seeded = torch.Generator().manual_seed(self.first.start)
             noise = torch.randn(self.rank, self.shape[1], generator=seeded, dtype=torch.float32, device="cpu")
             self._noise = _normalized(noise).to(device)
-        return self._noise if self.q is None else _normalized(self.q.to(device)).add_(self._noise, alpha=1e-4)
+        return self._noise
 
 
 class LowRank:
@@ -118,9 +125,14 @@ class LowRank:
         for _, matrix, residual in self._active():
             vector[matrix.first].view(matrix.rank, -1).copy_(matrix.directions(residual.device) @ residual.T)
 
-    def read_first(self, total: Tensor) -> None:
+    def read_first(self, total: Tensor, upload: Callable[[Tensor], Tensor] = lambda bases: bases) -> None:
+        """Compute each P on the device of `total`, which needs float64. upload: copies them all to the device of the gradients."""
+        bases = torch.empty_like(total)
         for matrix in self._matrices.values():
-            matrix.p = _orthonormal(total[matrix.first].view(matrix.rank, -1))
+            bases[matrix.first].view(matrix.rank, -1).copy_(_orthonormal(total[matrix.first].view(matrix.rank, -1)))
+        bases = upload(bases)
+        for matrix in self._matrices.values():
+            matrix.p = bases[matrix.first].view(matrix.rank, -1)
 
     def write_second(self, vector: Tensor) -> None:
         vector.zero_()
@@ -146,12 +158,14 @@ class LowRank:
         if (matrix := self._matrices.get(number)) is None:
             target.copy_(part.view(target.shape))
             return
-        p, q = matrix.p.to(target.device).T, part.view(matrix.rank, -1).clone()
-        matrix.q = q if is_finite else matrix.q
+        q = part.view(matrix.rank, -1)
+        if is_finite:
+            matrix.follow(q)
+        p, q = _precise(matrix.p.to(target.device), q)
         if target.dtype is torch.float32 and target.is_contiguous():
-            torch.mm(p, q, out=target.view(matrix.shape))
+            torch.mm(p.T, q, out=target.view(matrix.shape))
         else:
-            target.copy_((p @ q).view(target.shape))
+            target.copy_((p.T @ q).view(target.shape))
 
 
 @lru_cache(maxsize=16)
@@ -161,13 +175,31 @@ def compressed_bytes(shapes: tuple[tuple[int, ...], ...], num_exact: int, ratio:
 
 
 def _normalized(rows: Tensor) -> Tensor:
-    return torch.nn.functional.normalize(rows, dim=1, eps=1e-18)
+    return rows.div(torch.linalg.vector_norm(rows, dim=1, keepdim=True).clamp_(min=1e-18))
 
 
 def _orthonormal(rows: Tensor) -> Tensor:
-    """Return an orthonormal basis of the rows (Cholesky QR). Rows that depend on earlier ones become almost zero."""
-    exact = _normalized((rows.cpu() if rows.is_mps else rows).double())
+    """Return an orthonormal basis of the rows in float64 (Cholesky QR). Rows that depend on earlier ones become almost zero."""
+    exact = rows.double()
     gram = exact @ exact.T
-    gram.diagonal().add_(RIDGE)
-    basis: Tensor = torch.linalg.solve_triangular(torch.linalg.cholesky_ex(gram).L, exact, upper=False)
-    return basis.float().to(rows.device)
+    gram.diagonal().mul_(1 + RIDGE).add_(1e-44)
+    # A product with the small inverse is faster than a solve for the long rows.
+    identity = torch.eye(len(gram), dtype=gram.dtype, device=gram.device)
+    inverse: Tensor = torch.linalg.solve_triangular(torch.linalg.cholesky_ex(gram).L, identity, upper=False)
+    return inverse @ exact
+
+
+def _precise(p: Tensor, q: Tensor) -> tuple[Tensor, Tensor]:
+    """Return factors with the same product, which TF32 hardly changes: their leading bits and the rest are separate rows.
+
+    So machines with and without TF32 get the same gradient, and the settings of the script stay untouched."""
+    flags: Any = getattr(torch.backends.mkldnn, "matmul", None) if p.is_cpu else torch.backends.cuda.matmul
+    is_coarse = (
+        flags.fp32_precision in ("tf32", "bf16")
+        if hasattr(torch.backends, "fp32_precision")
+        else torch.get_float32_matmul_precision() != "highest"
+    )
+    if not is_coarse:
+        return p, q
+    high_p, high_q = p.bfloat16().float(), q.bfloat16().float()
+    return torch.cat([high_p, high_p, p - high_p]), torch.cat([high_q, q - high_q, q])

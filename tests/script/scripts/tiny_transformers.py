@@ -44,9 +44,9 @@ def tokenizer():
     return PreTrainedTokenizerFast(tokenizer_object=words, pad_token="<pad>", eos_token="<end>", unk_token="<unknown>")
 
 
-def gpt(factor=1):
+def gpt(factor=1, width=16):
     torch.manual_seed(0)
-    sizes = {"vocab_size": len(WORDS), "n_positions": 32, "n_embd": 16, "n_layer": 1, "n_head": 2}
+    sizes = {"vocab_size": len(WORDS), "n_positions": 32, "n_embd": width, "n_layer": 1, "n_head": 2}
     dropout = {"resid_pdrop": 0.0, "embd_pdrop": 0.0, "attn_pdrop": 0.0}
     model = GPT2LMHeadModel(GPT2Config(**sizes, **dropout, pad_token_id=0, bos_token_id=1, eos_token_id=1))
     model.transformer.drop = Slow(factor)

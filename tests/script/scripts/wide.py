@@ -1,5 +1,6 @@
 """A training with large matrices, two optimizers, accumulation, clipping and a GradScaler. Arguments: the type of its weights."""
 
+import os
 import sys
 import zlib
 
@@ -8,6 +9,7 @@ import torch
 from emulation import Slow
 from torch import nn
 
+print("pid", os.getpid(), flush=True)
 torch.manual_seed(0)
 dtype, teacher = getattr(torch, sys.argv[1]), torch.randn(128, 4) / 11
 model = nn.Sequential(nn.Linear(128, 800), Slow(), nn.GELU(), nn.Linear(800, 700), nn.GELU(), nn.Linear(700, 4)).to(
