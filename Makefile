@@ -6,7 +6,7 @@ PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 
-.PHONY: run test test-fast lint types contracts unit unit-fast test-docker test-scripts test-clusters test-trackers explore soak soak-script proto docs options dashboards race agreement study laboratory bench-scripts bench-exchange bench-relay clean
+.PHONY: run test test-fast lint types contracts unit unit-fast test-docker test-scripts test-clusters test-trackers explore soak soak-script proto docs options dashboards race agreement study laboratory bench-goals bench-scripts bench-exchange bench-relay clean
 
 run: $(VENV)/run-ready
 	$(BIN)/grapevine up --peers 8 --straggler 0=4x --batch-size 64 --lr 0.3 --chunk-seconds 0.1 --target-loss 0.1 --alone
@@ -89,6 +89,11 @@ dashboards: $(VENV)/test-ready
 # that does nothing else. It needs the Debian package dataset-fashion-mnist
 bench-scripts: $(VENV)/scripts-ready
 	$(BIN)/python bench/scripts.py
+
+# the goals for speed and quality beside their baselines, into docs/reference/results.md. GOALS has the options of bench/goals.py.
+# It needs root, and the Debian packages iproute2 and dataset-fashion-mnist
+bench-goals: $(VENV)/scripts-ready
+	$(BIN)/python bench/goals.py --insert $(GOALS)
 
 # the race of docs/reference/results.md: one machine alone, torch DDP and Grapevine; about 10 minutes
 race: $(VENV)/run-ready

@@ -29,6 +29,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
+from itertools import cycle
 from pathlib import Path
 from typing import Any, Literal, TypeAlias
 
@@ -61,7 +62,8 @@ class Run:
     loopback interface. With `slow links`, each is a host of its own with a link of `mbit` (slow_links.py).
     threads: of one machine alone.
     options: more options for `grapevine run`.
-    fault: `pause` pauses the last machine. `join` starts one more machine at half of the steps."""
+    fault: `pause` pauses the last machine. `join` starts one more machine at half of the steps, and `kill` kills the last one then.
+    is_pinned: each command has one core of its own."""
 
     name: str
     script: str
@@ -69,8 +71,9 @@ class Run:
     machines: int = 1
     threads: int = 1
     options: str = ""
-    fault: Literal["", "pause", "join"] = ""
+    fault: Literal["", "pause", "join", "kill"] = ""
     mbit: int = MBIT
+    is_pinned: bool = False
 
     @property
     def has_slow_links(self) -> bool:
@@ -164,6 +167,9 @@ def execute(run: Run, is_quick: bool, max_seconds: float = MAX_SECONDS, host: Se
             words += ["--steps", "60" if run.fault else "12"]
         address = f"{slow_links.address(0)}:7000" if run.has_slow_links else free_address()
         all_commands = [[*prefix, *each] for prefix, each in zip(hosts, commands(run, words, address), strict=False)]
+        if run.is_pinned:
+            cores = cycle(sorted(os.sched_getaffinity(0)))
+            all_commands = [["taskset", "-c", str(next(cores)), *each] for each in all_commands]
         began = time.monotonic()
         with started(all_commands, run, folder) as machines:
             cause_fault(run, folder, machines, commands(replace(run, machines=1), words, address)[0])
@@ -181,9 +187,14 @@ def execute(run: Run, is_quick: bool, max_seconds: float = MAX_SECONDS, host: Se
             print(f"failed ({how}): {' '.join(all_commands[0])}", flush=True)
             print((folder / f"{number}.err").read_text()[-2000:], flush=True)
             return None
+    return {**summary(errors), **results[0], "whole": round(whole, 2), "last": results[-1]}
+
+
+def summary(errors: str) -> Result:
+    """Return the figures and sentences of the summary that `grapevine run` has printed."""
     gains, reasons = re.findall(r"([\d.]+) times as fast", errors), re.findall(r"not more because (.*)", errors)
-    summary = {"gain": float(gains[-1])} if gains else {}
-    return {**summary, **results[0], "whole": round(whole, 2), "reason": "".join(reasons[-1:]), "last": results[-1]}
+    gain, parts = {"gain": float(gains[-1])} if gains else {}, re.findall(r"where the [\d.]+ s went: (.*)", errors)
+    return {**gain, "reason": "".join(reasons[-1:]), "parts": "".join(parts[-1:])}
 
 
 # faults
@@ -197,6 +208,10 @@ def cause_fault(run: Run, folder: Path, machines: list[subprocess.Popen[bytes]],
     if run.fault == "join":
         wait_for_pid(folder / "half", machines[0])
         machines.append(start([*joining, "--machine", str(len(machines))], run, folder, len(machines)))
+        return
+    if run.fault == "kill":
+        wait_for_pid(folder / "half", machines[0])
+        kill(machines.pop())
         return
     wait_for_pid(folder / "trains", machines[0])
     last = wait_for_pid(folder / str(run.machines - 1), machines[0])
