@@ -66,6 +66,11 @@ def steady(alone: Results, ours: Results, ddp: Results) -> Verdict:
     return f"{gain:.2f}{rival}; the worst of {len(ours)}: {worst:.2f}", gain >= 2.8 and worst >= 2.3
 
 
+def messages(results: Results) -> Verdict:
+    counts = [median(results, machines) for machines in ("8", "16", "32")]
+    return ", ".join(f"{count:.1f}" for count in counts), max(counts) <= 1.1 * counts[0]
+
+
 def unshareable(alone: Results, ours: Results) -> Verdict:
     before, after = median(alone, "whole"), median(ours, "whole")
     return f"{after:.1f} s (alone {before:.1f} s)", after <= 3 + 1.03 * before
@@ -130,6 +135,9 @@ CASES = {
         "2.8 times one machine; no run of ten below 2.3",
         [replace(ALONE, script=STEADY.script), STEADY, replace(STEADY, name="DDP", method="ddp")],
         steady,
+    ),
+    "messages": Case(
+        "8, 16 and 32 machines: constant, within 10%", [Run("simulation", "messages.py", "alone")], messages
     ),
     "unshareable": Case(
         "at most 3 s plus 3% longer",

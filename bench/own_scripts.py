@@ -1,8 +1,8 @@
 """Times the whole commands of a user's scripts for goals.py.
 
 Each subfolder with a file `command` has a script, which runs in this subfolder and without a network. The file has the arguments of
-Python, after any variables: `DATA=images train.py --batch 64`. A file `ddp-command` has the same for torchrun with two processes, and should
-give the same global batch. `#` starts a comment.
+Python, after any variables: `DATA=images train.py --batch 64`. A file `ddp-command` has the same for torchrun with two processes, and
+should give the same global batch. `#` starts a comment.
 """
 
 from __future__ import annotations
