@@ -295,7 +295,8 @@ class Ask(NamedTuple):
     made a later optimizer step. "end": no machine needs this script any more. The reply also waits for the answers to `Shards` and `Fact`.
     cached: the last entry that the script has. vector: the file of the vector for a large sum. is_half: whether that has bfloat16.
     saved: the file of the state in `Offer`. data: encoded messages (`join`): the `Entry` of each call that it has computed whole, and
-    `Shards`, `Offer`, `Fact`, `Mark` or `Notice`. kind: of the call at `position`, if the script is about to compute it."""
+    `Shards`, `Offer`, `Fact`, `Mark` or `Notice`. kind: of the call at `position`, if the script is about to compute it.
+    costs, totals: None if they have not changed."""
 
     position: Position
     until: Literal["", "entry", "step", "end"] = ""
@@ -304,7 +305,7 @@ class Ask(NamedTuple):
     is_exact: bool = True
     loaded: Position = ()
     costs: dict[Number, Cost] | None = None
-    totals: Totals = Totals()
+    totals: Totals | None = None
     lacks_memory: bool = False
     vector: str = ""
     is_half: bool = False

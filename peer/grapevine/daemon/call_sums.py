@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 from concurrent.futures import Executor, Future
+from functools import partial
 from typing import Final
 
 import torch
@@ -15,7 +16,7 @@ from torch import Tensor
 
 from grapevine.calls.messages import FAILED, Position, Progress, Route
 from grapevine.calls.routes import between_gates, role_of, senders_of
-from grapevine.daemon.host_sum import DECISION_SECONDS, HostSum, SumFailed
+from grapevine.daemon.host_sum import DECISION_SECONDS, INLINE, HostSum, SumFailed
 from grapevine.daemon.vector_sum import MIN_LATE_SECONDS, VectorSum, time_limit
 from grapevine.sharing.messages import Close
 from grapevine.transport.base import ExchangeKey, Transport
@@ -32,7 +33,7 @@ MAX_RANGE: Final = 1 << 21
 
 class CallSums:
     """memory: the bytes that the script shares with the daemon. dtype: of the vector in there. neighbors: returns the sums of all scripts
-    of this daemon. writer: the one thread that writes into that memory. report: sends a message to the script, from this thread."""
+    of this daemon. writer: the one thread that writes large ranges into that memory. report: sends a message to the script."""
 
     def __init__(
         self,
@@ -50,7 +51,7 @@ class CallSums:
         self._owners: set[int] = set()  # of the last one
         self._sums: dict[int, HostSum] = {}  # of this gate, by their numbers
         self._stream: HostSum | None = None  # in which the script takes part now
-        self._delivery: Future[None] | None = None  # the last one
+        self._delivery: Future[object] | None = None  # the last one
         self._kept: dict[Position, tuple[Tensor, int]] = {}  # each with the factor that makes it the sum
         self._total = torch.zeros(0)
 
@@ -105,15 +106,25 @@ class CallSums:
 
         def listen(total: Tensor, part: slice, factor: int) -> None:
             if self._stream is host:
-                self._delivery = self._writer.submit(deliver, total, part, factor)
+                self._in_order(len(host.listeners) * (part.stop - part.start), partial(deliver, total, part, factor))
 
         def end(result: asyncio.Future[tuple[Tensor, int] | None]) -> None:
             if self._stream is host:
                 self._stream = None
-                self._writer.submit(self._report, Progress(FAILED if result.result() is None else size))
+                if result.result() is None:  # the script must get its role first
+                    self._writer.submit(self._report, Progress(FAILED))
+                else:
+                    self._in_order(0, partial(self._report, Progress(size)))
 
         host.listeners += [listen] if has_vector else []
         host.result.add_done_callback(end)
+
+    def _in_order(self, num_elements: int, work: Callable[[], object]) -> None:
+        """Write to the script after the last delivery: at once, or in the thread if that takes long."""
+        if num_elements <= INLINE and (self._delivery is None or self._delivery.done()):
+            work()
+        else:
+            self._delivery = self._writer.submit(work)
 
     def fill(self, progress: Progress) -> None:
         """Handle a message of the script about its stream."""
@@ -205,10 +216,14 @@ class CallSums:
     def has(self, position: Position) -> bool:
         return position in self._kept and len(self._kept[position][0]) <= len(self._vector)
 
-    def deliver(self, position: Position) -> None:
-        """Begin to write a sum into the vector of the script, which waits for it."""
+    def deliver(self, position: Position, reply: Callable[[], object], *, is_short: bool) -> None:
+        """Write a sum into the vector of the script, which waits for it. Then reply. is_short: whether the reply can't block."""
         total, factor = self._kept[position]
-        self._delivery = self._writer.submit(_write, total, factor, self._vector[: len(total)])
+        self._in_order(len(total), partial(_write, total, factor, self._vector[: len(total)]))
+        if is_short:
+            self._in_order(0, reply)
+        else:
+            self._writer.submit(reply)
 
     def forget_before(self, position: Position) -> None:
         self._kept = {at: kept for at, kept in self._kept.items() if at >= position}

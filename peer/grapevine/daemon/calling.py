@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, Final
@@ -164,8 +165,9 @@ class Calling:
             self.sums.memory = _take(Path(ask.vector))
         if ask.saved:
             self.state, self._saved_at = _take(Path(ask.saved)), self._events.time()
-        before, self.totals = self.totals, ask.totals
-        self._on_totals(before, ask.totals)
+        if ask.totals is not None:
+            before, self.totals = self.totals, ask.totals
+            self._on_totals(before, ask.totals)
         self.sums.forget_before(ask.position)
         if self.checkpoints is not None and ask.until == "end" and not self.member.status.has_ended:
             self.member.request_state()
@@ -220,8 +222,8 @@ class Calling:
             case Saved(offer) if self.checkpoints is not None:
                 self.checkpoints.save(action, self.state if offer.num_bytes else None)
             case Reply(view, sum_at) if sum_at is not None and self.sums.has(sum_at):
-                self.sums.deliver(sum_at)
-                self._writer.submit(self._write, encode(view._replace(has_vector=True)))
+                reply = partial(self._write, encode(view._replace(has_vector=True)))
+                self.sums.deliver(sum_at, reply, is_short=len(view.data) <= INLINE_BYTES)
             case Reply(view) if len(view.data) > INLINE_BYTES:
                 self._writer.submit(self._write, encode(view))
             case Reply(view):

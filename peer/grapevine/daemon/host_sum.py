@@ -15,6 +15,8 @@ from torch import Tensor
 DECISION_SECONDS: Final = 1.0
 #: So many elements are added at once, so that they stay in the cache of the processor.
 PIECE: Final = 1 << 17
+#: So many elements of all vectors are added or copied on the event loop, because the way through a thread would take longer.
+INLINE: Final = 1 << 21
 
 
 class SumFailed(ValueError):
@@ -87,7 +89,9 @@ class HostSum:
                     await self._has_changed.wait()
         vectors = [self._vectors[each] for each in self.senders] if not self.result.done() else []
         stop = max(stop, min(most, *self._filled.values()))
-        if vectors and total is not None:
+        if vectors and total is not None and len(vectors) * (stop - self._num_added) <= INLINE:
+            _add(vectors, total, self._num_added, stop)
+        elif vectors and total is not None:
             await asyncio.to_thread(_add, vectors, total, self._num_added, stop)
         if self.result.done():  # a script may have changed its vector meanwhile
             raise SumFailed

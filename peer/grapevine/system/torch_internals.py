@@ -71,6 +71,10 @@ has_storage: Final[Callable[[Tensor], bool]] = _find("torch:_C._has_storage")
 storage_id: Final[Callable[[torch.UntypedStorage], int]] = attrgetter(_member("torch:UntypedStorage._cdata"))
 #: Gets a `storage_id`.
 storage_use_count: Final[Callable[[int], int]] = _find("torch:_C._storage_Use_Count")
+#: Returns views of a vector in the shapes of the tensors.
+views_like: Final[Callable[[Tensor, Sequence[Tensor]], Sequence[Tensor]]] = _find(
+    "torch._utils:_unflatten_dense_tensors"
+)
 #: Gets the targets, and then the sources.
 copy_each: Final[Callable[[Sequence[Tensor], Sequence[Tensor]], object]] = _find("torch:_foreach_copy_")
 make_wrapper_subclass: Final[Callable[..., Any]] = _find("torch:Tensor._make_wrapper_subclass")

@@ -27,7 +27,7 @@ CURES: Final = {
     "results": (
         "the results of {label} are too large for the link ({results:.1f} MB); compute the loss inside the model, or use --split loader"
     ),
-    "gradients": "the gradients are too large for the link ({gradients:.1f} MB); {fewer_bytes}",
+    "gradients": "the all-reduce of the gradients ({gradients:.1f} MB) is slow; {fewer_bytes}",
     "rows": "the batches of {label} are too small to divide; use larger ones",
     "norm": "BatchNorm needs {min_rows} samples on each machine; use larger batches, or lower --min-batch-norm",
     "waiting": "the others reach each exchange later; their summaries show what they do meanwhile",

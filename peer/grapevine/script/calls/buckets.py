@@ -85,7 +85,7 @@ class Buckets:
     def watching(self) -> Iterator[None]:
         """Send each bucket as soon as the backward pass inside a `with` block has computed it."""
         with self.aborting(), ExitStack() as hooks:
-            for each in filter(attrgetter("requires_grad"), self._layout.parameters):
+            for each in filter(attrgetter("requires_grad"), self._layout.parameters) if len(self._waiting) > 1 else ():
                 hooks.callback(each.register_post_accumulate_grad_hook(self._see).remove)  # type: ignore[no-untyped-call]
             yield
 

@@ -62,9 +62,9 @@ def _samples(parameter: Tensor) -> Tensor:
     """Return elements along the longest dimension. They are the same in each memory format."""
     if not parameter.dim() or not parameter.numel():
         return parameter.reshape(-1)
-    dim = max(range(parameter.dim()), key=parameter.size)
-    step = parameter.size(dim) // NUM_ELEMENTS + 1
-    return parameter.as_strided((-(-parameter.size(dim) // step),), (step * parameter.stride(dim),))
+    size = max(shape := parameter.shape)
+    step = size // NUM_ELEMENTS + 1
+    return parameter.as_strided((-(-size // step),), (step * parameter.stride(shape.index(size)),))
 
 
 def _sums(tensor: Tensor) -> tuple[Tensor, Tensor, Tensor]:

@@ -223,7 +223,9 @@ class Exchanges:
 
     def _request(self, position: Position) -> Ask:
         costs, totals = self.gain.report()
-        return self.status._replace(position=position, is_exact=self.is_exact, costs=costs, totals=totals)
+        return self.status._replace(
+            position=position, is_exact=self.is_exact, costs=costs, totals=None if costs is None else totals
+        )
 
     def _answers(self) -> list[Message]:
         answers, view = self.link.answers(), self.link.view

@@ -100,6 +100,7 @@ class Gain:
 
     def set_problem(self, problem: str, *, differs: bool) -> None:
         self._totals = self._totals._replace(problem=problem, differs=differs)
+        self.report_at_once()
 
     def add_shard(self, kind: Kind, fraction: float, seconds: float) -> None:
         """Record that this machine has computed a fraction of a call in this time."""

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from grapevine.calls.messages import SMALL_BYTES, STREAMED_BYTES
-from grapevine.system.torch_internals import copy_each
+from grapevine.system.torch_internals import copy_each, views_like
 
 #: `Tensor.grad`, also while `Parameter.grad` is replaced.
 GRAD: Final[Any] = Tensor.grad
@@ -35,10 +35,6 @@ class Layout:
         self.device = devices.pop() if len(devices) == 1 else None
         self.is_streamed = 4 * self.size > STREAMED_BYTES and self.device is not None
 
-    def _view(self, vector: Tensor, number: int) -> Tensor:
-        parameter = self.parameters[number]
-        return vector[self.stops[number] - parameter.numel() : self.stops[number]].view(parameter.shape)
-
     def flags(self, vector: Tensor) -> Tensor:
         return vector[self.stops[-1] :]
 
@@ -52,25 +48,29 @@ class Layout:
     def write(self, gradients: Mapping[Tensor, Tensor], vector: Tensor, numbers: range) -> None:
         """Copy the gradients of the parameters with these numbers into a vector. A missing one is zero."""
         targets, sources = [], []
-        for number in numbers:
-            if (gradient := gradients.get(self.parameters[number])) is None:
-                self._view(vector, number).zero_()
+        parameters, start = (
+            self.parameters[numbers.start : numbers.stop],
+            numbers.start and self.stops[numbers.start - 1],
+        )
+        for each, view in zip(parameters, views_like(vector[start:], parameters), strict=True):
+            if (gradient := gradients.get(each)) is None:
+                view.zero_()
             else:
-                targets.append(self._view(vector, number))
+                targets.append(view)
                 sources.append(gradient)
         _copy(targets, sources)
 
     def add_to_grad(self, vector: Tensor, flags: Sequence[float], spare: Mapping[Tensor, Tensor]) -> None:
         """Add a sum to `.grad`. spare: gradients whose memory is free."""
         targets, sources = [], []
-        for number, (each, flag) in enumerate(zip(self.parameters, flags, strict=True)):
+        for each, view, flag in zip(self.parameters, views_like(vector, self.parameters), flags, strict=True):
             if not flag:
                 continue
             if (old := GRAD.__get__(each)) is not None:
-                old.add_(self._view(vector, number).to(old.device))
+                old.add_(view.to(old.device))
             else:
                 targets.append(spare[each] if each in spare else torch.empty_like(each))
-                sources.append(self._view(vector, number))
+                sources.append(view)
                 GRAD.__set__(each, targets[-1])
         _copy(targets, sources)
 

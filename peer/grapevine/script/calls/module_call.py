@@ -144,8 +144,11 @@ class ModuleCall(Work):
     # whole calls
 
     def _fingerprint(self) -> Fingerprint:
-        parameters = self._shards.parameters if self._shards else list(self._module.parameters())
-        return fingerprint(self.exchanges.settings, parameters, self._inputs)
+        return fingerprint(self.exchanges.settings, self._parameters, self._inputs)
+
+    @cached_property
+    def _parameters(self) -> list[nn.Parameter]:
+        return list(self._module.parameters())
 
     def wait_for_device(self) -> None:
         if self._recipe.cuts:  # otherwise its time is of no use
@@ -237,7 +240,15 @@ class ModuleCall(Work):
     def _make_shards(self) -> Shards | None:
         assert self._arguments is not None
         if self._shards is None:
-            shards = Shards(self._module, self._arguments, self._recipe, self.rows, self._chance, self.exchanges.gain)
+            shards = Shards(
+                self._module,
+                self._parameters,
+                self._arguments,
+                self._recipe,
+                self.rows,
+                self._chance,
+                self.exchanges.gain,
+            )
             if has_hooks(shards.layers, shards.parameters):
                 self.kind.refuse(HOOKS)
             elif all(isinstance(each, nn.Parameter) for each in shards.parameters):  # `functional_call` replaces them

@@ -150,9 +150,11 @@ def seen_reads(current: Callable[[], Reads | None]) -> Iterator[None]:
             nonlocal is_busy
             if name in FUNCTIONS and torch.compiler.is_compiling() and args:  # it no longer knows torch's own function
                 return getattr(torch.ops.aten, name)(*args, **options)
-            if torch.compiler.is_compiling() or is_busy or (reads := current()) is None:
+            if torch.compiler.is_compiling() or is_busy:
                 return method(*args, **options)
-            caller, is_busy = sys._getframe(1), True
+            if _module(caller := sys._getframe(1)) in IGNORED or (reads := current()) is None:
+                return method(*args, **options)
+            is_busy = True
             while caller.f_back is not None and _module(caller) == Tensor.__format__.__module__:
                 caller = caller.f_back
             try:

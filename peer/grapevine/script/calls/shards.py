@@ -44,10 +44,17 @@ class Shards:
     With BatchNorm, the rows of a shard are a range in a random order of the batch. Otherwise an ordered batch would bias its statistics."""
 
     def __init__(
-        self, module: nn.Module, arguments: Tree, recipe: Recipe, size: int, chance: Chance, gain: Gain
+        self,
+        module: nn.Module,
+        parameters: list[nn.Parameter],
+        arguments: Tree,
+        recipe: Recipe,
+        size: int,
+        chance: Chance,
+        gain: Gain,
     ) -> None:
         self.size, self._gain = size, gain
-        self.layers, self.parameters = list(module.modules()), list(module.parameters())
+        self.layers, self.parameters = list(module.modules()), parameters
         self.records = torch.is_grad_enabled()
         self.trained = [each for each in self.parameters if each.requires_grad and self.records]
         self.statistics = statistics_of(self.layers)

@@ -15,7 +15,6 @@ from contextlib import suppress
 from contextvars import copy_context
 from functools import cache, lru_cache, partial
 from itertools import chain, compress, filterfalse
-from operator import is_
 from pathlib import Path
 from types import CellType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, Final, cast
@@ -24,6 +23,7 @@ import numpy
 import torch
 from torch import Tensor, nn
 
+from grapevine.script.calls.containers import Containers, is_same
 from grapevine.script.calls.contents import KINDS, Contents
 from grapevine.script.calls.trees import PLAIN
 from grapevine.script.daemon_connection import ClusterError
@@ -62,7 +62,7 @@ class Watch:
         objects: Sequence[object] = (),
         ignored: Collection[str] = (),
     ) -> None:
-        self._copies: list[tuple[Any, Any]] = []
+        self._dicts, self._collections = list[Any](), list[Any]()
         self._lengths: list[tuple[Any, int]] = []
         self._variables: list[tuple[dict[str, Any] | CellType, str, Any]] = [
             (vars(each), name, value) for each in objects for name, value in vars(each).items() if name not in ignored
@@ -71,8 +71,7 @@ class Watch:
         self._held: list[Any] = [random, numpy.random]
         self._functions: set[FunctionType] = set()
         self._seen = {id(each) for each in changing}
-        for layer in layers:
-            self._add_layer(layer)
+        self._add_layers(layers)
         for _, _, value in self._variables[: self._num_attributes]:
             self._add(value, 1)
         for value in copy_context().values():  # transformers collects the results of inner layers there
@@ -82,19 +81,17 @@ class Watch:
             self._add_class(kind, 0)
         self._inside = Contents(self._held)
         self._own = [each for each in layers if _own_classes(cast(type, type(each)))]
-        # Large models have thousands of containers, so the usual case is checked without a loop in Python.
-        self._views = [dict.values(each) if isinstance(each, dict) else each for each, _ in self._copies]
-        self._sizes, self._contents = [*map(len, self._views)], [*chain.from_iterable(self._views)]
+        self._containers = Containers(self._dicts, self._collections)
 
-    def _add_layer(self, layer: nn.Module) -> None:
-        self._add_attributes(layer, _USUAL, 0)
-        parameters, children, buffers = own_parameters(layer), own_children(layer), own_buffers(layer)
-        # The containers of TorchScript are no dicts.
-        self._copies += [
-            (each, dict(each)) for each in (parameters, children, buffers, *hooks_of(layer)) if isinstance(each, dict)
-        ]
-        for tensor in (*parameters.values(), *buffers.values()):
-            self._add(tensor, 2)
+    def _add_layers(self, layers: Sequence[nn.Module]) -> None:
+        holders: list[Any] = [*map(own_parameters, layers), *map(own_buffers, layers)]
+        tables = chain(holders, map(own_children, layers), chain.from_iterable(map(hooks_of, layers)))
+        self._dicts += [each for each in tables if isinstance(each, dict)]  # the containers of TorchScript are no dicts
+        for layer in layers:
+            self._add_attributes(layer, _USUAL, 0)
+        for holder in filter(None, holders):
+            for tensor in holder.values():
+                self._add(tensor, 2)
 
     def _add_class(self, kind: type, depth: int) -> None:
         """Watch the attributes and methods of a class that the script has written, except its constructor."""
@@ -107,7 +104,7 @@ class Watch:
 
     def _add_attributes(self, owner: object, skipped: Collection[str], depth: int) -> None:
         attributes = vars(owner)
-        self._copies.append((attributes, attributes.copy()))
+        self._dicts.append(attributes)
         for name in filterfalse(skipped.__contains__, attributes):
             if type(value := attributes[name]) not in _SWITCHES:
                 self._add(value, depth + 1)
@@ -130,7 +127,7 @@ class Watch:
                 self._lengths.append((value, len(value)))
                 return
             if not isinstance(value, tuple):
-                self._copies.append((value, dict(value) if isinstance(value, dict) else list(value)))
+                (self._dicts if isinstance(value, dict) else self._collections).append(value)
             for item in list(value.values() if isinstance(value, dict) else value):
                 self._add(item, depth + 1)
         elif isinstance(value, ModuleType) or not (depth == 1 or _own_classes(cast(type, type(value)))):
@@ -158,7 +155,7 @@ class Watch:
     def switches(self, arguments: Iterable[object], counters: Collection[str]) -> int:
         """Return a number for the options among the watched values and these arguments: truth values, texts, and which numbers are zero.
         Code often takes another branch if one of them changes."""
-        attributes = chain.from_iterable([old.values() for _, old in self._copies if type(old) is dict])
+        attributes = self._containers.values
         values = (*arguments, *attributes, *[value for _, name, value in self._variables if name not in counters])
         options = compress(values, map(_SWITCHES.__contains__, map(type, values)))
         return hash(tuple([each if type(each) is str else not each for each in options]))
@@ -179,17 +176,13 @@ class Watch:
             is_counter = (
                 number >= self._num_attributes and isinstance(old, int | float) and isinstance(new, int | float)
             )
-            if not (is_counter or _is_same(old, new)):
+            if not (is_counter or is_same(old, new)):
                 return True
         return (
-            (not self._is_identical() and any(_differs(container, old) for container, old in self._copies))
+            any(self._containers.changes())
             or any(len(container) != length for container, length in self._lengths)
             or self._inside.has_changed()
         )
-
-    def _is_identical(self) -> bool:
-        now = chain.from_iterable(self._views)
-        return [*map(len, self._views)] == self._sizes and all(map(is_, now, self._contents))
 
     def undo_shard(self) -> None:
         """Undo the changes. Raises ClusterError if that is impossible."""
@@ -198,16 +191,7 @@ class Watch:
 
     def restore(self, *, only_modules: bool = False) -> bool:
         """Undo the changes. Return False if some were inside parameters or large tensors."""
-        for container, old in () if self._is_identical() else self._copies:
-            if not _differs(container, old):
-                continue
-            if isinstance(container, dict):
-                for key in container.keys() - old.keys():
-                    del container[key]
-                container.update(old)
-            else:
-                container.clear()
-                (container.update if isinstance(container, set) else container.extend)(old)
+        self._containers.restore()
         if only_modules:
             return True
         for container, length in self._lengths:
@@ -228,17 +212,6 @@ def _read(place: dict[str, Any] | CellType, name: str) -> Any:
     with suppress(ValueError):
         return place.cell_contents
     return _MISSING
-
-
-def _is_same(old: Any, new: Any) -> bool:
-    return old is new or (type(old) is type(new) and isinstance(old, PLAIN) and old == new)
-
-
-def _differs(container: Any, old: Any) -> bool:
-    if len(container) != len(old):
-        return True
-    now, before = (container.values(), old.values()) if isinstance(container, dict) else (container, old)
-    return not (all(map(is_, now, before)) or all(map(_is_same, before, now)))
 
 
 def _is_own(path: str) -> bool:
