@@ -97,7 +97,7 @@ async def test_the_beginning_of_a_sum_returns_before_the_end_of_the_vectors_exis
             cluster.sums[slot].fill(Progress(SIZE))
         await adding
         for slot in {*range(len(hosts))} - {*owners}:
-            cluster.sums[slot].deliver((1,))
+            cluster.sums[slot].deliver((1,), lambda: None, is_short=True)
         await cluster.until(owners, SIZE)
     for vector in vectors:
         torch.testing.assert_close(vector, values[[*owners]].sum(0))
