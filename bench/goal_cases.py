@@ -39,9 +39,10 @@ def same_loss(alone: Results, ours: Results) -> Verdict:
     return f"loss {change:+.1%}", abs(change) <= 0.02
 
 
-def race(alone: Results, ddp: Results, power: Results, ours: Results) -> Verdict:
+def race(alone: Results, ddp: Results, power: Results, ours: Results, like_power: Results) -> Verdict:
     gain, rival, (loss, is_same) = ratio(alone, ours), ratio(alone, power), same_loss(alone, ours)
     text = f"{gain:.2f} (DDP {ratio(alone, ddp):.2f}, PowerSGD {rival:.2f}); {loss}"
+    text += f"; with the rank of PowerSGD {ratio(alone, like_power):.2f}, {same_loss(alone, like_power)[0]}"
     return text, gain >= 2.5 and gain > rival and is_same
 
 
@@ -101,6 +102,8 @@ def quality_case(name: str, steps: int, model: str = "") -> Case:
 ALONE = Run("one machine", "dense.py", "alone")
 POWER = Run("DDP with PowerSGD", "dense.py --power-rank 16", "ddp, slow links", 4)
 COMPRESS = Run("`--compress`", "dense.py", "slow links", 4, options="--compress")
+#: The default has the ranks 30 and 38 here, and so twice the arithmetic of PowerSGD with rank 16.
+LIKE_POWER = replace(COMPRESS, name="`--compress-ratio 128`", options="--compress --compress-ratio 128")
 GIGABIT = replace(COMPRESS, script="all_weights.py", machines=2, mbit=1000, is_pinned=True)
 #: The warm-up ends after the first validation.
 STEADY = Run("`--local 4`", f"{LOOP} --warm-up 41", machines=4)
@@ -108,7 +111,7 @@ STEADY = Run("`--local 4`", f"{LOOP} --warm-up 41", machines=4)
 CASES = {
     "race": Case(
         "2.5 times one machine, and ahead of PowerSGD; loss within 2%",
-        [ALONE, replace(POWER, name="DDP, 6 steps", script="dense.py --steps 6"), POWER, COMPRESS],
+        [ALONE, replace(POWER, name="DDP, 6 steps", script="dense.py --steps 6"), POWER, COMPRESS, LIKE_POWER],
         race,
     ),
     "straggler": Case(

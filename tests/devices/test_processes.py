@@ -111,8 +111,11 @@ def test_peers_train_and_evaluate_a_task_on_the_device(machine: Start) -> None:
     assert any("target loss 0.3 reached" in output for output in outputs), outputs
 
 
-def test_compress_copies_only_factors_and_gives_the_same_gradient_with_and_without_tf32(machine: Start) -> None:
-    words = [*QUIET, "--compress", "--join", free_address(), "--min-peers", "2", compressed.__file__]
+@pytest.mark.parametrize(("options", "syncs"), [((), 6), (("--whole-batches",), 9)])
+def test_compress_copies_only_factors_and_gives_the_same_gradient_with_and_without_tf32(
+    machine: Start, options: tuple[str, ...], syncs: int
+) -> None:
+    words = [*QUIET, *options, "--compress", "--join", free_address(), "--min-peers", "2", compressed.__file__]
     first, second = (printed("steps", each.finish()) for each in [machine(*words), machine(*words, "tf32")])
     own, other = (torch.tensor([step["gradient"] for step in steps]) for steps in (first, second))
     ranks = torch.linalg.matrix_rank(torch.stack([own, other]), rtol=0.01)
@@ -121,6 +124,6 @@ def test_compress_copies_only_factors_and_gives_the_same_gradient_with_and_witho
     assert (own - other)[is_compressed].norm() < 1e-5 * own[is_compressed].norm()
     if IS_FAKE:
         steps = [*compress(first, is_compressed), *compress(second, is_compressed)]
-        assert median(step["syncs"] for step in steps) <= 6
+        assert median(step["syncs"] for step in steps) <= syncs
         for name in ("to_host_bytes", "to_device_bytes"):
             assert median(step[name] for step in steps) < 0.1 * 4 * compressed.NUM_MATRICES * compressed.SIDE**2

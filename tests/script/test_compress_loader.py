@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import re
+import signal
 from unittest.mock import Mock
 
 import pytest
@@ -29,6 +31,26 @@ def test_two_machines_keep_equal_weights(machine: Start, option: str, dtype: str
     assert result(second)[1] == weights
     assert re.search(COMPRESSED, first.output, re.MULTILINE)
     assert loss < result(machine(SCRIPT, dtype, PAUSE="0"))[0] + 0.1  # it begins at 1
+
+
+@pytest.mark.parametrize(("fault", "victim"), [("SIGKILL", 0), ("SIGKILL", 2), ("SIGSTOP", 2)])
+def test_a_fault_between_the_two_sums_leaves_equal_weights(machine: Start, fault: str, victim: int) -> None:
+    words = *RUN, "--whole-batches", "--join", free_address(), "--min-peers", "3", SCRIPT, "float32"
+    machines = []
+    for number in range(3):
+        machines.append(machine(*words, *[fault] * (number == victim)))
+        machines[-1].wait_for("as peer")
+    faulty = machines.pop(victim)
+    faulty.wait_for("^pid")
+    if fault == "SIGSTOP":
+        try:
+            machines[0].wait_for("^step 12 ")
+        finally:
+            os.kill(int(re.findall(r"^pid (\d+)", faulty.output, re.MULTILINE)[0]), signal.SIGCONT)
+        machines.append(faulty)
+    losses, weights = zip(*map(result, machines), strict=True)
+    assert len({*weights}) == 1
+    assert max(losses) < 0.3  # it begins at 1
 
 
 @pytest.mark.parametrize(

@@ -1,13 +1,14 @@
 """`--compress` for tasks and split loaders: two small all-reduces (sharing/low_rank.py) stand for that of a gradient.
 
-Both belong to one `Close`, so the leader repeats both if a machine is lost. The codec runs in the daemon, on the processor."""
+Both belong to one `Close`, so the leader repeats both if a machine is lost. A script runs the codec on its device. The gradient
+and the optimizer of a task are in the daemon, so its codec runs here."""
 
 from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable
-from typing import Final
+from collections.abc import Awaitable, Callable
+from typing import Final, TypeAlias
 
 import torch
 from torch import Tensor
@@ -21,12 +22,14 @@ from grapevine.transport.base import Transport
 #: Residuals are forgotten after so many steps without their sum, for instance because the machine has rested.
 MAX_AGE: Final = 64
 
+Project: TypeAlias = Callable[[Tensor], Awaitable[Tensor | None]]
+
 
 class FactorSum:
-    """Like `VectorSum`, for a `Close` with shapes. ratio: of `--compress`."""
+    """Like `VectorSum`, for a `Close` with shapes. ratio: of `--compress`. project: `LoopLink.project`; None for a task."""
 
-    def __init__(self, slot: int, transport: Transport, ratio: float) -> None:
-        self._slot, self._ratio = slot, ratio
+    def __init__(self, slot: int, transport: Transport, ratio: float, project: Project | None = None) -> None:
+        self._slot, self._ratio, self.project = slot, ratio, project
         # Each all-reduce has its own memory, so that the second one need not wait until late machines have the first one.
         self._sums = VectorSum(slot, transport), VectorSum(slot, transport)
         self._codecs: dict[object, tuple[int, LowRank]] = {}  # each with the step of its last sum
@@ -36,9 +39,11 @@ class FactorSum:
         (size, num_exact), weight = close.size, close.weights.get(self._slot)
         shapes = (*close.shapes, (num_exact,))
         sizes, key = [*map(math.prod, shapes)], (close.kind, shapes)
-        is_valid = sum(sizes) == size and all(side >= 0 for shape in shapes for side in shape)
+        is_valid = (self.project or sum(sizes) == size) and all(side >= 0 for shape in shapes for side in shape)
         if not is_valid or (weight and (vector is None or vector.numel() != size)):
             return None, self._slot
+        if self.project is not None:
+            return await self._for_script(close, LowRank(shapes, self._ratio), vector if weight else None, self.project)
         last = self._codecs.pop(key, None)
         codec = last[1] if last and 0 < close.step - last[0] <= MAX_AGE else LowRank(shapes, self._ratio)
 
@@ -64,10 +69,9 @@ class FactorSum:
             else:
                 function(*vectors)
 
-        # Each owner needs a block.
-        first, second = (torch.empty(max(each, FINE_BLOCK * len(close.owners))) for each in codec.sizes)
+        first, second = map(torch.empty, codec.sizes)
         await work(begin, first)
-        total, lost = await self._all_reduce(close, 0, first, len(first)) if codec.sizes[0] else (first, None)
+        total, lost = await self._all_reduce(close, 0, first, len(first))
         if total is not None:
             await work(project, total, second)
             total, lost = await self._all_reduce(close, 1, second, codec.sizes[1] - codec.num_exact)
@@ -77,9 +81,33 @@ class FactorSum:
         self._codecs = dict([*self._codecs.items(), (key, (close.step, codec))][-MAX_KINDS:])
         return mean, None
 
+    async def _for_script(
+        self, close: Close, codec: LowRank, vector: Tensor | None, project: Project
+    ) -> tuple[Tensor | None, int | None]:
+        """The vector and the result are as in `Factors`. A machine without rows needs no answer of its script."""
+        if sum(codec.sizes) + 1 != close.size[0]:
+            return None, self._slot
+        first, second, _ = (result := torch.zeros(close.size[0])).split_with_sizes([*codec.sizes, 1])
+        mean, lost = await self._all_reduce(close, 0, first if vector is None else vector[: len(first)], len(first))
+        if mean is None:
+            return None, lost
+        first.copy_(mean)
+        if (own := second if vector is None else await project(first)) is None:
+            return None, self._slot
+        mean, lost = await self._all_reduce(close, 1, own, len(second) - codec.num_exact)
+        if mean is None:
+            return None, lost
+        second.copy_(mean)
+        return result, None
+
     async def _all_reduce(
         self, close: Close, number: int, factors: Tensor, num_rounded: int
     ) -> tuple[Tensor | None, int | None]:
-        size = len(factors), len(factors) - num_rounded
+        if not len(factors):
+            return factors, None
+        # Each owner needs a block.
+        padded = torch.cat([factors, torch.zeros(max(FINE_BLOCK * len(close.owners) - len(factors), 0))])
+        size = len(padded), len(padded) - num_rounded
         part = close._replace(attempt=2 * close.attempt + number, size=size, wire="factors")
-        return await self._sums[number].add_up(part, factors)
+        mean, lost = await self._sums[number].add_up(part, padded)
+        return None if mean is None else mean[: len(factors)], lost

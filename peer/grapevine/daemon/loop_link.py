@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from grapevine.daemon.stepping import Stepping
+from grapevine.daemon.vector_sum import time_limit
 from grapevine.sharing import channel
 from grapevine.sharing.events import Begin, Donate, Ended, Failed, Load, Rested, Result, StepEvent
 from grapevine.sharing.messages import Gradient, Origin
@@ -56,6 +57,8 @@ class LoopLink:
         self._vectors: dict[int, Tensor] = {}
         self._state: Path | None = None  # the file with the state of another machine
         self._waiting: Tensor | None = None  # the vector for whose sum the loop waits
+        self._scratch: Tensor | None = None  # as in `Step`, while the loop waits
+        self._projected: tuple[int, asyncio.Event] = 0, asyncio.Event()  # of the last `Project`
         self._export: asyncio.Future[Tensor | None] | None = None
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -104,6 +107,8 @@ class LoopLink:
                 self._vectors[number] = channel.take_vector(Path(path), num_elements, torch.float32)
             case channel.Step():
                 self._add(message)
+            case channel.Project(number) if number == self._projected[0]:
+                self._projected[1].set()
             case channel.Saved(path):
                 self.stepping.saved(channel.take_vector(Path(path), Path(path).stat().st_size, torch.uint8))
             case channel.Exported(path):
@@ -139,7 +144,20 @@ class LoopLink:
         self.count(alone.num_steps, step.samples + alone.samples, step.seconds + alone.seconds, step.loss)
         number = steps.next_step + alone.num_steps
         gradient = Gradient(number, step.about, step.seconds, step.samples, step.num_ahead, vector.numel(), None)
+        self._scratch = None if step.scratch is None else self._vectors[step.scratch]
         self.stepping.add(gradient, vector)
+
+    async def project(self, mean: Tensor) -> Tensor | None:
+        """Return the second vector of `--compress` for the mean of the first ones. None: the loop has gone on, or does not answer."""
+        if (scratch := self._scratch) is None:
+            return None
+        scratch[: len(mean)] = mean
+        number, answered = self._projected = self._projected[0] + 1, asyncio.Event()
+        self.send(channel.Project(number))
+        with suppress(TimeoutError):
+            async with asyncio.timeout(time_limit(0)):
+                await answered.wait()
+        return scratch[len(mean) :] if answered.is_set() else None
 
     def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
         task = asyncio.create_task(work, name=name)
@@ -160,6 +178,8 @@ class LoopLink:
 
     def handle(self, event: StepEvent) -> None:
         steps = self.stepping.steps
+        if isinstance(event, Result | Load | Ended):
+            self._scratch = None
         match event:
             case Begin(donates_to):
                 self.send(channel.Start(steps.share, bool(donates_to)))

@@ -14,7 +14,7 @@ from typing import Any, Final, Protocol
 import torch
 from torch import Tensor
 
-from grapevine.daemon.factor_sum import FactorSum
+from grapevine.daemon.factor_sum import FactorSum, Project
 from grapevine.daemon.vector_sum import VectorSum, time_limit, wait_for
 from grapevine.sharing.events import Begin, Copy, Donate, Failed, Result, StepEvent, Transfer
 from grapevine.sharing.lead import OTHER_MODEL, SMALL_BYTES, weighted_mean
@@ -50,7 +50,8 @@ class Stepping:
     """The steps of one peer with the other machines. All methods run on the event loop.
 
     loop: the training loop. neighbors: other peers of the same run in this process, which need no network. on_change: called after each
-    step. pace: the measured speed of the steps. small_bytes: gradients up to this size travel to the lead."""
+    step. pace: the measured speed of the steps. small_bytes: gradients up to this size travel to the lead.
+    project: as in `FactorSum`."""
 
     def __init__(
         self,
@@ -59,6 +60,7 @@ class Stepping:
         loop: Loop,
         neighbors: dict[int, Stepping],
         on_change: Callable[[], object] = lambda: None,
+        project: Project | None = None,
     ) -> None:
         self.steps = steps
         self.pace = Pace(cure=cure_for(steps.ratio))
@@ -74,7 +76,7 @@ class Stepping:
         self._tasks: set[asyncio.Task[None]] = set()
         self._vector: Tensor | None = None  # the gradient of the loop while it waits
         self._vectors = VectorSum(steps.slot, transport)
-        self._factors = FactorSum(steps.slot, transport, steps.ratio)
+        self._factors = FactorSum(steps.slot, transport, steps.ratio, project)
         self._summing = asyncio.Lock()  # all sums use the same memory
         self._donates_to: tuple[int, ...] = ()
         self._state_of = Origin()  # which state the loop saves next
@@ -119,7 +121,7 @@ class Stepping:
         """The loop has computed a gradient, and waits for the sum. vector: must not change before the event `Result`."""
         self._vector = vector
         self._asked = self.now, gradient, gradient.step - self.steps.next_step
-        is_small = vector.nbytes <= self.small_bytes
+        is_small = vector.nbytes <= self.small_bytes and not (gradient.about.shapes and self._factors.project)
         self.steps.add(gradient._replace(vector=vector) if is_small else gradient, self.now)
         self._handle()
 

@@ -242,7 +242,7 @@ class Sharing:
             short_seconds=request.short_seconds,
             ratio=request.compress_ratio,
         )
-        stepping = Stepping(steps, host.transport, loop, self._neighbors)
+        stepping = Stepping(steps, host.transport, loop, self._neighbors, project=loop.project)
         stepping.pace.is_whole = request.whole_batches
         return stepping
 

@@ -115,7 +115,7 @@ class Step(NamedTuple):
     """The loop has computed the gradient of its part of a batch, and waits for the sum. memory: the number of the vector.
 
     seconds, samples: how long it has computed, and for how many samples. num_ahead: how many batches its data loader has
-    requested in advance. loss: of this machine's part, or None."""
+    requested in advance. loss: of this machine's part, or None. scratch: with `--compress`, the number of `Factors.scratch`."""
 
     memory: int
     about: Contribution
@@ -124,6 +124,13 @@ class Step(NamedTuple):
     num_ahead: int
     alone: Alone = Alone()
     loss: float | None = None
+    scratch: int | None = None
+
+
+class Project(NamedTuple):
+    """The request for the second vector of `--compress`, and also its answer."""
+
+    number: int
 
 
 class Saved(NamedTuple):
@@ -341,7 +348,7 @@ class Computed(NamedTuple):
 
 _FromLoop: TypeAlias = Enter | Ready | Memory | Step | Saved | Exported | Advanced | Finish | Interrupt
 _ToLoop: TypeAlias = Joined | Others | Start | Summed | Restore | Resting | Save | TrainingEnded | Left | DaemonFailed
-Message: TypeAlias = _FromLoop | _ToLoop | Export | Model | Moved | Mixed | Opened | Compute | Computed
+Message: TypeAlias = _FromLoop | _ToLoop | Project | Export | Model | Moved | Mixed | Opened | Compute | Computed
 _ENCODING: Final = Encoding[Message](Message)
 
 

@@ -125,12 +125,16 @@ class LowRank:
         for _, matrix, residual in self._active():
             vector[matrix.first].view(matrix.rank, -1).copy_(matrix.directions(residual.device) @ residual.T)
 
-    def read_first(self, total: Tensor, upload: Callable[[Tensor], Tensor] = lambda bases: bases) -> None:
-        """Compute each P on the device of `total`, which needs float64. upload: copies them all to the device of the gradients."""
+    def read_first(
+        self, total: Tensor, device: torch.device | None = None, upload: Callable[[Tensor, Any], Tensor] = Tensor.to
+    ) -> None:
+        """Compute each P, and copy them all to the device of the gradients. Accelerators without CUDA may lack the float64 for it."""
+        if device is not None and device.type == "cuda":
+            total, device = upload(total, device), None
         bases = torch.empty_like(total)
         for matrix in self._matrices.values():
             bases[matrix.first].view(matrix.rank, -1).copy_(_orthonormal(total[matrix.first].view(matrix.rank, -1)))
-        bases = upload(bases)
+        bases = bases if device is None else upload(bases, device)
         for matrix in self._matrices.values():
             matrix.p = bases[matrix.first].view(matrix.rank, -1)
 

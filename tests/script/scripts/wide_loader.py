@@ -1,5 +1,7 @@
-"""Like wide.py, with a DataLoader. Arguments: the type of its weights."""
+"""Like wide.py, with a DataLoader. Arguments: the type of its weights, and a signal that it gets between two sums."""
 
+import os
+import signal
 import sys
 import zlib
 from itertools import islice
@@ -9,6 +11,19 @@ from emulation import Slow
 from torch import nn
 from torch.utils.data import DataLoader
 
+from grapevine.script.split.factors import Factors
+
+
+def fail(factors, project=Factors.project):
+    if step >= 12 and factors._shapes[0] == (700, 800):  # the last sum of a step
+        Factors.project = project
+        print("pid", os.getpid(), flush=True)
+        os.kill(os.getpid(), getattr(signal, sys.argv[2]))
+    project(factors)
+
+
+if sys.argv[2:]:
+    Factors.project = fail
 torch.manual_seed(0)
 dtype, teacher = getattr(torch, sys.argv[1]), torch.randn(128, 4) / 11
 model = nn.Sequential(nn.Linear(128, 800), Slow(), nn.GELU(), nn.Linear(800, 700), nn.GELU(), nn.Linear(700, 4)).to(

@@ -118,10 +118,7 @@ class Compressing:
             if vector is None:
                 exchanges.next_sum()
             else:
-                if device.type == "cuda":
-                    codec.read_first(upload(vector, device))
-                else:  # other accelerators may have no float64
-                    codec.read_first(vector, partial(upload, device=device))
+                codec.read_first(vector, device, upload)
                 # Only machines with the same first sum may add up the second one.
                 vector, has_own = exchange(
                     crc32(vector.numpy().data), codec.write_second, second, len(layout.parameters)

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from grapevine.script.split.agreement import NUM_MARKS
+from grapevine.script.split.factors import Factors
 from grapevine.script.split.mean_buffers import ROUNDING, MeanBuffers
 from grapevine.script.split.transfers import Pair, copy_from_host, copy_to_host
 from grapevine.sharing.contribution import Adder
@@ -19,6 +20,8 @@ from grapevine.system.torch_internals import storage_id, storage_use_count
 
 #: The attribute of a gradient which shows that it is the mean of all machines.
 IS_MEAN: Final = "_is_mean_of_machines"
+#: Gradients of at most so many bytes travel whole, also with `--compress`.
+WHOLE_BYTES: Final = 1 << 17
 #: torch uses several threads only for more elements than this.
 PARALLEL: Final = 1 << 15
 
@@ -30,11 +33,14 @@ class GradientVector:
     After a sum, the `.grad` of a parameter is a part of this vector, so nothing is copied back. This is possible for contiguous float32
     gradients in main memory. Others get a copy (transfers.py).
 
-    kind: identifies the shapes of the parameters and buffers. num_exact: the number of elements after the gradients.
-    marks: the elements for `Agreement`. real_shapes: of the gradients in the vector, where a complex number has two elements."""
+    kind: identifies the shapes of the parameters and buffers. num_exact: the number of elements in `tail`, after the gradients.
+    marks: the elements for `Agreement`. real_shapes: of the gradients in the vector, where a complex number has two elements.
+    factors: with `--compress`, they travel instead. Then the vector has only the gradients, and is on their device."""
 
-    def __init__(self, parameters: Sequence[Tensor], buffers: MeanBuffers, adder: Adder, is_sparse: bool) -> None:
-        """is_sparse: whether a parameter without a gradient gets a sparse one from the other machines."""
+    def __init__(
+        self, parameters: Sequence[Tensor], buffers: MeanBuffers, adder: Adder, is_sparse: bool, ratio: float = 0.0
+    ) -> None:
+        """is_sparse: whether a parameter without a gradient gets a sparse one from the other machines. ratio: of `--compress`."""
         self.parameters = parameters
         self.shapes = [parameter.shape for parameter in parameters]
         self.real_shapes = tuple((*p.shape, 2) if p.is_complex() else (*p.shape,) for p in parameters)
@@ -50,6 +56,8 @@ class GradientVector:
             None  # of the memory, without those by gradients; unknown until the first sum
         )
         self._num_shared = 0  # how many gradients were in the vector before the last sum
+        is_compressed = ratio and 4 * sum(self._sizes) > WHOLE_BYTES
+        self.factors = Factors(self.real_shapes, self.num_exact, ratio, adder) if is_compressed else None
         self._allocate()
 
     def fits(self, parameters: Sequence[Tensor]) -> bool:
@@ -72,7 +80,7 @@ class GradientVector:
             self._gradient.mul_(scale * density)
         if self.buffers.size:
             self.buffers.write(self._exact)
-        self.vector[-2], self.vector[-1] = density, loss * density
+        self.tail[-2], self.tail[-1] = density, loss * density
         is_finite = math.isfinite(self._gradient.sum().item()) or bool(self._gradient.isfinite().all())
         if not is_finite:
             self._gradient.zero_()
@@ -83,7 +91,7 @@ class GradientVector:
 
         If the gradient of any machine was not finite, all gradients become NaN. Then the script does the same as with a whole batch."""
         self._num_references = self._count_references() - self._num_shared
-        density, loss = map(float, self.vector[-2:].tolist())
+        density, loss = map(float, self.tail[-2:].tolist())
         density = density if density > 0 and abs(density - 1) > ROUNDING else 1.0
         if not is_finite:
             self._gradient.fill_(math.nan)
@@ -112,10 +120,14 @@ class GradientVector:
 
     def _allocate(self) -> None:
         num_gradient = sum(self._sizes)
-        self.vector = self._adder.allocate(num_gradient + self.num_exact)
+        if self.factors is None:
+            self.vector = self._adder.allocate(num_gradient + self.num_exact)
+            self.tail = self.vector[num_gradient:].zero_()
+        else:
+            self.vector = torch.empty(num_gradient, dtype=torch.float32, device=self.parameters[0].device)
+            self.tail = torch.zeros(self.num_exact, dtype=torch.float32, device="cpu")
         self._gradient = self.vector[:num_gradient]
-        self._exact, self.marks = self.vector[num_gradient:-2].split([self.buffers.size, NUM_MARKS])  # type: ignore[no-untyped-call]
-        self.vector[num_gradient:].zero_()
+        self._exact, self.marks = self.tail[:-2].split([self.buffers.size, NUM_MARKS])  # type: ignore[no-untyped-call]
         parts = zip(self._gradient.split(self._sizes), self.parameters, strict=True)  # type: ignore[no-untyped-call]
         self._parts = [_shape(part, parameter) for part, parameter in parts]
         self._addresses = [part.data_ptr() for part in self._parts]
@@ -166,7 +178,7 @@ class GradientVector:
         like = parameter if gradient is None else gradient
         if self._is_sparse[number]:
             parameter.grad = gradient = _to_sparse(part).to(parameter.device, parameter.dtype)
-        elif not (like.dtype == part.dtype and like.is_cpu and like.is_contiguous()):
+        elif not (like.dtype == part.dtype and like.is_cpu and part.is_cpu and like.is_contiguous()):
             if gradient is None:
                 parameter.grad = gradient = torch.empty_like(parameter, requires_grad=False)
             pairs.append(Pair(part, gradient))

@@ -27,6 +27,7 @@ from torch.utils.hooks import RemovableHandle
 
 from grapevine.script.patching import Method, before_clipping, outside_compiler, patched
 from grapevine.script.split.agreement import Agreement
+from grapevine.script.split.factors import Factors
 from grapevine.script.split.gradient_vector import GradientVector, one_thread
 from grapevine.script.split.losses import Losses
 from grapevine.script.split.mean_buffers import MeanBuffers
@@ -34,7 +35,7 @@ from grapevine.script.split.model_buffers import ModelBuffers
 from grapevine.script.split.training_state import TrainingState, read_state, restore_state
 from grapevine.script.split.transfers import CopyTime
 from grapevine.script.step_settings import StepSettings
-from grapevine.sharing.contribution import Adder, Contribution
+from grapevine.sharing.contribution import Adder, Contribution, Sum
 from grapevine.system.torch_internals import is_traceable_wrapper_subclass
 from grapevine.training.devices import accelerators_of
 
@@ -103,7 +104,7 @@ class Gradients:
     Attributes that the owner can set:
     on_step: called with the optimizer after each step. Steps that GradScaler skips do not count, nor does a step inside another one.
     is_whole_process: whether all models in this process belong to the training, so that a new machine also needs those without optimizer.
-    compresses: whether the script runs with `--compress`.
+    ratio: of `--compress`, or 0. factors: those of the present sum.
     agreement: compares the machines in each sum; None: nobody does.
     num_whole: returns how many samples the batch of this step has on all machines together; 0: unknown.
     loss: the loss of the last whole batch, as this machine's part estimates it; None: unknown.
@@ -120,7 +121,8 @@ class Gradients:
         warn: Callable[[str], object] = lambda _: None,
     ) -> None:
         self.on_step: Callable[[Optimizer], object] = lambda _: None
-        self.is_whole_process = self.compresses = False
+        self.is_whole_process, self.ratio = False, 0.0
+        self.factors: Factors | None = None
         self.agreement: Agreement | None = None
         self.is_alone: Callable[[float, Callable[[], str], bool], bool] = lambda *_: False
         self.on_refusal: Callable[[str], object] = lambda _: None
@@ -378,10 +380,9 @@ class Gradients:
             settings=trained.settings.read(optimizer.param_groups),
             num_exact=vector.num_exact,
             last_kind="" if trained.last is None else str(trained.last.number),
-            # LBFGS estimates the curvature from differences of gradients, so it needs exact ones.
-            shapes=vector.real_shapes if self.compresses and not isinstance(optimizer, LBFGS) else (),
+            shapes=() if vector.factors is None else vector.real_shapes,
         )
-        total = self._adder.add_up(vector.vector, contribution)
+        total = self._exchange(vector, contribution)
         if self.agreement is not None and total.weight:
             self.agreement.compare(vector.marks)
         trained.sum_settings = total.settings
@@ -399,6 +400,17 @@ class Gradients:
                 printed[0].fill_(mean)
         return mean
 
+    def _exchange(self, vector: GradientVector, contribution: Contribution) -> Sum:
+        if (factors := vector.factors) is None:
+            return self._adder.add_up(vector.vector, contribution)
+        with self.copy_time.measured():
+            factors.write(vector.vector, vector.tail, contribution.weight)
+        self.factors = factors
+        total, self.factors = self._adder.add_up(factors.vector, contribution), None
+        with self.copy_time.measured():
+            factors.read()
+        return total
+
     def _kind(self, optimizer: Optimizer, trained: _Trained) -> str:
         return f"{trained.number}-{self._vector(optimizer, trained, _trainable(optimizer)).kind}"
 
@@ -410,7 +422,9 @@ class Gradients:
             buffers = self._buffers.of(_parameters(optimizer), everything)
             trained.modules = [buffer.module() for buffer in buffers]
             means = MeanBuffers(buffers, self._buffers.changing, trained.vector.buffers if trained.vector else None)
-            trained.vector = GradientVector(parameters, means, self._adder, isinstance(optimizer, SparseAdam))
+            # LBFGS estimates the curvature from differences of gradients, so it needs exact ones.
+            ratio = 0.0 if isinstance(optimizer, LBFGS) else self.ratio
+            trained.vector = GradientVector(parameters, means, self._adder, isinstance(optimizer, SparseAdam), ratio)
         return trained.vector
 
     def _watch(self, trained: _Trained, parameters: list[Tensor]) -> None:

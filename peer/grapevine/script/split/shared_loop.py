@@ -107,7 +107,7 @@ class SplitLoop:
         self.batches = Batches(self._daemon.join().seed if seed is None else seed, self._begin, are_whole=whole_batches)
         self.gradients = Gradients(self, self._weight, print_warning)
         self.batches.random.accelerators = self.gradients.accelerators
-        self.gradients.compresses = bool(ratio)
+        self.gradients.ratio = ratio
         self.gradients.on_step = self._after_step
         self.gradients.agreement = Agreement(self._batch_mark, print_warning)
         self.gradients.is_alone = self._add_alone
@@ -279,7 +279,11 @@ class SplitLoop:
         memory, samples = self._daemon.number_of(vector), contribution.weight
         alone, self._alone, self._alone_until = self._alone, Alone(), 0.0
         loss = self.gradients.loss if self._loss is None else self._loss
-        self._daemon.send(channel.Step(memory, contribution, computed, samples, self.batches.num_ahead, alone, loss))
+        factors = self.gradients.factors
+        scratch = None if factors is None else self._daemon.number_of(factors.scratch)
+        self._daemon.send(
+            channel.Step(memory, contribution, computed, samples, self.batches.num_ahead, alone, loss, scratch)
+        )
         total = self._wait_for_sum()
         self._computes_since = time.monotonic()
         self.gradients.losses.is_idle = self._alone_until > 0
@@ -337,6 +341,9 @@ class SplitLoop:
         """Return the sum of a step, or None if the connection is lost."""
         while (message := self._daemon.receive()) is not None:
             match message:
+                case channel.Project() if self.gradients.factors is not None:
+                    self.gradients.factors.project()
+                    self._daemon.send(message)
                 case Summed():
                     return self._take_result(message)
                 case Restore(path, share, is_final):

@@ -21,10 +21,14 @@ BUCKET_BYTES: Final = 1 << 25
 
 
 class Pair(NamedTuple):
-    """on_host: a contiguous tensor of the CPU. of_script: a tensor with as many elements, on any device."""
+    """on_host: a contiguous tensor; on a device only with `--compress`. of_script: a tensor with as many elements, on any device."""
 
     on_host: Tensor
     of_script: Tensor
+
+    @property
+    def is_remote(self) -> bool:
+        return self.on_host.is_cpu and is_accelerator(self.of_script.device)
 
 
 class _Bucket(NamedTuple):
@@ -64,21 +68,20 @@ def _buckets(pairs: Iterable[Pair]) -> list[_Bucket]:
 @torch.no_grad()
 def copy_to_host(pairs: Sequence[Pair]) -> None:
     arrived: list[tuple[Pair, Tensor]] = []
-    for bucket in _buckets(pair for pair in pairs if is_accelerator(pair.of_script.device)):
+    for bucket in _buckets(pair for pair in pairs if pair.is_remote):
         flat = [pair.of_script.reshape(-1) for pair in bucket.pairs]
         memory = bucket.new_memory().copy_(torch.cat(flat) if len(flat) > 1 else flat[0], bucket.can_overlap())
         arrived += bucket.parts(memory)
-    arrived += [(pair, pair.of_script) for pair in pairs if not is_accelerator(pair.of_script.device)]
+    arrived += [(pair, pair.of_script) for pair in pairs if not pair.is_remote]
     for pair, values in arrived:
         pair.on_host.view(values.shape).copy_(values)
 
 
 @torch.no_grad()
 def copy_from_host(pairs: Sequence[Pair]) -> None:
-    for on_host, target in pairs:
-        if not is_accelerator(target.device):
-            target.data.copy_(on_host.view(target.shape))
-    for bucket in _buckets(pair for pair in pairs if is_accelerator(pair.of_script.device)):
+    for on_host, target in (pair for pair in pairs if not pair.is_remote):
+        target.data.copy_(on_host.view(target.shape))
+    for bucket in _buckets(pair for pair in pairs if pair.is_remote):
         memory = bucket.new_memory()
         for pair, part in bucket.parts(memory):
             part.copy_(pair.on_host.view(-1))
