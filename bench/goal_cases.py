@@ -74,7 +74,7 @@ def messages(results: Results) -> Verdict:
 
 def unshareable(alone: Results, ours: Results) -> Verdict:
     before, after = median(alone, "whole"), median(ours, "whole")
-    return f"{after:.1f} s (alone {before:.1f} s)", after <= 3 + 1.03 * before
+    return f"{after:.1f} s (alone {before:.1f} s)", after <= max(3 + before, 1.03 * before)
 
 
 def scripts_case(names: Sequence[str]) -> Case:
@@ -143,7 +143,7 @@ CASES = {
         "8, 16 and 32 machines: constant, within 10%", [Run("simulation", "messages.py", "alone")], messages
     ),
     "unshareable": Case(
-        "at most 3 s plus 3% longer",
+        "at most 3 s longer; a long run, 3%",
         [Run("one thread", "graph.py", "alone"), Run("`--local 2`", "graph.py", machines=2)],
         unshareable,
     ),

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import pytest
 
 from grapevine.calls.messages import Cost, Plan, Status
@@ -26,6 +28,23 @@ def test_calls_are_shared_again_soon_after_five_slow_steps(
     for process in simulation.processes:
         check(simulation, process)
         assert set(range(slow.stop + 8, 60)) <= set(process.script.shared_at)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("slots", "slow", "factor", "loading"),
+    [((0, 1), range(21, 30), 6, 0.002), ((1,), range(3), 20, 0.002), ((1,), range(10, 50), 20, 0.18)],
+)
+def test_a_resting_process_shares_again_after_it_was_slow(
+    monkeypatch: pytest.MonkeyPatch, slots: tuple[int, ...], slow: range, factor: int, loading: float
+) -> None:
+    def compute(self: Script, passes: float, usual: Callable[[Script, float], None] = Script.compute) -> None:
+        usual(self, passes * factor ** (self.exchanges.slot in slots and self.exchanges.gain.steps in slow))
+
+    monkeypatch.setattr(Script, "compute", compute)
+    simulation = prepare(Schedule(Job(steps=200, loading=loading, validate_every=999), (1.0, 1.0), num_copies=1))
+    simulation.run(400)
+    assert len(set(simulation.processes[1].script.shared_at) - set(range(160))) > 35
 
 
 def shared_calls(cost: Cost, num_calls: int, network: Network = FAST) -> list[int]:

@@ -9,6 +9,7 @@ from collections.abc import Collection, Mapping
 from functools import lru_cache, partial
 from typing import Final, NamedTuple, TypeAlias
 
+from grapevine.calls.log import NEAR_SECONDS
 from grapevine.calls.messages import Cost, Division, Obstacle, Plan, Status
 from grapevine.calls.retries import MARGIN, Retries
 from grapevine.sharing.parts import Divisions, divide
@@ -66,13 +67,20 @@ def make_plan(
         call, old = _Call(costs, statuses, network), before.teams.get(kind)
         cost, limit = call.cost, (1 if old else MARGIN) * call.cost.whole_seconds
         divisions, retries = history.setdefault(kind, (Divisions(IMBALANCE), Retries()))
-        if not (best := call.best_team(statuses)) or call.seconds(best) > limit:
-            obstacles[kind] = call.obstacle()
-            continue
+        best, shared, obstacle = call.best_team(statuses), cost.shared_seconds, cost.obstacle
+        if not best or call.seconds(best) > limit:
+            # Further processes rest now and measure nothing. So a retry takes them for as fast as the first one.
+            copies = {slot: each._replace(rate=cost.rate) for slot, each in costs.items() if statuses[slot].is_copy}
+            hoped, obstacle = _Call(costs | copies, statuses, network), call.obstacle()
+            if not (best := hoped.best_team(statuses)) or hoped.seconds(best) > limit:
+                obstacles[kind] = obstacle
+                continue
+            call, shared = hoped, max(call.seconds(best), cost.whole_seconds / MARGIN)
         slowest = max(math.inf if each.max_rows else each.whole_seconds for each in costs.values())
-        if not retries.shares(cost.num_laps, cost.num_shared, cost.shared_seconds, cost.whole_seconds, slowest):
+        lag = min(max(0.0 if each.is_copy else each.lag for each in statuses.values()), NEAR_SECONDS)
+        if not retries.shares(cost.num_laps, cost.num_shared, shared, cost.whole_seconds, slowest, lag):
             is_worth |= retries.pays
-            obstacles |= {} if retries.pays else {kind: cost.obstacle}
+            obstacles |= {} if retries.pays else {kind: obstacle}
             continue
         is_worth, team = True, best if len(ready) == len(statuses) else call.best_team(ready)
         if old and len(team) > 1:

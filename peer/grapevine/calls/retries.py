@@ -11,12 +11,14 @@ from typing import Final
 MARGIN: Final = 0.9
 #: A measurement needs so many laps in a row. The first one is a warm-up.
 SHARED_LAPS, WHOLE_LAPS = 4, 2
-#: A pause is so many times as long as the loss of a retry, so retries cost less than 1 % of the time.
+#: A pause is so many times as long as the loss of a retry, so retries cost about 1 % of a long training.
 PAUSE: Final = 128
 #: Sharing is retried sooner after it has begun to lose: the first pause is as long as the loss, and grows by this factor.
 BACKOFF: Final = 4
 #: A lap of a retry counts as losing at least this fraction of a lap, because machines must catch up.
 MIN_LOSS: Final = 0.5
+#: They get so many times the length of the pause for that.
+CATCH_UP: Final = 2
 
 
 class Retries:
@@ -29,9 +31,9 @@ class Retries:
         self._retry: tuple[int, float] | None = None  # it ends at so many laps of its way, or at so many laps in all
         self._length = 0  # of the last retry, which is longer than planned if laps are shorter than the way of a plan
 
-    def shares(self, num_laps: int, num_shared: int, shared: float, whole: float, slowest: float) -> bool:
+    def shares(self, num_laps: int, num_shared: int, shared: float, whole: float, slowest: float, lag: float) -> bool:
         """Return whether the next calls are shared. shared, whole: the seconds of a call; 0: unknown. slowest: those of a whole call on
-        the slowest machine."""
+        the slowest machine. lag: for how long the first shared call would wait."""
         since = self._since = num_laps if self._since is None else min(self._since, num_laps)
         if (pays := shared <= whole * (1 if self.pays else MARGIN)) != self.pays:
             if not pays and num_laps > since + SHARED_LAPS * self._backoff:  # it has paid for long, so the cause is new
@@ -45,11 +47,10 @@ class Retries:
             self._length = num_tried - self._retry[0] + length
             self._since, self._retry = num_laps, None
         elif shared and whole:
-            loss = max((slowest / shared if pays else shared / whole) - 1, MIN_LOSS)
+            loss = max((slowest / shared if pays else (shared + lag / length) / whole) - 1, MIN_LOSS)
             pause = max(length, self._length) * loss * (PAUSE if pays else self._backoff)
             if num_laps >= since + pause:
-                # Machines that are behind get a limited time to catch up.
-                self._retry = num_tried + length, num_laps + BACKOFF * length + pause / BACKOFF
+                self._retry = num_tried + length, num_laps + BACKOFF * length + CATCH_UP * pause
                 self._backoff = 1 if pays else min(BACKOFF * self._backoff, PAUSE)
                 return not pays
         return pays

@@ -33,3 +33,11 @@ def test_a_retry_replaces_the_earlier_times_and_a_single_small_batch_does_not() 
     assert run(laps, "shared", 1, 1, 1, 1) == 1
     assert run(laps, "whole", 3, work=0.1) == 3
     assert (laps.count, laps.num_shared) == (17, 14)
+
+
+def test_shared_laps_count_although_whole_calls_interrupt_them() -> None:
+    laps = Laps()
+    for _ in range(2):
+        run(laps, "shared", 5, 5, 5)
+        run(laps, "whole", 1)
+    assert laps.paces["shared"] == 5

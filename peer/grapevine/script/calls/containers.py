@@ -44,7 +44,8 @@ class Containers:
             if isinstance(container, dict):
                 for key in container.keys() - old.keys():
                     del container[key]
-                container.update(old)
+                for key, value in old.items():  # `Counter.update` would add
+                    container[key] = value
             else:
                 container.clear()
                 (container.update if isinstance(container, set) else container.extend)(old)

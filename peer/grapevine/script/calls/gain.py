@@ -106,10 +106,8 @@ class Gain:
         """Record that this machine has computed a fraction of a call in this time."""
         speeds, costs = self._view.plan.teams.get(kind.number, {}), kind.costs
         relative = speeds.get(self._slot, 0.0) / max(speeds.values()) if self._slot in speeds else 1.0
-        # A shard can take almost as long as a whole batch.
-        efficiency = min(costs.shard_rate / costs.whole_rate, 1.0) if costs.shard_rate and costs.whole_rate else 1.0
-        self.add("alone", seconds / fraction * relative * efficiency)
-        self.add("inefficient", seconds * (1 - efficiency))
+        self.add("alone", seconds / fraction * relative * costs.efficiency)
+        self.add("inefficient", seconds * (1 - costs.efficiency))
 
     def add_whole_backward(self, seconds: float) -> None:
         """Record a backward pass without its divided calls. It counts for the whole calls of the step, by their forward passes."""

@@ -25,7 +25,8 @@ class Costs:
     """What the calls of a kind take. Its numbers are sums over all calls so far.
 
     rows, work: of the largest recent call. trained_bytes: of the gradient. forward, backward: seconds of this machine's shards.
-    max_rows: as in `Cost`. whole_backward: the time of the last backward pass of whole calls, in forward passes."""
+    max_rows: as in `Cost`. whole_backward: the time of the last backward pass of whole calls, in forward passes.
+    efficiency: the rate of shards as a fraction of that of whole calls."""
 
     def __init__(self) -> None:
         self.rows = self.work = self.trained_bytes = self.num_calls = self.num_shared = self.max_rows = 0
@@ -35,7 +36,8 @@ class Costs:
         self.whole_backward = 0.0
         self._whole: deque[float] = deque(maxlen=NUM_RATES)
         self._shards: deque[float] = deque(maxlen=NUM_RATES)
-        self._shard_at = 0.0
+        self._shard_at, self._num_whole = 0.0, 0  # when the last shard has ended, and the whole calls since
+        self.efficiency = 1.0
         self._is_measured = False
 
     def add_call(self, rows: int, work: int) -> None:
@@ -45,7 +47,8 @@ class Costs:
     def add_whole(self, work: float, seconds: float) -> None:
         self._whole.append(work / max(seconds, 1e-7))
         self._is_measured = len(self._whole) > 1 or seconds > LONG_SECONDS
-        if time.monotonic() > self._shard_at + DOUBT_SECONDS:
+        self._num_whole += 1
+        if self._num_whole >= NUM_RATES:
             self._shards.clear()
 
     def add_shard(self, work: float, seconds: float) -> None:
@@ -53,6 +56,9 @@ class Costs:
             self._shards.clear()
         self._shards.append(work / max(seconds, 1e-7))
         self._shard_at, self.forward = time.monotonic(), self.forward + seconds
+        self._num_whole = 0
+        if (rate := self.shard_rate) and self.whole_rate:
+            self.efficiency = min(rate / self.whole_rate, 1.0)
 
     @property
     def whole_rate(self) -> float:
@@ -80,9 +86,8 @@ class Costs:
     def _obstacle(self, result_bytes: float) -> Obstacle:
         """Return what has cost the shared calls the most time."""
         accounts, lost = self.laps.shared_accounts, defaultdict[Obstacle, float](float)
-        efficiency = min(self.shard_rate / self.whole_rate, 1.0) if self.shard_rate and self.whole_rate else 1.0
         lost["short"], lost["waiting"] = (
-            accounts["sharing"] + accounts["shards"] * (1 - efficiency),
+            accounts["sharing"] + accounts["shards"] * (1 - self.efficiency),
             accounts["waiting"],
         )
         lost["results" if result_bytes > SMALL_BYTES else "short"] += accounts["link results"]

@@ -24,7 +24,8 @@ class Laps:
         self.paces = defaultdict[Way, float](float)
         self.count = self.num_shared = 0
         self._work = defaultdict[Way, float](float)
-        self._way: Way | None = None  # of the last lap; None: it had several
+        self._way: Way | None = None  # of the last lap
+        self._measured: Way | None = None  # of the last one that has counted
         self._run: deque[float] = deque(maxlen=NUM_LAPS)  # the paces since that has changed
 
     def add(self, way: Way, work: float) -> None:
@@ -33,12 +34,10 @@ class Laps:
     def end(self) -> None:
         """End the present lap. The first one of another way does not count, because new shapes are slow and machines catch up."""
         if self._work:
-            way = next(iter(self._work)) if len(self._work) == 1 else None
-            self.count, self.num_shared = self.count + 1, self.num_shared + ("whole" not in self._work)
-            if way is not None and way == self._way:
+            way: Way = "shared" if "shared" in self._work else "logged" if "logged" in self._work else "whole"
+            self.count, self.num_shared = self.count + 1, self.num_shared + (way != "whole")
+            if way == self._way:
                 self._measure(way)
-            else:
-                self._run.clear()
             self._way = way
         self._work.clear()
         self.accounts.clear()
@@ -46,7 +45,10 @@ class Laps:
     def _measure(self, way: Way) -> None:
         for other in ("trials", "script", "optimizer"):  # a call can wait for the earlier work of its device
             self.accounts.pop(other, None)
-        self._run.append(sum(self.accounts.values()) / self._work[way])
+        if way != self._measured:
+            self._measured = way
+            self._run.clear()
+        self._run.append(sum(self.accounts.values()) / sum(self._work.values()))
         if len(self._run) + 1 >= (SHARED_LAPS if way == "shared" else WHOLE_LAPS):
             self.paces[way] = sorted(self._run)[(len(self._run) - 1) // 2]
         for account, seconds in self.accounts.items() if way == "shared" else ():

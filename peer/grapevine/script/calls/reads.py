@@ -38,7 +38,8 @@ FUNCTIONS: Final = ("equal", "allclose", "is_nonzero")
 #: Other results are no values, such as the symbols of a tracer.
 PLAIN: Final = (int, float, complex, str, list, numpy.ndarray)
 #: The reads of these modules decide nothing for the script.
-IGNORED: Final = ("grapevine.", "torch.optim.optimizer", "torch._", "safetensors")
+OPTIMIZER: Final = "torch.optim.optimizer"
+IGNORED: Final = ("grapevine.", OPTIMIZER, "torch._", "safetensors")
 #: A line is told apart by so many of the functions that have called it.
 NUM_CALLERS: Final = 8
 #: A full log keeps the first values of each line, if they have at most so many characters. Of longer ones it keeps a checksum.
@@ -152,7 +153,7 @@ def seen_reads(current: Callable[[], Reads | None]) -> Iterator[None]:
                 return getattr(torch.ops.aten, name)(*args, **options)
             if torch.compiler.is_compiling() or is_busy:
                 return method(*args, **options)
-            if _module(caller := sys._getframe(1)) in IGNORED or (reads := current()) is None:
+            if _module(caller := sys._getframe(1)) == OPTIMIZER or (reads := current()) is None:
                 return method(*args, **options)
             is_busy = True
             while caller.f_back is not None and _module(caller) == Tensor.__format__.__module__:
