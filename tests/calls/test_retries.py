@@ -47,6 +47,17 @@ def test_a_resting_process_shares_again_after_it_was_slow(
     assert len(set(simulation.processes[1].script.shared_at) - set(range(160))) > 35
 
 
+@pytest.mark.slow
+def test_a_retry_waits_once_for_a_slower_machine_that_is_behind(monkeypatch: pytest.MonkeyPatch) -> None:
+    compute = Script.compute
+    monkeypatch.setattr(Script, "compute", lambda self, passes: compute(self, passes * (1 if passes in (1, 2) else 3)))
+    simulation = prepare(Schedule(Job(steps=200, validate_every=999), (2.0, 1.0)))
+    simulation.run(200)
+    slow, fast = (set(each.script.shared_at) for each in simulation.processes)
+    assert max(slow) > 30
+    assert len(fast - slow) <= 1
+
+
 def shared_calls(cost: Cost, num_calls: int, network: Network = FAST) -> list[int]:
     """Return which calls two machines share if their measurements never change."""
     history: History = {}

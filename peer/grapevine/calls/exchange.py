@@ -35,6 +35,7 @@ class Exchange:
         self._assigned: dict[int, int] = {}  # the machine that must compute each shard
         self._due_at: dict[int, float] = {}  # for machines that have got a `Compute`
         self._doubted: int | None = None
+        self._extras: dict[int, float] = {}
 
     @property
     def seconds(self) -> float:
@@ -62,7 +63,8 @@ class Exchange:
             self._first_at = now
 
     def deadline(self, machine: int, extra: float) -> float:
-        """Return when a machine is late. extra: further seconds that it may take."""
+        """Return when a machine is late. extra: further seconds that it may take. They don't shrink while it catches up."""
+        extra = self._extras[machine] = max(extra, self._extras.get(machine, 0.0))
         if machine in self._due_at:
             return self._due_at[machine]
         if self._first_at is None:

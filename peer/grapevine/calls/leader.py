@@ -146,9 +146,10 @@ class Leader:
             return exchange.opened_at + START_SECONDS
         if (_essential(statuses) & able) - exchange.received.keys():
             return math.inf  # a machine holds for a limited time, and copies are useless without their first process
+        joining = self._agreement.awaited(exchange.received, statuses)
         deadlines = {
-            machine: exchange.deadline(machine, self._extra(machine, statuses[machine]))
-            for machine in (exchange.awaited() | self._agreement.awaited(exchange.received, statuses)) & able
+            machine: exchange.deadline(machine, self._extra(machine, statuses[machine], machine in joining))
+            for machine in (exchange.awaited() | joining) & able
             if statuses[machine].is_exact or machine in exchange.received
         }
         waiting = {machine: deadline for machine, deadline in deadlines.items() if now < deadline}
@@ -189,8 +190,8 @@ class Leader:
         for machine in statuses:
             self._send(machine, result)
 
-    def _extra(self, machine: int, status: Status) -> float:
-        is_new = not self._standing(machine).on_time or (self._decided[-1][0] if self._decided else ()) <= START
+    def _extra(self, machine: int, status: Status, is_new: bool) -> float:
+        is_new |= not self._standing(machine).on_time or (self._decided[-1][0] if self._decided else ()) <= START
         return 2 * status.delay + (JOIN_SECONDS + 2 * status.lag if is_new else 0.0)
 
     def _standing(self, machine: int) -> _Standing:

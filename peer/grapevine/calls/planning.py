@@ -77,7 +77,10 @@ def make_plan(
                 continue
             call, shared = hoped, max(call.seconds(best), cost.whole_seconds / MARGIN)
         slowest = max(math.inf if each.max_rows else each.whole_seconds for each in costs.values())
-        lag = min(max(0.0 if each.is_copy else each.lag for each in statuses.values()), NEAR_SECONDS)
+        lag = max(
+            0.0 if statuses[slot].is_copy else min(statuses[slot].lag, NEAR_SECONDS) * cost.rate / each.rate
+            for slot, each in costs.items()
+        )
         if not retries.shares(cost.num_laps, cost.num_shared, shared, cost.whole_seconds, slowest, lag):
             is_worth |= retries.pays
             obstacles |= {} if retries.pays else {kind: obstacle}

@@ -27,6 +27,7 @@ class Retries:
     def __init__(self) -> None:
         self.pays = True
         self._backoff = 1
+        self._lag = 0.0  # the largest one since sharing has last paid
         self._since: int | None = None  # the beginning of the present pause or retry
         self._retry: tuple[int, float] | None = None  # it ends at so many laps of its way, or at so many laps in all
         self._length = 0  # of the last retry, which is longer than planned if laps are shorter than the way of a plan
@@ -47,7 +48,8 @@ class Retries:
             self._length = num_tried - self._retry[0] + length
             self._since, self._retry = num_laps, None
         elif shared and whole:
-            loss = max((slowest / shared if pays else (shared + lag / length) / whole) - 1, MIN_LOSS)
+            self._lag = 0.0 if pays else max(self._lag, lag)
+            loss = max((slowest / shared if pays else (shared + self._lag / length) / whole) - 1, MIN_LOSS)
             pause = max(length, self._length) * loss * (PAUSE if pays else self._backoff)
             if num_laps >= since + pause:
                 self._retry = num_tried + length, num_laps + BACKOFF * length + CATCH_UP * pause

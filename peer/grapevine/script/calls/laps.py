@@ -4,15 +4,16 @@ exchanges and waits. In an evaluation, it is one call."""
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal, TypeAlias, get_args
 
 from grapevine.calls.retries import SHARED_LAPS, WHOLE_LAPS
 
 #: A time is the median of at most so many last laps.
 NUM_LAPS: Final = 9
 
-#: "logged": this machine has computed none of the rows.
-Way: TypeAlias = Literal["whole", "shared", "logged"]
+#: A lap with several ways counts for the first one.
+#: "logged": this machine has computed no rows of a shared call. "skipped": it has fast-forwarded through a whole one.
+Way: TypeAlias = Literal["shared", "logged", "skipped", "whole"]
 
 
 class Laps:
@@ -34,8 +35,8 @@ class Laps:
     def end(self) -> None:
         """End the present lap. The first one of another way does not count, because new shapes are slow and machines catch up."""
         if self._work:
-            way: Way = "shared" if "shared" in self._work else "logged" if "logged" in self._work else "whole"
-            self.count, self.num_shared = self.count + 1, self.num_shared + (way != "whole")
+            way: Way = min(self._work, key=get_args(Way).index)
+            self.count, self.num_shared = self.count + 1, self.num_shared + (way in ("shared", "logged"))
             if way == self._way:
                 self._measure(way)
             self._way = way

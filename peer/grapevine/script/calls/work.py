@@ -243,7 +243,9 @@ def _take(work: Work, entry: Entry) -> Any:
     if result is not MISSING:
         exchanges.gain.add_rows(0, work.rows, is_training=work.is_training)
         has_rows = exchanges.slot in entry.sources.values()
-        costs.laps.add("shared" if has_rows and exchanges.is_exact else "logged", work.work)
+        costs.laps.add(
+            "shared" if has_rows and exchanges.is_exact else "logged" if entry.division else "skipped", work.work
+        )
         if not has_rows:
             exchanges.gain.add_foreign(work.kind, work.work)
         if entry.division:
