@@ -58,6 +58,19 @@ def test_a_retry_waits_once_for_a_slower_machine_that_is_behind(monkeypatch: pyt
     assert len(fast - slow) <= 1
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("accumulation", [1, 3])
+def test_nobody_waits_for_a_process_that_begins_to_rest(monkeypatch: pytest.MonkeyPatch, accumulation: int) -> None:
+    compute = Script.compute
+    monkeypatch.setattr(Script, "compute", lambda self, passes: compute(self, passes * (1 if passes == 1 else 9)))
+    simulation = prepare(
+        Schedule(Job(steps=40, accumulation=accumulation, validate_every=999), (1.0, 1.0), num_copies=1)
+    )
+    simulation.run(900)
+    first, copy = (each.exchanges.gain.sheet.read()["waiting"] for each in simulation.processes)
+    assert first < 2 < copy
+
+
 def shared_calls(cost: Cost, num_calls: int, network: Network = FAST) -> list[int]:
     """Return which calls two machines share if their measurements never change."""
     history: History = {}

@@ -150,7 +150,7 @@ class Leader:
         deadlines = {
             machine: exchange.deadline(machine, self._extra(machine, statuses[machine], machine in joining))
             for machine in (exchange.awaited() | joining) & able
-            if statuses[machine].is_exact or machine in exchange.received
+            if (statuses[machine].is_exact and not statuses[machine].is_resting) or machine in exchange.received
         }
         waiting = {machine: deadline for machine, deadline in deadlines.items() if now < deadline}
         if waiting:
@@ -299,7 +299,7 @@ class Leader:
     def _is_ready(self, machine: int, status: Status, now: float) -> bool:
         """Return whether a machine can get rows. While others share calls, it must first arrive in time without rows."""
         standing = self._standing(machine)
-        if not status.position or now < standing.paused_until:
+        if not status.position or status.is_resting or now < standing.paused_until:
             return False
         is_sharing = (
             bool(self.plan.teams and self._decided)
@@ -315,4 +315,8 @@ class Leader:
 def _essential(statuses: Mapping[int, Status]) -> set[int]:
     """Return the machines that each entry waits for: those that hold, and the only one whose output somebody sees."""
     seen = {slot for slot, status in statuses.items() if not status.is_copy}
-    return {slot for slot, status in statuses.items() if status.holds or (seen == {slot} and status.is_exact)}
+    return {
+        slot
+        for slot, status in statuses.items()
+        if (status.holds and not status.is_resting) or (seen == {slot} and status.is_exact)
+    }

@@ -236,7 +236,7 @@ class Member:
         request = self._request
         match message:
             case Status():
-                self.peers.see(peer, message)
+                self.peers.see(peer, message, now)
             case Shards() if is_valid(message):
                 self.peers.reach(peer, message.position)
                 self.leader.add(peer, message, now)
@@ -345,10 +345,11 @@ class Member:
             frontier=replica.frontier if self._is_needed or not status.is_copy else (),
             lag=backlog.seconds,
             is_near=backlog.is_near and has_log,
+            is_resting=self.is_resting,
             is_copying=copying.is_busy,
             is_resuming=copying.stored is not None,
             holds=now < copying.holds_until,
-            released=copying.released(status, others),
+            released=copying.released(status, self.peers.reliable(now)),
             delay=self.peers.delay,
         )
         self.outbox += self._publisher.publish(self.status, self.peers, now)
@@ -358,7 +359,9 @@ class Member:
     def _proceed(self, now: float) -> None:
         """Do all that is possible or due now."""
         self.peers.run(now)
-        is_due = now >= self._publisher.due_at
+        is_resting = self.is_resting
+        self._request.has_rested |= is_resting
+        is_due = now >= self._publisher.due_at or is_resting != self.status.is_resting
         if is_due:
             self._publish(now)
         others = self.peers.live(now)
@@ -463,8 +466,9 @@ class Member:
 
     @property
     def is_resting(self) -> bool:
-        """Whether this is a further process that would only take processor time from the first one."""
-        is_useless = not self.plan.is_worth and self.status.position > START
+        """Whether this is a further process that would only take processor time from the first one. It ends its exchange before."""
+        is_held = self._request.is_open and self._request.shards is None and not self.status.has_ended
+        is_useless = not self.plan.is_worth and self.status.position > START and is_held
         return self.status.is_copy and is_useless and not self._is_needed
 
     @property
@@ -488,7 +492,7 @@ class Member:
 
     def _reply(self, others: dict[int, Status]) -> None:
         request, replica = self._request, self._replica
-        request.is_open = False
+        stop, request.is_open = self._stop(others), False
         entries, frontier = replica.read(request.ask.position, request.ask.cached)
         offer, file = self._copying.take()
         donors = [each for each in self._copying.helpers(others) if not each.has_ended]
@@ -515,7 +519,8 @@ class Member:
             offer=offer,
             state=file,
             number=request.ask.number,
-            stop=self._stop(others),
+            stop=stop,
+            has_rested=request.has_rested,
             data=join(encode(each) for each in messages if each is not None),
         )
         if self.status.is_exact and request.ask.kind is not None and request.ask.kind not in self.plan.teams:

@@ -127,7 +127,7 @@ class Result(NamedTuple):
     busy: Amount | None = None
 
 
-Obstacle: TypeAlias = Literal["short", "results", "gradients", "rows", "slower", "waiting", "codec", "again"]
+Obstacle: TypeAlias = Literal["short", "results", "gradients", "rows", "slower", "waiting", "codec", "again", "late"]
 
 
 class Cost(NamedTuple):
@@ -150,6 +150,7 @@ class Cost(NamedTuple):
     num_laps: Number = 0
     num_shared: Number = 0
     obstacle: Obstacle = "short"
+    label: str = ""  # of its module
 
 
 class Plan(NamedTuple):
@@ -174,7 +175,7 @@ class Status(NamedTuple):
     that this one does not need any more. delay: the round trip to its leader. host: the same number for the processes of one daemon.
     lacks_memory: its script waits until another machine has computed the present call. is_resuming: it fast-forwards to a checkpoint, so it
     will have the right weights. leader: the machine that it follows; -1: that one may be lost. steady: from a leader, the machines for
-    which it vouches."""
+    which it vouches. is_resting: its daemon holds its script, so nobody waits for it."""
 
     position: Position = ()
     frontier: Position = ()
@@ -193,6 +194,7 @@ class Status(NamedTuple):
     host: Number = 0
     lacks_memory: bool = False
     is_resuming: bool = False
+    is_resting: bool = False
     leader: Number = -1
     steady: tuple[Number, ...] = ()
     costs: dict[Number, Cost] = {}  # noqa: RUF012
@@ -201,7 +203,12 @@ class Status(NamedTuple):
     def is_steady(self) -> bool:
         """Whether the machine trains in step with the others, and needs only its leader."""
         is_special = self.has_ended or self.has_left or self.is_copying or self.holds or self.lacks_memory
-        return self.position > START and self.is_exact and self.is_near and not (is_special or self.is_resuming)
+        return (
+            self.position > START
+            and self.is_exact
+            and self.is_near
+            and not (is_special or self.is_resuming or self.is_resting)
+        )
 
 
 class Fetch(NamedTuple):
@@ -359,6 +366,7 @@ class View(NamedTuple):
     state: str = ""
     stop: Literal["", "forgotten", "needless"] = ""
     busy: Amount | None = None
+    has_rested: bool = False  # during this request
     number: Number = 0
     data: Data = b""
 

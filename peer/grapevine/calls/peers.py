@@ -32,7 +32,7 @@ class Peers:
         self._slot = slot
         self._heard_at: dict[int, float] = {}
         self._limits: dict[int, float] = {}
-        self._ran_at = math.inf
+        self._ran_at, self._ended_at = math.inf, -math.inf
 
     def hear(self, peer: int, now: float) -> bool:
         """Record a sign of life of a machine, and of those for which it vouches. Return whether it was unknown or silent before."""
@@ -51,7 +51,9 @@ class Peers:
         """Return whether another machine is halfway to being silent."""
         return peer != self._slot and now > self._heard_at[peer] + SILENT_SECONDS / 2
 
-    def see(self, peer: int, status: Status) -> None:
+    def see(self, peer: int, status: Status, now: float) -> None:
+        if status.has_ended and not self.statuses.get(peer, Status()).has_ended:
+            self._ended_at = now
         self.statuses[peer], self.stepped = status, max(self.stepped, status.stepped)
         self.has_met_first |= not status.is_copy
 
@@ -78,6 +80,14 @@ class Peers:
         """Return the statuses of the other machines that are not silent."""
         return {
             peer: status for peer, status in self.statuses.items() if self._is_live(peer, now) and not status.has_left
+        }
+
+    def reliable(self, now: float) -> dict[int, Status]:
+        """Like `live`, without the machines that may have ended with another one, because nothing has arrived from them since."""
+        return {
+            peer: each
+            for peer, each in self.live(now).items()
+            if each.has_ended or self._heard_at[peer] > self._ended_at
         }
 
     def leader(self, now: float) -> int:

@@ -162,6 +162,8 @@ class _Call:
         """Return why sharing can't pay."""
         if self.cost.rows < 2 * self.cost.min_rows:
             return "rows"
+        if len(self._rates) < 2:
+            return "late"
         if self._computing(self._rates) > MARGIN * self.cost.whole_seconds:
             return "slower" if min(self._rates.values()) < max(self._rates.values()) / 2 else "short"
         costs = self._communicating(self._rates)

@@ -21,6 +21,7 @@ class Request:
         self.fact: Fact | None = None
         self.sent_to: int | None = None
         self.role: Role = ""
+        self.has_rested = False
         self.needs_in_team: int | None = None
 
     def waits_for(self, position: Position) -> bool:

@@ -37,6 +37,7 @@ LIMITS: Final = {
     "late": "missing machines",
     "optimizer": "the optimizer",
     "codec": "compression",
+    "saving": "saved states",
     "again": "rows computed again",
 }
 #: The parts that add up to the time of a script with shared calls, each with its text for people.

@@ -15,8 +15,8 @@ from grapevine.script.calls.timesheet import parts_of
 SHORT_SECONDS: Final = 0.05
 #: So many calls of a kind are whole until the machines have measured them and agreed on a plan.
 FIRST_CALLS: Final = 4
-#: `--compress` is suggested if it leaves at most this fraction of the bytes.
-WORTH_COMPRESSING: Final = 0.5
+#: `--compress` is suggested if it leaves at most this fraction of the bytes, and can raise the gain by this factor.
+WORTH_COMPRESSING, WORTH_SUGGESTING = 0.5, 1.2
 
 CURES: Final = {
     "loading": "every machine repeats that; if it is loading, use more workers, or --split loader",
@@ -30,11 +30,12 @@ CURES: Final = {
     "gradients": "the all-reduce of the gradients ({gradients:.1f} MB) is slow; {fewer_bytes}",
     "rows": "the batches of {label} are too small to divide; use larger ones",
     "norm": "BatchNorm needs {min_rows} samples on each machine; use larger batches, or lower --min-batch-norm",
-    "waiting": "the others reach each exchange later; their summaries show what they do meanwhile",
+    "waiting": "the others reach each exchange later; their summaries (with --local, add --log-dir) show what they do meanwhile",
     "trials": "the first calls are tried and measured; a longer training gains more",
     "slower": "some machines are much slower than the fastest one",
     "whole": "{label} can't be divided: {obstacle}; try --split loader",
     "late": "some machines were late, lost or out of the cluster for a part of the time",
+    "saving": "it saves its state for checkpoints or late machines; raise --checkpoint-every",
     "again": "this machine computes rows again, for late machines or for further backward passes of one call",
 }
 _OF_PART: Final = {"script": "loading", "sharing": "short"}
@@ -72,6 +73,8 @@ class Advice(NamedTuple):
         kind = whole if part == "whole" else main
         causes = {"whole": self._why_whole, "shards": self._why_shards, "link": self._why_link}
         name = causes[part](kind) if part in causes else _OF_PART.get(part, part)
+        if part == "sharing" and self.sums["sharing state"] > parts[part] / 2:
+            name = "saving"
         cure = CURES[name].format(
             label=kind.label
             if kind.costs.factor > 1 or kind.costs.trained_bytes
@@ -117,12 +120,12 @@ class Advice(NamedTuple):
         return "results" if costs.result_bytes > SMALL_BYTES * costs.num_shared else "short"
 
     def _fewer_bytes(self, kind: Kind) -> str:
-        if not self.is_remote or kind.compressed > WORTH_COMPRESSING:
-            return "use larger batches or accumulation"
         sums, saved = self.sums, self.sums["link gradients"] * (1 - kind.compressed)
         for account in {whole_account(each) for each in self.kinds if self._why_whole(each) == "gradients"}:
             saved += sums[account] * (1 - 1 / self.num_machines)
         gain = min(self.gain * sums["all"] / max(sums["all"] - saved, 1e-9), self.num_machines)
+        if not self.is_remote or kind.compressed > WORTH_COMPRESSING or gain < WORTH_SUGGESTING * self.gain:
+            return "use larger batches or accumulation"
         return f"with --compress, which changes the result a little, expect a gain of up to {gain:.1f}"
 
 

@@ -229,6 +229,8 @@ class Exchanges:
 
     def _answers(self) -> list[Message]:
         answers, view = self.link.answers(), self.link.view
+        if view.has_rested:
+            self.gain.sheet.divert("waiting", math.inf)
         if view.stop == "needless":
             raise Needless(0)
         if view.stop == "forgotten":

@@ -208,7 +208,7 @@ class FastForward:
     def _save_if_due(self, position: Position) -> None:
         exchanges = self._exchanges
         if (after := exchanges.link.view.save_after) is not None and after <= position:
-            with exchanges.inside():
+            with exchanges.inside("sharing state"):
                 offer, file = self._save(position, is_final=False)
                 exchanges.ask("", position, offer, saved=file)
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Final, TypeAlias
 
-from grapevine.calls.messages import Cost, Totals, View
+from grapevine.calls.messages import Cost, Obstacle, Totals, View
 from grapevine.script.calls.advice import CURES, FIRST_CALLS, Advice, min_rows
 from grapevine.script.calls.kinds import Kind
 from grapevine.script.calls.timesheet import Timesheet, describe, parts_of
@@ -48,6 +48,7 @@ class Gain:
         self._before = self.sheet.read()  # at `begin`
         self._slot = slot
         self._view = View()
+        self._obstacles: dict[int, Obstacle] = {}  # the last one of each kind, also if it is shared again
         self._sums = defaultdict[str, float](float)
         self._at_step = self._sums.copy()  # the same up to the last step
         self._marks = deque([self._sums.copy()], NUM_MARKS)  # earlier values of that
@@ -139,6 +140,9 @@ class Gain:
 
     def see(self, view: View) -> None:
         self._view, now = view, time.monotonic()
+        if view.plan.obstacles and view.num_machines > 1:
+            known = self._obstacles | view.plan.obstacles
+            self._obstacles = {kind.number: known[kind.number] for kind in self.kinds if kind.number in known}
         if view.num_machines > self.num_machines:
             self.num_machines, self._news_at = view.num_machines, math.nan
         if math.isnan(self._news_at) and self._began_at is not None:
@@ -161,7 +165,7 @@ class Gain:
         ]
         divisible.sort(key=lambda kind: -kind.whole_seconds - kind.costs.forward)
         costs = {
-            kind.number: kind.costs.report(self.min_rows(kind), self.steps - kind.first_step)
+            kind.number: kind.costs.report(self.min_rows(kind), self.steps - kind.first_step)._replace(label=kind.label)
             for kind in divisible[:MAX_KINDS]
         }
         parts = parts_of(self._at_step)
@@ -212,7 +216,7 @@ class Gain:
             return "", ""
         if sums["incomplete"] > (1 - GOOD) * sums["all"]:
             return "late", CURES["late"]
-        plan, is_remote = self._view.plan, self.num_machines > self.num_local
+        plan, is_remote = self._view.plan._replace(obstacles=self._obstacles), self.num_machines > self.num_local
         return Advice(
             sums, _gain(sums), self.steps, self.kinds, plan, self.num_machines, self.min_batch_norm, is_remote
         ).limit()
