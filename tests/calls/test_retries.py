@@ -71,6 +71,16 @@ def test_nobody_waits_for_a_process_that_begins_to_rest(monkeypatch: pytest.Monk
     assert first < 2 < copy
 
 
+@pytest.mark.parametrize("slowness", [4.0, 10.0])
+def test_the_wait_for_a_straggler_does_not_count_as_the_link(slowness: float) -> None:
+    def link_seconds(slowest: float) -> float:
+        simulation = prepare(Schedule(Job(steps=12, validate_every=999), (1.0, 1.0, slowest)))
+        simulation.run(200)
+        return simulation.processes[0].exchanges.gain.sheet.read()["link results"]
+
+    assert link_seconds(slowness) < 1.5 * link_seconds(1.0)
+
+
 def shared_calls(cost: Cost, num_calls: int, network: Network = FAST) -> list[int]:
     """Return which calls two machines share if their measurements never change."""
     history: History = {}

@@ -29,6 +29,7 @@ class Exchange:
         self.late: set[int] = set()
         self.faulty: set[int] = set()
         self.opened_at = now
+        self.was_delayed = False  # by a missed deadline, or by rows that were assigned again
         self._usual = usual
         self._first_at: float | None = None  # when the first computed shard arrived
         self._reference: Shards | None = None  # what the majority computes

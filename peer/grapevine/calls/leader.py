@@ -160,6 +160,7 @@ class Leader:
         for machine in exchange.awaited():
             exchange.give_up(machine)
         requests = list(exchange.assign(statuses, now))
+        exchange.was_delayed |= bool(deadlines or requests)
         if exchange.is_streamed and (requests or not self._is_usual(exchange)):
             self._decline(position, statuses, now)
             return math.inf
@@ -201,6 +202,8 @@ class Leader:
         entry = exchange.entry(
             now - (self._decided[-1][1] if self.plan.teams and self._decided else exchange.opened_at)
         )
+        last = self._decided[-1][0] if self._decided else None
+        have_met = all(self._standing(machine).on_time == last for machine in exchange.received)
         self._decided.append((entry.position, now))
         for machine in exchange.received:
             self._standing(machine).on_time = entry.position
@@ -221,7 +224,8 @@ class Leader:
                 close = self._close(entry, exchange, statuses)
             if exchange.has_dissent:
                 self._send(min(entry.sources.values()), Heal(entry.position))
-        busy = None if exchange.late else max(each.busy for each in exchange.received.values())
+        is_steady = have_met and not (exchange.late or exchange.was_delayed)
+        busy = max(each.busy for each in exchange.received.values()) if is_steady else None
         result = Result(close, close and make_route(close, statuses, exchange.received), encode(entry), busy)
         # A late machine must get this entry before a plan that no longer shares the call. The others need that plan for their next call.
         for machine in sorted(statuses.keys() - exchange.received.keys()):

@@ -119,7 +119,7 @@ class Route(NamedTuple):
 
 class Result(NamedTuple):
     """A new entry, from the leader. close, route: how the machines all-reduce a large vector for it. data: the encoded `Entry`.
-    busy: the largest of `Shards.busy`; None if a machine was late."""
+    busy: the largest of `Shards.busy`; None if a machine was late, or absent from the exchange before."""
 
     close: Close | None
     route: Route | None

@@ -22,7 +22,7 @@ CURES: Final = {
     "loading": "every machine repeats that; if it is loading, use more workers, or --split loader",
     "optimizer": "every machine repeats its step; use larger batches, accumulation, or a fused optimizer",
     "codec": "its cost for each step is fixed; use larger batches or accumulation, or no --compress on a fast link",
-    "short": "the calls of the model are too short ({milliseconds:.0f} ms) for an exchange; use larger batches",
+    "short": "each call of the model ({milliseconds:.0f} ms) has the fixed cost of an exchange; use larger batches",
     "flat": "a shard of {label} takes almost as long as a whole batch; use larger batches",
     "results": (
         "the results of {label} are too large for the link ({results:.1f} MB); compute the loss inside the model, or use --split loader"
