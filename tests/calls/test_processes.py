@@ -120,7 +120,7 @@ def test_late_machines_get_the_optimizer_the_average_and_the_best_model(
     """One catches up and takes part. The other one is still behind when the others end."""
     words = [*RUN, "--join", free_address(), "train.py"]
     first = machine(*words)
-    first.wait_for("^step 25 ")
+    first.wait_until_ahead("^step ")
     late, stalled = machine(*words), machine(*words, STALL="ended")
     late.wait_for("has fast-forwarded")
     late.wait_for_more("shard$", 15)

@@ -18,6 +18,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
+from grapevine.calls.log import NEAR_ENTRIES, NEAR_SECONDS
+
 from grapevine.launch.forkserver import context
 from grapevine.system.own_process import exit_at_once
 
@@ -59,6 +61,12 @@ class Machine:
     def wait_for_more(self, pattern: str, count: int) -> None:
         """Wait until the output has so many more matches of a pattern than now."""
         self.wait_for(pattern, count=len(self._matches(pattern)) + count)
+
+    def wait_until_ahead(self, pattern: str) -> None:
+        """Wait until a machine that starts now must fast-forward, however quickly it starts. pattern: a line of each step."""
+        self.wait_for(pattern, count=NEAR_ENTRIES + 1)
+        time.sleep(NEAR_SECONDS)
+        self.wait_for_more(pattern, 2)
 
     def _matches(self, pattern: str) -> list[str]:
         return [found[0] for found in re.finditer(pattern, self.output, re.MULTILINE)]

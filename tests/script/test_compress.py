@@ -41,6 +41,7 @@ def test_a_killed_and_a_late_machine_leave_equal_weights(machine: Start, open_en
     (killed := start("killed")).wait_for("^step")
     second = start("second")
     killed.wait_for(COMPRESSED, count=12)
+    killed.wait_until_ahead(COMPRESSED)
     (late := start("late")).wait_for("has fast-forwarded")
     late.wait_for_more(COMPRESSED, 5)
     killed.kill()

@@ -337,7 +337,7 @@ def test_programs_with_unseeded_models_share_their_calls_and_can_join_again(mach
 #: Saves its model after each step. The late machine begins when the first one is far ahead.
 SAVING: Final = """
 model, optimizer = make()
-while sys.argv[1] == "late" and not os.path.exists("../first/30.pt"):
+while sys.argv[1] == "late" and not os.path.exists("../first/40.pt"):
     time.sleep(0.05)
 train(model, optimizer, steps=None, after_backward=lambda step: torch.save(model.state_dict(), f"{step}.pt"))
 """

@@ -85,7 +85,7 @@ def test_the_results_in_a_shared_folder_outlive_the_machine_that_writes_them(
 ) -> None:
     words = [*QUIET, "--join", free_address(), "train.py", "out", "0"]
     first = machine(*words, folder=home)
-    first.wait_for("^step 3 ")
+    first.wait_until_ahead("^step ")
     second = machine(*words, folder=home)
     second.wait_for("connected to|joined")
     second.wait_for("has fast-forwarded")
