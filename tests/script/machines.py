@@ -19,7 +19,6 @@ from pathlib import Path
 from typing import Any, Final, NoReturn
 
 from grapevine.calls.log import NEAR_ENTRIES, NEAR_SECONDS
-
 from grapevine.launch.forkserver import context
 from grapevine.system.own_process import exit_at_once
 

@@ -60,6 +60,8 @@ def _conflicts(config: Config) -> Iterator[str]:
             f"--topology: {name} connects all peers with each other, not on topology {config.topology}; leave it out, or choose another "
             "--algorithm, for instance relay"
         )
+    if config.compression and not (kind.shares_batches or config.task == SCRIPT):
+        yield f"--compress: with {name}, only a script has this option; use --algorithm shared-batch, or --wire-dtype int8"
     if wire.kind not in kind.wire_dtypes:
         yield f"--wire-dtype: {name} does not converge with {wire}; use {joined(kind.wire_dtypes, 'or')}"
     if config.method.redraws_graph:

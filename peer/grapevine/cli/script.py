@@ -15,7 +15,7 @@ import typer
 
 from grapevine.cli import places
 from grapevine.cli.options import switch, with_typed_options
-from grapevine.cli.script_help import HELP, MACHINES, SHARING
+from grapevine.cli.script_help import GOSSIP, HELP, MACHINES, SHARING
 from grapevine.launch import slurm
 from grapevine.launch.addresses import check_address, check_page_ports, free_address
 from grapevine.launch.copies import launch
@@ -89,6 +89,24 @@ ResumeChanged = Annotated[
         hidden=True,
     ),
 ]
+SiteSteps = Annotated[
+    int | None,
+    typer.Option(
+        "--site-steps",
+        help="With --partition own, how many steps the script makes at this site (default: from its framework, schedule or epoch)",
+        rich_help_panel=GOSSIP,
+        hidden=True,
+    ),
+]
+KeepTraining = Annotated[
+    bool | None,
+    switch(
+        "--keep-training",
+        "With --partition own, train on after another site has ended. The model can forget the data of that site",
+        rich_help_panel=GOSSIP,
+        hidden=True,
+    ),
+]
 Torchrun = Annotated[
     bool | None,
     switch(
@@ -121,13 +139,20 @@ def run(
     min_batch_norm: MinBatchNorm = None,
     full_precision: FullPrecision = None,
     resume_changed: ResumeChanged = None,
+    site_steps: SiteSteps = None,
+    keep_training: KeepTraining = None,
 ) -> None:
     """Run an unmodified PyTorch script, which trains its model together with the same script on other machines."""
     has_hosts, words = hosts is not None or hostfile is not None, [script, *(arguments or [])]
     _check_words(words, typed, hosts, is_module=module)
     step = None if has_hosts or join else slurm.find_step(os.environ)
     has_tasks = step is not None and step.num_tasks > 1
-    typed |= {"split": split, "min_batch_norm": min_batch_norm}
+    typed |= {
+        "split": split,
+        "min_batch_norm": min_batch_norm,
+        "site_steps": site_steps,
+        "keep_training": keep_training,
+    }
     typed |= {"full_precision": full_precision, "resume_changed": resume_changed, "torchrun": torchrun}
     options = read_options(typed, file, counts_peers=not join)
     places.check_place({**context.params, **options.given}, has_hosts=has_hosts, has_tasks=has_tasks)

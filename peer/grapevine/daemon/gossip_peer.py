@@ -14,6 +14,9 @@ from torch import Tensor
 
 from grapevine.assembly.parts import make_algorithm, make_policy, make_real_scenario, make_schedule
 from grapevine.daemon.base_peer import AddressBook
+from grapevine.daemon.gradient_link import GradientLink
+from grapevine.daemon.gradient_ring import GradientRing
+from grapevine.daemon.gradient_trainer import GradientTrainer
 from grapevine.daemon.mean_model import checksum
 from grapevine.daemon.peer import Peer
 from grapevine.daemon.peer_parts import Parts, identity
@@ -21,6 +24,8 @@ from grapevine.daemon.script_connection import ScriptConnection
 from grapevine.daemon.script_link import ScriptLink
 from grapevine.daemon.script_trainer import ScriptTrainer
 from grapevine.daemon.script_watch import TimeLeft, is_cut_off
+from grapevine.gossip.closing import Patient
+from grapevine.gossip.ring import RingAlgorithm
 from grapevine.members.script_status import MAX_TEXT, ScriptStatus
 from grapevine.options.config import Config
 from grapevine.report.figures import Measured, PeerSummary
@@ -54,7 +59,11 @@ class GossipPeer(Peer):
         self.is_complete = False
         self.before_leaving: Callable[[], Awaitable[object]] = partial(asyncio.sleep, 0)
         self._script, self._is_stopped = script, is_stopped
-        self._link_to_script = link = ScriptLink(script, self, self._trainer, is_stopped)
+        self._link_to_script = link = (
+            GradientLink(script, self, self._trainer, is_stopped)
+            if isinstance(self._trainer, GradientTrainer)
+            else ScriptLink(script, self, self._trainer, is_stopped)
+        )
         self._advanced, self._time_left = channel.Advanced(), TimeLeft()
         self._has_started = asyncio.Event()
         self._joining.first_model = checksum(vector)
@@ -65,16 +74,23 @@ class GossipPeer(Peer):
     def _make_parts(
         self, model: channel.Model, vector: Tensor, config: Config, peer: int, notify: Callable[[ChunkEvent], None]
     ) -> Parts:
-        self._trainer = trainer = ScriptTrainer(vector, model.names, config.local_steps, notify)
-        schedule = make_schedule(config)
+        self._trainer: ScriptTrainer = (
+            GradientTrainer(vector, model, notify)
+            if model.gradient_path
+            else ScriptTrainer(vector, model.names, config.local_steps, notify)
+        )
+        trainer, schedule, closing = self._trainer, make_schedule(config), make_policy(config, peer)
+        algorithm = make_algorithm(config, peer, vector.clone(), trainer.local_optimizer, num_params=model.num_params)
+        if isinstance(trainer, GradientTrainer):
+            algorithm = GradientRing(algorithm.state, model.shapes, config.compression, trainer.pending, trainer.log)
+        if isinstance(algorithm, RingAlgorithm if config.partition == "own" else GradientRing):
+            closing = Patient(closing, lambda: self._link_to_script.round_seconds, config.round_timeout / 2)
         return Parts(
             task=None,
             schedule=schedule,
             scenario=make_real_scenario(config),
-            algorithm=make_algorithm(
-                config, peer, vector.clone(), trainer.local_optimizer, num_params=model.num_params
-            ),
-            closing=make_policy(config, peer),
+            algorithm=algorithm,
+            closing=closing,
             trainer=trainer,
             trainer_kind="process",
             fingerprint=model.fingerprint,

@@ -7,7 +7,7 @@ import logging
 import math
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 
@@ -108,6 +108,7 @@ class Peer(BasePeer):
         self.totals, self.exchanges = self.runner.totals, self.runner.exchanges
         control.on_membership, control.on_broadcast = self.runner.update_view, self.runner.free_memory
         self.snapshots: Snapshots = Snapshots(config, parts, control, self.runner, self.seconds)
+        self.after_round: Callable[[], Awaitable[None]] = self.snapshots.copy_if_behind
         self._joining = JoiningWithState(config, parts, control, self._checkpoints, self.snapshots, begins=begins)
         self._task_steps: TaskSteps | None = None
         if parts.algorithm.shares_batches and parts.task is not None:
@@ -220,7 +221,7 @@ class Peer(BasePeer):
             self._check_samples()
             is_last = control.round == limit or bool(self.stop_reason)
             await self.snapshots.between_rounds(self._checkpoints, is_last=is_last)
-            await self.snapshots.copy_if_behind()
+            await self.after_round()
         if control.round == limit:
             self._reach_limit(f"{control.round} rounds are done")
 

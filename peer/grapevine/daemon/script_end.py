@@ -15,6 +15,7 @@ from grapevine.daemon.control_links import ControlLinks
 from grapevine.daemon.mean_model import MeanModel, checksum
 from grapevine.daemon.round_runner import RoundRunner
 from grapevine.members.ending import RETURN_SECONDS, Ending
+from grapevine.members.lockstep import LEAD
 from grapevine.members.loop_progress import LoopProgress
 from grapevine.members.records import State
 from grapevine.options.config import Config
@@ -36,7 +37,9 @@ def other_loops(control: ControlLinks) -> dict[int, LoopProgress]:
 
 
 class ScriptEnd:
-    """has_one_model: whether all peers have the same model after a round. publish: changes fields in this peer's `LoopProgress`."""
+    """has_one_model: whether all peers have the same model after a round. publish: changes fields in this peer's `LoopProgress`.
+
+    of_script: if the scripts exchange gradients, the vector into which this one writes its model at the end of a loop."""
 
     def __init__(
         self,
@@ -58,6 +61,7 @@ class ScriptEnd:
             return_seconds=RETURN_SECONDS if self._has_own_data else 0.0,
         )
         self.averaged = Averaged()
+        self.of_script: Tensor | None = None
         self.means = MeanModel(
             control.peer, len(runner.master.params), control.transport, self._read, config.round_timeout
         )
@@ -75,12 +79,22 @@ class ScriptEnd:
             is_due = self._ending.is_due(number, loops, self._runner.totals.typical_round_seconds, self._events.time())
             round = max((each.round for each in loops if each.num_ended >= number), default=0)
             if max(each.mean for each in loops) >= number:
-                if self._own.num_ended >= number or not self._has_own_data:  # a site that was cut off ends no other one
+                # A site that was cut off ends no other one.
+                if self._own.num_ended >= number or self._own.is_skipping or not self._has_own_data:
                     await self._follow(others, round)
-            elif is_due and all(self._control.peer < slot for slot in others):
+            elif is_due and self._leader(number, others) == self._control.peer:
                 await self._reach(round)
                 mean = await (self._copy() if self._has_one_model else self.means.compute(others, round))
-                self._adopt(number, mean, await asyncio.to_thread(checksum, mean))
+                self._adopt(number, mean, await asyncio.to_thread(checksum, mean), max(each.steps for each in loops))
+
+    def _leader(self, number: int, others: Mapping[int, LoopProgress]) -> int:
+        """Scripts that exchange gradients take the model of one that has ended: the newest, without the few steps that lack a site."""
+        loops = {**others, self._control.peer: self._own}
+        ended = {j: each.steps for j, each in loops.items() if each.num_ended >= number and not each.is_skipping}
+        if self.of_script is None or not ended:
+            return min(loops)
+        least = max(ended.values()) - LEAD * self._has_own_data
+        return min((steps, j) for j, steps in ended.items() if steps >= least)[1]
 
     async def _follow(self, others: Mapping[int, LoopProgress], round: int) -> None:
         """Try to get the newest mean that another peer has."""
@@ -97,7 +111,7 @@ class ScriptEnd:
             mean = await self.means.fetch(source)
             if await asyncio.to_thread(checksum, mean) != newest.checksum:
                 return
-        self._adopt(newest.mean, mean, newest.checksum)
+        self._adopt(newest.mean, mean, newest.checksum, newest.began)
 
     async def _read(self, place: slice, round: int) -> Tensor:
         """Rounds go on while a straggler makes steps, so a piece must not be read during the mixing."""
@@ -111,14 +125,19 @@ class ScriptEnd:
         return await self._runner.off_loop(copy)
 
     async def _copy(self) -> Tensor:
+        if self.of_script is not None:
+            return await self._runner.off_loop(self.of_script.clone)
         return (await self._runner.snapshot())[1]
 
-    def _adopt(self, number: int, mean: Tensor, checksum: int) -> None:
+    def _adopt(self, number: int, mean: Tensor, checksum: int, began: int) -> None:
         loops = [self._own, *other_loops(self._control).values()]
         steps, is_premature = [each.steps for each in loops], all(each.is_skipping for each in loops)
-        self.means.mean, self.averaged = mean, Averaged(self._ending.num_lost, min(steps), max(steps), is_premature)
+        self.means.mean, self.averaged = (
+            mean,
+            Averaged(self._ending.num_lost, min(steps), max(steps), is_premature, began),
+        )
         self._gives_up_at.clear()
-        self._publish(mean=number, checksum=checksum)
+        self._publish(mean=number, checksum=checksum, began=began)
 
     async def _reach(self, round: int) -> None:
         """Wait until this peer has finished so many rounds. All calls for the same round have one deadline."""

@@ -6,8 +6,9 @@ training loop. `Opened` makes it report after its present step."""
 from __future__ import annotations
 
 import asyncio
+import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -17,13 +18,15 @@ from torch import Tensor
 from grapevine.daemon.control_links import Change
 from grapevine.daemon.peer import Peer
 from grapevine.daemon.script_connection import ScriptConnection
-from grapevine.daemon.script_end import ScriptEnd, other_loops
+from grapevine.daemon.script_end import STUCK_SECONDS, ScriptEnd, other_loops
 from grapevine.daemon.script_trainer import ScriptTrainer
 from grapevine.gossip.ring import RingAlgorithm
 from grapevine.members.digest import publish_every
+from grapevine.members.lockstep import Lockstep, last_step
 from grapevine.members.loop_progress import LoopProgress
+from grapevine.members.rates import Rates
 from grapevine.sharing import channel
-from grapevine.sharing.channel import Mixed, Moved
+from grapevine.sharing.channel import Lengths, Mixed, Moved
 from grapevine.sharing.pacing import Pacing
 from grapevine.sharing.parts import Part, Share
 
@@ -33,6 +36,16 @@ UPDATES: Final = 5
 STATE_SECONDS, WAITING_STATE_SECONDS = 1.0, 60.0
 #: Without common rounds, a peer whose script makes no steps ends a round after so many seconds, so that its model follows the others.
 IDLE_SECONDS: Final = 0.1
+#: The step of a site counts as so long until it is measured. A round may take so many seconds more, because the processor is busy.
+FIRST_STEP_SECONDS, JITTER_SECONDS = 1.0, 0.05
+
+
+def as_file(packed: Tensor | None) -> str:
+    """Return the name of a new file with a state for the script, if there is one."""
+    if packed is None:
+        return ""
+    (path := channel.make_file()).write_bytes(packed.numpy().data)
+    return str(path)
 
 
 class ScriptLink:
@@ -46,10 +59,13 @@ class ScriptLink:
         config, algorithm = host.config, host.parts.algorithm
         self.last, self.share = Moved(), Share()
         self._script, self._host, self._trainer, self._is_stopped = script, host, trainer, is_stopped
-        self._pacing = Pacing(host.peer, config.local_steps, has_own_data=config.partition == "own")
+        self._is_site = config.partition == "own"
+        self._pacing = Pacing(host.peer, config.local_steps, has_own_data=self._is_site)
+        self._lockstep, self._rates = Lockstep(max(config.round_timeout, STUCK_SECONDS)), Rates()
         self._changed, self._saved = Change(), asyncio.Event()
+        self._saved.set()  # no request is open
         self._num_left = 0  # how many training loops the script has left
-        self._is_between_loops = self._is_notified = self._is_saving = self._is_waiting = False
+        self._is_between_loops = self._is_notified = self._is_waiting = self._is_held = False
         has_one_model = isinstance(algorithm, RingAlgorithm)
         self.end = ScriptEnd(config, host.control, host.runner, self._publish, has_one_model=has_one_model)
         trainer.is_idle = self._is_idle
@@ -70,26 +86,80 @@ class ScriptLink:
         return self._is_between_loops
 
     @property
+    def round_seconds(self) -> float:
+        """How long a site usually needs for its part of a round; 0 with common data."""
+        num_steps = math.ceil(max(self.progress.accumulation, 1) * self._host.config.local_steps)
+        return self._is_site * (num_steps * (self._pacing.step_seconds or FIRST_STEP_SECONDS) + JITTER_SECONDS)
+
+    @property
     def _is_over(self) -> bool:
         return self.progress.mean > self._num_left
 
     async def serve(self) -> bool:
         """Reply to the script until it ends. Return whether it has ended normally."""
-        while isinstance(moved := await self._script.request(), Moved):
+        while isinstance(moved := await self._script.request(), Moved | Lengths):
             self._trainer.is_computing, self._is_notified, self._is_waiting = False, False, True
-            self._script.send(await self._reply(moved))
-            self._trainer.is_computing, self._is_waiting = not moved.leaves, False
+            self._is_between_loops = False
+            self._script.send(await (self._reply(moved) if isinstance(moved, Moved) else self._shortest(moved)))
+            self._trainer.is_computing, self._is_waiting = not self._is_between_loops, False
         self._is_waiting = True
         return isinstance(moved, channel.Finish)
 
-    async def _reply(self, moved: Moved) -> Mixed:
-        trainer, runner = self._trainer, self._host.runner
-        self.last, self._is_between_loops = moved, False
-        is_valid = moved.has_moved and not self._is_over and await self._add(moved)
-        trainer.steps, trainer.in_flight = max(trainer.steps, moved.steps), False
+    async def _shortest(self, own: Lengths) -> Lengths:
+        """Return the lengths of the smallest site. A restarted script can be in a loop that the others have left."""
+        control, loop = self._host.control, self._num_left + 1
+        own = own if self._trainer.local_optimizer.format > 1 else Lengths(1, 1)
+        self._trainer.in_flight = False
+        self._publish(measured=loop, accumulation=0.0, **own._asdict())
+        control.state_changed.set()
+        while not self._is_over:
+            others = other_loops(control)
+            found = self._lockstep.shortest(self.progress, others, time.monotonic())
+            if found is not None and not (self.is_skipping and any(each.mean >= loop for each in others.values())):
+                shortest = Lengths(*found)
+                self._publish(accumulation=float(own.over(shortest)), **shortest._asdict())
+                return shortest if self._trainer.local_optimizer.format > 1 else Lengths()
+            await control.state_changed.next()
+        return own
+
+    async def _keep_in_step(self, unless: Callable[[], bool]) -> None:
+        """Wait while this site is too far ahead of another one."""
+        control, loop = self._host.control, self._num_left + 1
+        while self._is_site and not (self.is_skipping or self._is_stopped() or unless()):
+            if self._lockstep.may_go_on(loop, self.progress.rounds, other_loops(control), time.monotonic()):
+                break
+            self._is_held = True
+            await control.state_changed.next()
+        self._is_held = False
+
+    def _reach(self, moved: Moved) -> None:
+        trainer = self._trainer
+        trainer.in_flight = False
+        if not self._is_over:
+            trainer.steps = max(trainer.steps, moved.steps)
+        if self._is_site:
+            self._publish(rates=moved.rates)
         self._host.control.state_changed.set()
+
+    async def _reply(self, moved: Moved) -> Mixed:
+        self.last = moved
+        reply, others = await self._answer(moved), other_loops(self._host.control)
+        if moved.leaves:
+            return reply
+        if self._is_site:
+            last, rates = last_step(self._num_left + 1, others), self._rates.highest(self.progress, others)
+            largest = max(each.accumulation for each in (self.progress, *others.values()))
+            reply = reply._replace(last=last, rates=rates, has_unequal_sites=largest >= 2)
+        work = self._divide(others)
+        return reply._replace(share=self.share, work=work, averaged=self.end.averaged)
+
+    async def _answer(self, moved: Moved) -> Mixed:
+        trainer, runner = self._trainer, self._host.runner
+        is_valid = moved.has_moved and not self._is_over and await self._add(moved)
+        self._reach(moved)
         if moved.leaves:
             return await self._end_loop()
+        await self._keep_in_step(unless=lambda: not moved.has_moved)
         opened = 0
         if self._is_over:
             self._publish()
@@ -99,14 +169,7 @@ class ScriptLink:
             opened = await self._wait_for_round(moved.opened if is_valid else 0)
         if self._is_over:
             await runner.off_loop(partial(trainer.give, self.end.means.mean))
-        reply = Mixed(
-            opened or moved.opened,
-            bool(opened) or self._is_over,
-            self._share(),
-            trainer.steps,
-            self._is_over,
-            averaged=self.end.averaged,
-        )
+        reply = Mixed(opened or moved.opened, bool(opened) or self._is_over, self.share, trainer.steps, self._is_over)
         return reply if moved.steps or moved.has_moved else self._with_state(reply)
 
     async def _add(self, moved: Moved) -> bool:
@@ -155,31 +218,35 @@ class ScriptLink:
         while self.progress.mean < self._num_left:
             await self._changed.next()
         await self._host.runner.off_loop(partial(self._trainer.give, self.end.means.mean))
+        self._trainer.steps = max(self._trainer.steps, self.progress.began)
         return Mixed(0, True, self.share, self._trainer.steps, averaged=self.end.averaged)
 
     def _with_state(self, reply: Mixed) -> Mixed:
         """Add the state of the optimizers that has come with a snapshot. A script that was in a step has saved it after that step."""
         saved = self._trainer.local_optimizer
         if saved.state is not None and reply.position:
-            path = channel.make_file()
-            path.write_bytes(saved.state.numpy().data)
             self._trainer.seek(max(self._trainer.steps, saved.steps))
-            reply = reply._replace(position=self._trainer.steps, state=str(path), state_steps=saved.steps)
+            reply = reply._replace(position=self._trainer.steps, state=as_file(saved.state), state_steps=saved.steps)
         position, num_stepped = saved.reached
         return reply._replace(num_stepped=num_stepped if position == reply.position else 0, began_at=saved.began_at)
 
-    def _share(self) -> Share:
-        moved, others = self.last, other_loops(self._host.control)
+    def _divide(self, others: Mapping[int, LoopProgress]) -> float:
+        """Update `share`. Return this machine's fraction of all samples, if the machines have different batches."""
+        moved = self.last
         if not self._pacing.speed:
             self._publish()
         speeds, peer = self._pacing.speeds(others), self._host.peer
-        part = self._pacing.part(speeds, moved.steps, moved.batch_size, moved.min_samples)
-        if not moved.batch_size and self._host.config.partition != "own":  # where it begins to read whole batches
+        sizes = {j: max(others.get(j, self.progress).accumulation, 1.0) for j in speeds}
+        largest, is_whole = max(sizes.values()), self._is_site and self._host.config.closing == "barrier"
+        batch_size = 0 if is_whole else moved.batch_size
+        part = self._pacing.part(speeds, moved.steps, batch_size, moved.min_samples, largest / sizes[peer])
+        if not (moved.batch_size or self._is_site):  # where it begins to read whole batches
             part = Part([*speeds].index(peer) / len(speeds), 1.0)
         fastest = max(speeds.values())
         lacking = len(speeds) - sum(speeds.values()) / fastest
         self.share = Share(part, 0, speeds[peer] / fastest, len(speeds), (), lacking)
-        return self.share
+        work = sizes if is_whole else {j: min(sizes[j], largest * speeds[j] / fastest) for j in speeds}
+        return work[peer] / sum(work.values())
 
     # the rounds
 
@@ -188,7 +255,8 @@ class ScriptLink:
         host = self._host
         if self._is_between_loops and self._trainer.has_steps:
             return True
-        if not (self._is_between_loops or self._is_over or (self.is_skipping and host.config.closing != "barrier")):
+        is_passive = self._is_held or (self.is_skipping and host.config.closing != "barrier")
+        if not (self._is_between_loops or self._is_over or is_passive):
             return False
         if host.parts.algorithm.has_rounds:
             return host.control.coordination.ahead >= 0
@@ -201,12 +269,16 @@ class ScriptLink:
         trainer = self._trainer
         if self._host.parts.algorithm.has_rounds:
             self._pacing.reach(self._host.control.round, trainer.steps)
-        if trainer.is_computing and not self._is_notified and (trainer.in_flight or self.last.opened != trainer.opened):
-            self._is_notified = True
-            self._script.send(channel.Opened())
+        self._ask_for_report()
         if self._num_left > self.progress.num_ended:
             self._publish()
         self._changed.set()
+
+    def _ask_for_report(self) -> None:
+        trainer = self._trainer
+        if trainer.is_computing and not self._is_notified and (trainer.in_flight or self.last.opened != trainer.opened):
+            self._is_notified = True
+            self._script.send(channel.Opened())
 
     async def keep_publishing(self) -> None:
         """Update the record of this peer regularly. Never returns."""
@@ -221,6 +293,7 @@ class ScriptLink:
         now = before._replace(
             round=control.round if self._host.parts.algorithm.has_rounds else 0,
             steps=trainer.steps,
+            rounds=self._is_site * trainer.steps // self._host.config.local_steps,
             speed=self._pacing.speed,
             is_skipping=self.is_skipping,
             num_ended=self._num_left if trainer.is_open and not trainer.has_steps else before.num_ended,
@@ -234,22 +307,26 @@ class ScriptLink:
 
     async def optimizer_state(self, is_own: bool) -> dict[str, Any]:
         """Return what a snapshot contains of the script. is_own: whether it stays on this machine."""
-        saved = self._trainer.local_optimizer
-        if not is_own and self._host.config.partition == "own":  # the moments are statistics of the data
-            return saved.state_dict() | {"state": None}
-        if self.last.steps and not self.is_skipping and not self._script.is_closed:
-            if not self._is_saving:
-                self._is_saving = True
-                self._saved.clear()
-                self._script.send(channel.Save())
-            with suppress(TimeoutError):
-                seconds = WAITING_STATE_SECONDS if self._is_waiting else STATE_SECONDS
-                await asyncio.wait_for(self._saved.wait(), seconds)
-        return saved.state_dict()
+        if (is_own or not self._is_site) and self.last.steps and not self.is_skipping:
+            await self._request_state()
+        return self._state_for(is_own)
+
+    def _state_for(self, is_own: bool) -> dict[str, Any]:
+        """The moments of a site's own gradients are statistics of its data, and so can its buffers be."""
+        state = self._trainer.local_optimizer.state_dict()
+        return state | {"state": None} if self._is_site and not is_own else state
+
+    async def _request_state(self) -> None:
+        if self._script.is_closed:
+            return
+        if self._saved.is_set():
+            self._saved.clear()
+            self._script.send(channel.Save())
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._saved.wait(), WAITING_STATE_SECONDS if self._is_waiting else STATE_SECONDS)
 
     def _on_saved(self, packed: Tensor | None, steps: int) -> None:
         saved = self._trainer.local_optimizer
         if packed is not None:
             saved.state, saved.steps = packed, steps
-        self._is_saving = False
         self._saved.set()

@@ -28,23 +28,30 @@ class ScriptOptimizer:
     """What snapshots contain of a script besides its model. The daemon passes it on without reading it.
 
     names: as in `channel.Model`. state: the packed state of the optimizers after `steps` steps, or None. began_at: when the run
-    has begun. reached: `steps` and `num_stepped` of the last `Moved` in a closed round."""
+    has begun. reached: `steps` and `num_stepped` of the last `Moved` in a closed round.
+    format: 2; or 1 for a run in which large sites do not accumulate, so that its position counts all steps of each script."""
 
     def __init__(self, names: str) -> None:
         self.names = names
         self.state: Tensor | None = None
         self.steps, self.began_at, self.reached = 0, time.time(), (0, 0)
+        self.format = 2
 
     def state_dict(self) -> dict[str, Any]:
-        run = {"began at": self.began_at, "reached": [*self.reached]}
+        run = {"began at": self.began_at, "reached": [*self.reached], "format": self.format}
         return {"names": self.names, "state": self.state, "steps": self.steps, **run}
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
         state, steps = saved.get("state"), saved.get("steps")
         if not (type(steps) is int and (state is None or (isinstance(state, Tensor) and state.dtype is torch.uint8))):
             raise ValueError("the state of the optimizer is invalid")
-        match saved.get("began at", 0.0), saved.get("reached", (0, 0)):  # older checkpoints lack them
-            case float(began_at), [int(position), int(num_stepped)]:
+        match (
+            saved.get("began at", 0.0),
+            saved.get("reached", (0, 0)),
+            saved.get("format", 1),
+        ):  # older checkpoints lack them
+            case float(began_at), [int(position), int(num_stepped)], (1 | 2) as number:
+                self.format = number
                 self.state, self.steps, self.began_at, self.reached = state, steps, began_at, (position, num_stepped)
             case _:
                 raise ValueError("the state of the script is invalid")
@@ -77,7 +84,7 @@ class ScriptTrainer:
     def __init__(self, vector: Tensor, names: str, quota_chunks: int, notify: Callable[[ChunkEvent], None]) -> None:
         self.quota_chunks = quota_chunks
         self.local_optimizer = ScriptOptimizer(names)
-        self.opened = self.steps = self.position = 0
+        self.opened = self.steps = self._position = 0
         self.is_open = self.wants_model = self.in_flight = self.is_computing = False
         self.is_idle: Callable[[], bool] = lambda: False
         self.on_change: Callable[[], object] = lambda: None
@@ -97,16 +104,23 @@ class ScriptTrainer:
 
         is_last: whether the script has made all steps of the open round."""
         change = torch.sub(self._vector, self._base, out=self._base)
-        is_valid, num_steps = is_finite(change), max(moved.num_steps, 1)
+        if is_valid := is_finite(change):
+            if self.has_steps:
+                self._front.add_(change, alpha=weight)
+            else:
+                torch.mul(change, weight, out=self._front)
+        self._base.copy_(self._vector)
+        self.count(moved, is_valid=is_valid, is_last=is_last)
+        return is_valid
+
+    def count(self, moved: Moved, *, is_valid: bool, is_last: bool) -> None:
+        """Add the steps of a report to the figures of the round."""
+        num_steps = max(moved.num_steps, 1)
         self._num_nonfinite = 0 if is_valid else self._num_nonfinite + num_steps
         self._samples["started"] += moved.samples
         self._computing += moved.seconds
         if is_valid:
             pending = self._pending
-            if pending.staleness:
-                self._front.add_(change, alpha=weight)
-            else:
-                torch.mul(change, weight, out=self._front)
             pending.samples += moved.samples
             pending.loss_sum += moved.loss * moved.samples
             pending.staleness += [max(self.opened + (not self.is_open) - moved.opened, 0)] * num_steps
@@ -114,11 +128,9 @@ class ScriptTrainer:
             pending.reached = moved.steps, moved.num_stepped
         else:
             self._samples["nonfinite"] += moved.samples
-        self._base.copy_(self._vector)
         now, verdict = time.perf_counter(), Verdict.COUNTED if is_valid else Verdict.NONFINITE
         counts = int(moved.opened != self.opened), self._num_nonfinite, moved.samples, moved.loss * moved.samples
         self._notify(ChunkEvent(self._round, verdict, self.quota_done, *counts, now - moved.seconds, now))
-        return is_valid
 
     @property
     def has_steps(self) -> bool:
@@ -153,7 +165,7 @@ class ScriptTrainer:
         self.on_change()
 
     def close(self, round: int, reason: str) -> Accumulated:
-        self.is_open, self.position = False, self.steps
+        self.is_open, self._position = False, self.steps
         done, self._pending = self._pending, _Pending()
         self.local_optimizer.reached = max(self.local_optimizer.reached, done.reached)
         if not done.staleness:
@@ -165,16 +177,24 @@ class ScriptTrainer:
 
     def hold(self) -> bool:
         """Let the script report after its present step, and return whether it makes one."""
-        self.in_flight = self.is_computing and not self._pending.is_full
+        self.in_flight = self.is_computing and not self.is_full
         self.on_change()
         return self.in_flight
 
     @property
+    def is_full(self) -> bool:
+        return self._pending.is_full
+
+    @property
     def quota_done(self) -> bool:
-        return self._pending.is_full or self.is_idle()
+        return self.is_full or self.is_idle()
 
     def seek(self, position: int) -> None:
-        self.steps = self.position = position
+        self.steps = self._position = position
+
+    @property
+    def position(self) -> int:
+        return self._position
 
     def begin(self) -> None:
         self._began_at = time.monotonic()

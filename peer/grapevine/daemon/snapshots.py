@@ -23,6 +23,7 @@ from grapevine.daemon.checkpointing import Checkpointing
 from grapevine.daemon.control_links import ControlLinks
 from grapevine.daemon.peer_parts import Parts
 from grapevine.daemon.round_runner import RoundRunner
+from grapevine.daemon.script_trainer import ScriptOptimizer
 from grapevine.gossip.algorithm import is_finite
 from grapevine.gossip.host import CatchUp
 from grapevine.members.records import State
@@ -44,7 +45,8 @@ class Snapshots:
 
     seconds: returns how long this process has trained. seconds_before: the duration of the training before this process started.
     max_bytes: the maximum size of a snapshot that this peer accepts. With Adam, a normal one is 3 times as large as the model.
-    optimizer_state: for a script, returns what a snapshot contains of its optimizers. The argument: whether it stays on this machine."""
+    optimizer_state: for a script, returns what a snapshot contains of its optimizers. The argument: whether it stays on this machine.
+    has_common_optimizer: whether the optimizers of all peers have the same state."""
 
     def __init__(
         self, config: Config, parts: Parts, control: ControlLinks, runner: RoundRunner, seconds: Callable[[], float]
@@ -52,6 +54,7 @@ class Snapshots:
         self.seconds_before = 0.0
         self.max_bytes = 16 * runner.master.params.nbytes + (64 << 20)
         self.optimizer_state: Callable[[bool], Awaitable[dict[str, Any]]] | None = None
+        self.has_common_optimizer = parts.trainer.local_optimizer is None
         self._config = config
         self._peer = control.peer
         self._parts = parts
@@ -199,8 +202,7 @@ class Snapshots:
 
     async def take_over(self, snapshot: Snapshot, round: int) -> None:
         """Continue in that round with the snapshot of another peer, during the training. Load only the state that is equal on all peers."""
-        has_optimizer = self._parts.trainer.local_optimizer is None
-        await self._runner.off_loop(lambda: self._load(snapshot, {}, has_optimizer=has_optimizer))
+        await self._runner.off_loop(lambda: self._load(snapshot, {}, has_optimizer=self.has_common_optimizer))
         await self._runner.resume(round, (snapshot.samples_clock, snapshot.model))
 
     async def restore(self, snapshot: Snapshot) -> None:
@@ -230,12 +232,13 @@ class Snapshots:
         await self._runner.resume(snapshot.round, (snapshot.samples_clock, snapshot.model))
 
     def restore_script(self, snapshot: Snapshot) -> None:
-        """Load only the position and the optimizers of a script. With its own data, those of another peer do not suit it."""
+        """Load only the state of a script that never leaves its site, from an older checkpoint."""
+        saved = ScriptOptimizer("")
         try:
-            self._optimizer.load_state_dict(dict(snapshot.optimizer))
+            saved.load_state_dict(dict(snapshot.optimizer))
         except ValueError as error:
             raise BadSnapshot(f"can't be used: {error}") from None
-        self._parts.trainer.seek(snapshot.position)
+        self._optimizer.state, self._optimizer.steps = saved.state, saved.steps
 
     def _load(
         self, snapshot: Snapshot, integers: Mapping[str, Tensor] | None, *, has_optimizer: bool, has_model: bool = False

@@ -14,6 +14,7 @@ from __future__ import annotations
 import enum
 from abc import ABC, abstractmethod
 from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Literal, Protocol, TypeAlias
 
@@ -22,6 +23,8 @@ from grapevine.members.deadlines import median_and_mad
 #: Neighbours stop waiting for a peer that is this many rounds behind them. The peer then skips rounds until it has caught up. A difference
 #: of one round is normal: one peer has already finished its batch, and its neighbour still works on the round before.
 LEFT_BEHIND = 2
+#: With `Patient`, a straggler is late by this factor.
+STRAGGLING = 1.5
 
 
 class CloseReason(enum.StrEnum):
@@ -188,6 +191,32 @@ class Deadline(ClosingPolicy):
 
     def observe(self, seconds: float) -> None:
         self._recent.append(seconds)
+
+
+class Patient(ClosingPolicy):
+    """Another policy, but a peer gives up its round only if it is a straggler: if it needs clearly longer than that policy allows, and than
+    usual. Otherwise a small site would end each round of a large one. In a ring, the others wait for this decision.
+
+    usual: returns the seconds that this peer needs for a round, or 0. limit: it keeps a round open for at most so many seconds."""
+
+    def __init__(self, policy: ClosingPolicy, usual: Callable[[], float], limit: float) -> None:
+        self.needs_every_message, self.closed_sent_at = policy.needs_every_message, policy.closed_sent_at
+        self._policy, self._usual, self._limit = policy, usual, limit
+        self._due: dict[float, float] = {}  # by the time at which the round has opened
+
+    def decide(self, view: RoundView, now: float) -> CloseReason | None:
+        if (reason := self._policy.decide(view, now)) is None or view.own_done:
+            return reason
+        if view.opened_at not in self._due:
+            seconds = STRAGGLING * max(now - view.opened_at, self._usual())
+            self._due = {view.opened_at: view.opened_at + min(seconds, self._limit)}
+        return reason if now >= self._due[view.opened_at] else None
+
+    def wake_at(self, view: RoundView) -> float | None:
+        return self._due.get(view.opened_at, self._policy.wake_at(view))
+
+    def observe(self, seconds: float) -> None:
+        self._policy.observe(seconds)
 
 
 class ClosedRounds:

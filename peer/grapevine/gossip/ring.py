@@ -181,7 +181,7 @@ class Ring:
         self._state = state
         self._whole_bytes = whole_bytes
         self._total = zeros(state.params.numel() + 1)
-        self._position = 0
+        self._position = self._first_phase = 0
         self._rows: list[Tensor] = []
         self._make_buffers(state.num_peers)
 
@@ -209,16 +209,17 @@ class Ring:
         caller may change the result until the next call."""
         view = yield GetView()
         while isinstance(view, View):
-            self._enter(view)
             try:
-                return (yield from self._sum(vector, weight))
+                return (yield from self.attempt(view, vector, weight))
             except RoundBroken as broken:
                 failed = broken
             view = yield GetView(failed)
         return None
 
-    def _sum(self, vector: Tensor, weight: float) -> Effects[tuple[Tensor, float]]:
-        """Make one attempt. Raises RoundBroken if a peer is lost or sends an invalid vector."""
+    def attempt(self, view: View, vector: Tensor, weight: float, number: int = 0) -> Effects[tuple[Tensor, float]]:
+        """Make one attempt. number: of earlier sums in this round. Raises RoundBroken if a peer is lost or sends an invalid vector."""
+        self._enter(view)
+        self._first_phase = view.epoch * PHASES + 2 * self._num_members * number
         if self._num_members == 1:
             self._total[:-1].copy_(vector)
             self._total[-1] = weight
@@ -272,7 +273,7 @@ class Ring:
 
     def _exchange(self, step: int, send: Mapping[int, Tensor], buffers: Mapping[int, Tensor]) -> Effects[None]:
         """Send vectors to neighbours in the ring, and receive theirs into `buffers`. Raises RoundBroken if an exchange fails."""
-        phase, dtype = self.view.epoch * PHASES + step, next(iter(send.values())).dtype
+        phase, dtype = self._first_phase + step, next(iter(send.values())).dtype
         sizes = {j: buffer.numel() for j, buffer in buffers.items()}
         inbox: Inbox = yield Exchange(phase, send, sizes, atomic=False, dtype=dtype, buffers=buffers)
         for lost, reason in inbox.lost.items():

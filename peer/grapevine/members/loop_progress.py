@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from grapevine.members.digest import MAX_COUNT
+
+MAX_RATES: Final = 4
 
 
 class LoopProgress(NamedTuple):
@@ -17,7 +19,15 @@ class LoopProgress(NamedTuple):
     num_ended: int = 0
     mean: int = 0
     checksum: int = 0
+    began: int = 0
+    rounds: int = 0
+    measured: int = 0
+    planned: int = 0
+    epoch: int = 0
+    accumulation: float = 0.0
+    rates: tuple[float, ...] = ()
 
     @property
     def is_valid(self) -> bool:
-        return all(0 <= number <= MAX_COUNT for number in self)
+        numbers = (*self.rates, *(each for each in self if not isinstance(each, tuple)))
+        return len(self.rates) <= MAX_RATES and all(0 <= number <= MAX_COUNT for number in numbers)

@@ -37,6 +37,7 @@ from grapevine.options.methods import (
     CHOICES,
     CHUNKS,
     METHODS,
+    Compressing,
     DPSGDOptions,
     LocalStepsOptions,
     Options,
@@ -431,7 +432,7 @@ class Config(BaseModel):
     def compression(self) -> float:
         """The ratio of `--compress`, or 0."""
         method = self.method
-        return method.compress_ratio if isinstance(method, SharedBatchOptions) and method.compress else 0.0
+        return method.compress_ratio if isinstance(method, Compressing) and method.compress else 0.0
 
     @property
     def num_computing(self) -> int:

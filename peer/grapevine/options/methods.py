@@ -126,14 +126,7 @@ class RandomGraphs(Options):
         return self.random_graph_every > 0
 
 
-class SharedBatchOptions(Options):
-    defaults: ClassVar = {"closing": "none", "topology": "complete"}
-    shares_batches: ClassVar[bool] = True
-    whole_batches: bool = Field(
-        default=False,
-        description="Use a batch of --batch-size samples for each peer in every step, instead of one that all peers share. The steps get "
-        "better, not shorter [alike]",
-    )
+class Compressing(Options):
     compress: bool = Field(
         default=False,
         description="For slow links: send low-rank gradients with 8 bits (PowerSGD). This changes the result a little [alike]",
@@ -144,16 +137,33 @@ class SharedBatchOptions(Options):
         description="With --compress, the gradients of matrices get so many times smaller. 4: they only get the 8 bits [alike]",
     )
 
+    def conflict(self, config: RunOptions) -> str | None:
+        if self.compress_ratio != COMPRESS_RATIO and not self.compress:
+            return "--compress-ratio: this option needs --compress"
+        return None
+
+
+class RingOptions(Compressing, LocalStepsOptions):
+    def conflict(self, config: RunOptions) -> str | None:
+        if self.compress and self.local_steps > 1:
+            return "--compress: with --local-steps, models travel instead of gradients; use --wire-dtype int8"
+        return super().conflict(config)
+
+
+class SharedBatchOptions(Compressing):
+    defaults: ClassVar = {"closing": "none", "topology": "complete"}
+    shares_batches: ClassVar[bool] = True
+    whole_batches: bool = Field(
+        default=False,
+        description="Use a batch of --batch-size samples for each peer in every step, instead of one that all peers share. The steps get "
+        "better, not shorter [alike]",
+    )
+
     @classmethod
     def shared_defaults(cls, given: Mapping[str, object]) -> Mapping[str, object]:
         """A batch of any size can be shared. If the usual number of chunks does not fit, it counts as one chunk."""
         size = str(given.get("batch_size", CHUNKS))
         return {**cls.defaults, **({"chunks": 1} if size.isdecimal() and int(size) % CHUNKS else {})}
-
-    def conflict(self, config: RunOptions) -> str | None:
-        if self.compress_ratio != COMPRESS_RATIO and not self.compress:
-            return "--compress-ratio: this option needs --compress"
-        return None
 
 
 class DPSGDOptions(MixingOptions, RandomGraphs):
@@ -292,7 +302,7 @@ class RelayOptions(ADPSGDOptions):
 
 METHODS: Mapping[str, type[Options]] = {
     "shared-batch": SharedBatchOptions,
-    "ring-all-reduce": LocalStepsOptions,
+    "ring-all-reduce": RingOptions,
     "dpsgd": DPSGDOptions,
     "matcha": MatchaOptions,
     "slowmo": SlowMoOptions,

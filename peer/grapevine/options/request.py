@@ -45,6 +45,8 @@ class ClusterRequest(NamedTuple):
     words: Sequence[str] = ()
     run_seed: int | None = None
     torchrun: bool = False
+    site_steps: int = 0
+    keeps_training: bool = False
 
     @property
     def is_gossip(self) -> bool:
@@ -53,6 +55,11 @@ class ClusterRequest(NamedTuple):
     @property
     def has_own_data(self) -> bool:
         return self.options.get("partition") == "own"
+
+    @property
+    def sums_gradients(self) -> bool:
+        """Whether a gossip algorithm all-reduces the gradients before the step of the script's optimizer."""
+        return self.options.get("algorithm") == "ring-all-reduce" and self.local_steps == 1
 
     @property
     def splits_loader(self) -> bool:

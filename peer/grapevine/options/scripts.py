@@ -47,7 +47,8 @@ OF_GOSSIP: Final = (
 )
 SCRIPT_OPTIONS: Final = tuple(name for name in OPTIONS if name in (*OF_ALL, *OF_GOSSIP))
 #: The options that no task has.
-ONLY_OF_SCRIPTS: Final = ("split", "min_batch_norm", "full_precision", "resume_changed", "torchrun")
+_OF_SITES: Final = ("site_steps", "keep_training")
+ONLY_OF_SCRIPTS: Final = ("split", "min_batch_norm", "full_precision", "resume_changed", "torchrun", *_OF_SITES)
 
 _OWN_STEP: Final = "needs the gradients and makes the step itself, but a script has its own optimizer; use dpsgd"
 #: The algorithms that can't work with the optimizer of a script, and why.
@@ -135,6 +136,8 @@ class ScriptOptions:
             full_precision=given.get("full_precision", False),
             resumes_changed=given.get("resume_changed", False),
             torchrun=given.get("torchrun", False),
+            site_steps=given.get("site_steps", 0),
+            keeps_training=given.get("keep_training", False),
         )
 
     def _size(self, total: int | None, *, is_open: bool) -> dict[str, int]:
@@ -245,11 +248,17 @@ def _refusals(config: Config, given: Mapping[str, Any]) -> Iterator[str]:
         yield f"--partition: {config.partition} needs the labels of a task; use iid, or own with a data set on each machine"
     if given.get("split") not in (None, "calls", "loader"):
         yield f"--split: use calls or loader, not {given['split']!r}"
-    for name in ("full_precision", "resume_changed", "torchrun"):
+    for name in ("full_precision", "resume_changed", "torchrun", "keep_training"):
         if not isinstance(given.get(name, False), bool):
             yield f"{flag(name)}: use true or false, not {given[name]!r}"
-    if not isinstance(size := given.get("min_batch_norm", 1), int) or size < 1:
-        yield f"--min-batch-norm: use at least 1, not {size!r}"
+    for name in ("min_batch_norm", "site_steps"):
+        if not isinstance(size := given.get(name, 1), int) or size < 1:
+            yield f"{flag(name)}: use at least 1, not {size!r}"
+    for name in _OF_SITES:
+        if given.get(name) and config.partition != "own":
+            yield f"{flag(name)}: this option needs --partition own"
+    if given.get("compress") and given.get("full_precision"):
+        yield "--full-precision: --compress rounds the gradients; leave one of the two out"
 
 
 def _gossip_conflicts(config: Config, given: Mapping[str, Any]) -> Iterator[str]:
@@ -261,6 +270,8 @@ def _gossip_conflicts(config: Config, given: Mapping[str, Any]) -> Iterator[str]
     if given.get("full_precision") and wire_dtype != "fp32":
         lossy = f"--wire-dtype {wire_dtype}" if config.wire_dtype else cause
         yield f"--full-precision: {lossy} rounds the values; leave one of the two out"
+    if config.compression and wire_dtype != "fp32":
+        yield "--wire-dtype: --compress has its own 8 bits; leave one of the two out"
     if config.partition == "own" and config.algorithm == "al-dsgd":
         yield "--algorithm: al-dsgd sends the loss to the neighbours, but --partition own keeps it private; use dpsgd"
 
@@ -272,8 +283,6 @@ def _shared_conflicts(given: Mapping[str, Any], unchanged: set[str]) -> Iterator
             yield f"{flag(name)}: this option has no effect on a script with shared-batch; {cure}"
     if given.get("partition") == "own":
         yield f"--partition: with shared-batch, all machines need the same data; {cure}"
-    if given.get("compress") and given.get("full_precision"):
-        yield "--full-precision: --compress rounds the gradients; leave one of the two out"
     if "compress_ratio" in given.keys() - unchanged and not given.get("compress"):
         yield "--compress-ratio: this option needs --compress"
     if given.get("min_peers", 1) > SLOTS:

@@ -75,7 +75,7 @@ class ProgressReporter:
         self._report_at = time.monotonic() + REPORT_SECONDS
         self._num_misses = 0 if (progress := self._of_framework()) else self._num_misses + 1
         if self._num_misses.bit_count() == 1:  # a search among all objects can be slow, so the pauses double
-            self._search()
+            self._runners = [(name, read, weakref.ref(each)) for name, read, each in _search()]
             progress = self._of_framework()
         devices = ", ".join(map(device_name, accelerators_of(parameters_of(optimizer))))
         self._send(Advanced(devices or "cpu", *(progress or _checked("tqdm bar", _of_bars) or ("", 0.0))))
@@ -83,14 +83,18 @@ class ProgressReporter:
     def _of_framework(self) -> tuple[str, float] | None:
         return next(filter(None, (_checked(name, read, runner()) for name, read, runner in self._runners)), None)
 
-    def _search(self) -> None:
-        """Find the objects of the frameworks that the script has imported."""
-        self._runners = []
-        for module, attribute, name, read in FRAMEWORKS:
-            if isinstance(base := getattr(sys.modules.get(module), attribute, None), type):
-                classes = set(_with_subclasses(base))
-                found: list[object] = gc.get_referrers(*classes)
-                self._runners += [(name, read, weakref.ref(each)) for each in found if type(each) in classes]
+
+def _search() -> Iterator[tuple[str, Callable[[Any], float], object]]:
+    """Yield the objects of the frameworks that the script has imported."""
+    for module, attribute, name, read in FRAMEWORKS:
+        if isinstance(base := getattr(sys.modules.get(module), attribute, None), type):
+            classes = set(_with_subclasses(base))
+            yield from ((name, read, each) for each in gc.get_referrers(*classes) if type(each) in classes)
+
+
+def running_frameworks() -> list[tuple[str, object]]:
+    """Return the objects that run a training now, with their names in FRAMEWORKS."""
+    return [(name, each) for name, read, each in _search() if _checked(name, read, each)]
 
 
 @contextmanager

@@ -48,6 +48,17 @@ class StepSettings:
         self._changes.clear()
 
 
+def rate_of(groups: list[Group]) -> float:
+    """Return the highest learning rate of these parameter groups, or 0."""
+    return max(0.0, *(float(group.get("lr") or 0) for group in groups))
+
+
+def with_rate(groups: list[Group], rate: float) -> str:
+    """Return the settings in which the highest learning rate is this one, and the others keep their proportions."""
+    own = rate_of(groups)
+    return json.dumps([{"lr": rate * rate_of([group]) / own if own else rate} for group in groups])
+
+
 def numbers(group: Group) -> dict[str, Any]:
     """Return the settings of a parameter group that are numbers, or lists of numbers. A tensor becomes a number."""
     return {name: plain for name, value in group.items() if name != "params" and (plain := _plain(value)) is not None}

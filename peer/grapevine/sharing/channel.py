@@ -17,11 +17,12 @@ import shutil
 import socket
 import tempfile
 from collections.abc import Sequence
+from fractions import Fraction
 from multiprocessing.connection import Client, Connection
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
-from grapevine.sharing.contribution import Contribution, Sum
+from grapevine.sharing.contribution import Contribution, Shapes, Sum
 from grapevine.sharing.encoding import Amount, Encoding
 from grapevine.sharing.parts import Share
 
@@ -251,13 +252,52 @@ class DaemonFailed(NamedTuple):
 class Model(NamedTuple):
     """The loop is at its first step, and has written its model [num_elements] to a file that both use from now on. It waits for `Joined`.
 
-    num_params, fingerprint: as in `Layout`. names: JSON with (the first element, the shape, the type) of each weight; null: not there."""
+    num_params, fingerprint: as in `Layout`. names: JSON with (the first element, the shape, the type) of each weight; null: not there.
+    gradient_path, shapes: if the loop exchanges gradients, the file of `GradientSlots`, and the shapes of its slots."""
 
     path: str
     num_elements: int
     num_params: int
     fingerprint: str
     names: str
+    gradient_path: str = ""
+    shapes: Shapes = ()
+
+
+class Lengths(NamedTuple):
+    """The steps of a site's training loop, and the batches of its epoch; 0: unknown. The reply has the smallest ones of all sites."""
+
+    planned: int = 0
+    epoch: int = 0
+
+    def over(self, shortest: Lengths) -> Fraction:
+        """Return how many gradients this site accumulates for a step."""
+        ratios = (Fraction(max(own, least), least) for own, least in zip(self, shortest, strict=True) if least)
+        return next(ratios, Fraction(1))
+
+
+#: The number of a step, from 1, and that of a sum in this step.
+SumKey: TypeAlias = tuple[int, int]
+#: The flag of a slot whose optimizer makes a step: without a gradient, and with one.
+ABSENT, PRESENT = 1.0, 2.0
+NUM_MARKS: Final = 16
+
+
+class Offer(NamedTuple):
+    """The loop has written a gradient for the sum `key`. applies: it waits for this sum; otherwise it accumulates.
+
+    applied: the last sum in its weights. overflows: its GradScaler must skip the step. settings: as in `Contribution`, with this
+    learning `rate`. marks: NUM_MARKS of its weights."""
+
+    key: SumKey
+    applies: bool
+    applied: SumKey
+    weight: float
+    is_finite: bool = True
+    overflows: bool = False
+    settings: str = ""
+    rate: float = 0.0
+    marks: tuple[float, ...] = ()
 
 
 class Gain(NamedTuple):
@@ -274,7 +314,7 @@ class Moved(NamedTuple):
     steps: all that it has made or skipped. opened: as in the last `Mixed`. has_moved: whether it has written its changed model to the
     vector. is_full: it makes no more steps with this model. leaves: it has left its training loop, and needs the mean of all models.
     fraction: its samples divided by those of the whole batches. batch_size, min_samples: as in `divide`.
-    num_stepped: how many optimizers have made their part of the last step."""
+    num_stepped: how many optimizers have made their part of the last step. rates: as in `LoopProgress`."""
 
     steps: int = 0
     opened: int = 0
@@ -290,24 +330,31 @@ class Moved(NamedTuple):
     min_samples: int = 1
     gain: Gain = Gain()
     num_stepped: int = 0
+    rates: tuple[float, ...] = ()
+    offer: Offer | None = None
 
 
 class Averaged(NamedTuple):
     """The loops of the last mean. num_lost: how many it lacks. fewest_steps, most_steps: of one loop.
 
-    is_premature: whether all of them have ended while they were skipping steps."""
+    is_premature: whether all of them have ended while they were skipping steps. began: as in `LoopProgress`."""
 
     num_lost: int = 0
     fewest_steps: int = 0
     most_steps: int = 0
     is_premature: bool = False
+    began: int = 0
 
 
 class Mixed(NamedTuple):
     """opened: identifies the round of the loop's model. has_model: whether the vector has a new one.
 
     position: the loop skips its steps before this one. is_over: it skips all steps of this training loop. state: a file with the state of
-    the optimizers after `state_steps` steps, or empty. num_stepped: as in `Moved`, at this position. began_at: when the run has begun."""
+    the optimizers after `state_steps` steps, or empty. num_stepped: as in `Moved`, at this position. began_at: when the run has begun.
+
+    For sites: last: after so many steps, another one has ended its loop. rates: as in `Rates.highest`. work: this site's fraction of all.
+    For gradients: sum: the answer to an `Offer`. applied: the last sum in the new model. moments: a file with the common state of the
+    optimizers after it. has_drifted: as in `GradientRing`."""
 
     opened: int = 0
     has_model: bool = False
@@ -319,6 +366,14 @@ class Mixed(NamedTuple):
     averaged: Averaged = Averaged()
     num_stepped: int = 0
     began_at: float = 0.0
+    last: int | None = None
+    rates: tuple[float, ...] = ()
+    work: float = 1.0
+    has_unequal_sites: bool = False
+    sum: Sum | None = None
+    applied: SumKey | None = None
+    moments: str = ""
+    has_drifted: bool = False
 
 
 class Opened(NamedTuple):
@@ -348,7 +403,8 @@ class Computed(NamedTuple):
 
 _FromLoop: TypeAlias = Enter | Ready | Memory | Step | Saved | Exported | Advanced | Finish | Interrupt
 _ToLoop: TypeAlias = Joined | Others | Start | Summed | Restore | Resting | Save | TrainingEnded | Left | DaemonFailed
-Message: TypeAlias = _FromLoop | _ToLoop | Project | Export | Model | Moved | Mixed | Opened | Compute | Computed
+_OfGossip: TypeAlias = Model | Lengths | Moved | Mixed | Opened
+Message: TypeAlias = _FromLoop | _ToLoop | Project | Export | _OfGossip | Compute | Computed
 _ENCODING: Final = Encoding[Message](Message)
 
 

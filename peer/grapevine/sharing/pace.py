@@ -54,7 +54,7 @@ class Pace:
         self._cure, self._counts_samples = cure, counts_samples
         self.num_steps = self.num_gone = 0
         self.num_machines = self.num_making_steps = 1
-        self.num_missing = 0.0
+        self.num_missing, self.has_unequal_sites = 0.0, False
         self.is_undivided = False  # whether it has turned out that the batches can't be divided
         self.is_whole, self.has_copied = is_whole, False
         self._own = self._all = 0.0  # samples
@@ -173,6 +173,8 @@ class Pace:
         """Return (the key in `script_status.LIMITS`, the sentence) for `reason`."""
         if self.num_machines == 1 or not self._steps or self.gain >= GOOD * self.num_machines:
             return "", ""
+        if self.has_unequal_sites:
+            return "slower", "the sites have different amounts of data, and the largest one sets the pace"
         if any(self._share.link_seconds):
             return "gradients", too_slow(min(filter(None, self._share.link_seconds)), self._cure)
         if self.is_undivided:

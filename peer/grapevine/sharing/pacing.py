@@ -70,12 +70,20 @@ class Pacing:
         usual = median([speed for speed in speeds.values() if speed] or [1.0])
         return {j: speeds[j] or usual for j in sorted(speeds)}
 
-    def part(self, speeds: Mapping[int, float], steps: int, batch_size: int, min_samples: int) -> Part:
-        """Return the part of this machine in its next batches. batch_size: 0 if they can't be divided."""
+    @property
+    def step_seconds(self) -> float | None:
+        return median(seconds for _, seconds in self._recent) if self._recent else None
+
+    def part(
+        self, speeds: Mapping[int, float], steps: int, batch_size: int, min_samples: int, slack: float = 1.0
+    ) -> Part:
+        """Return the part of this machine in its next batches. batch_size: 0 if they can't be divided.
+
+        slack: the largest site has so many times as many batches as this one."""
         if batch_size < 2 * min_samples:
             return WHOLE
         if self._has_own_data:
-            fraction = speeds[self._peer] / max(speeds.values())
+            fraction = slack * speeds[self._peer] / max(speeds.values())
             if fraction >= ALMOST or not self.speed:
                 return WHOLE
             count = max(round(fraction * batch_size), min_samples)

@@ -167,6 +167,7 @@ GLOBAL_HOOKS: Final[tuple[dict[int, Any], ...]] = (
 
 UNSCALE_GRADIENTS: Final = _member("torch.amp:GradScaler._unscale_grads_")
 INNER_SCHEDULERS: Final = _field("torch.optim.lr_scheduler:SequentialLR._schedulers")
+MILESTONES: Final = _field("torch.optim.lr_scheduler:SequentialLR._milestones")
 
 
 def _inner_function(name: str) -> CellType:

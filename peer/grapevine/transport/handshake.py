@@ -18,7 +18,7 @@ from grapevine.security.certificates import peer_name
 from grapevine.transport.message_stream import Bytes
 from grapevine.wire import gossip_pb2 as wire
 
-PROTOCOL: Final = 17
+PROTOCOL: Final = 18
 """The version of the protocol between peers. Two peers can connect only if they have the same version."""
 
 MAX_CONTROL_BYTES: Final = 64 * 1024

@@ -56,13 +56,14 @@ def _encode_digest(digest: Digest) -> wire.Digest:
 
 
 def _decode(member: wire.Member) -> Member:
+    loop = LoopProgress(*(getattr(member.loop, name) for name in LoopProgress._fields))
     return Member(
         **{name: getattr(member, name) for name in _COMMON},
         state=_STATES[member.state],
         broken_links=tuple(member.broken_links),
         checkpoints=tuple(Checkpoint(own.round, own.samples_clock) for own in member.checkpoints),
         proposal=Proposal(**{name: getattr(member.proposal, name) for name in Proposal._fields}),
-        loop=LoopProgress(*(getattr(member.loop, name) for name in LoopProgress._fields)),
+        loop=loop._replace(rates=tuple(loop.rates)),
         digest=_decode_digest(member.digest),
     )
 

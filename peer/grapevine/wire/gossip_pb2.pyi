@@ -824,10 +824,17 @@ class LoopProgress(_message.Message):
     NUM_ENDED_FIELD_NUMBER: _builtins.int
     MEAN_FIELD_NUMBER: _builtins.int
     CHECKSUM_FIELD_NUMBER: _builtins.int
+    BEGAN_FIELD_NUMBER: _builtins.int
+    ROUNDS_FIELD_NUMBER: _builtins.int
+    MEASURED_FIELD_NUMBER: _builtins.int
+    PLANNED_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    ACCUMULATION_FIELD_NUMBER: _builtins.int
+    RATES_FIELD_NUMBER: _builtins.int
     round: _builtins.int
     """The round of the member at this time; 0 without common rounds."""
     steps: _builtins.int
-    """How many steps the script has made or skipped."""
+    """How many steps the script has made or skipped. Those in which a large site only accumulates do not count."""
     speed: _builtins.float
     """Whole batches per second, from which all members size their parts. Lower while the script is behind; 0: unknown."""
     is_skipping: _builtins.bool
@@ -838,6 +845,21 @@ class LoopProgress(_message.Message):
     """The number of the last training loop for which the member has the mean of all models."""
     checksum: _builtins.int
     """The CRC-32 of this mean."""
+    began: _builtins.int
+    """The steps from which all scripts count on after this mean."""
+    rounds: _builtins.int
+    """The other fields are for sites with their own data. `steps`, divided by the steps of a round."""
+    measured: _builtins.int
+    """The number of the training loop to which the next three fields belong."""
+    planned: _builtins.int
+    """The steps of this loop, and the batches of an epoch; 0: unknown. With `accumulation`, they are the smallest of all sites."""
+    epoch: _builtins.int
+    accumulation: _builtins.float
+    """How many gradients the script accumulates for a step; 0: it waits for the lengths of other sites."""
+    @_builtins.property
+    def rates(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
+        """The learning rate that the script has set, for the first optimizers of a step."""
+
     def __init__(
         self,
         *,
@@ -848,10 +870,17 @@ class LoopProgress(_message.Message):
         num_ended: _builtins.int = ...,
         mean: _builtins.int = ...,
         checksum: _builtins.int = ...,
+        began: _builtins.int = ...,
+        rounds: _builtins.int = ...,
+        measured: _builtins.int = ...,
+        planned: _builtins.int = ...,
+        epoch: _builtins.int = ...,
+        accumulation: _builtins.float = ...,
+        rates: _abc.Iterable[_builtins.float] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checksum", b"checksum", "is_skipping", b"is_skipping", "mean", b"mean", "num_ended", b"num_ended", "round", b"round", "speed", b"speed", "steps", b"steps"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accumulation", b"accumulation", "began", b"began", "checksum", b"checksum", "epoch", b"epoch", "is_skipping", b"is_skipping", "mean", b"mean", "measured", b"measured", "num_ended", b"num_ended", "planned", b"planned", "rates", b"rates", "round", b"round", "rounds", b"rounds", "speed", b"speed", "steps", b"steps"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -101,7 +101,8 @@ def test_sites_with_other_sizes_and_seeds_end_with_the_same_model(machine: Start
     outputs = run_local(machine, tmp_path, 3, "--algorithm dpsgd --partition own", "more=5 seeds=1")
     check_same_model(outputs)
     assert [len(samples(each)) for each in outputs] == [30, 45, 60]
-    assert all("after 30 steps, and another one after 60, so the model may have forgotten" in each for each in outputs)
+    assert "plans 60 steps, and the smallest one 30; so this one accumulates 2 gradients" in outputs[2]
+    assert not any("left out" in each or "forgotten" in each for each in outputs)
 
 
 @pytest.mark.parametrize("options", ["--algorithm dpsgd", pytest.param("--partition own", marks=RARE)])

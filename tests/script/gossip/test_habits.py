@@ -67,7 +67,7 @@ train(*(torch.optim.SGD(layer.parameters(), 0.03) for layer in model))
 """
     one, other = run(machine, tmp_path, lines, "--algorithm dpsgd --closing barrier")
     assert printed("first", one) == printed("first", other) != printed("weights", one)
-    assert "39 steps" in one  # the first step of the new optimizers is no repetition yet
+    assert "40 steps" in one
 
 
 @RARE

@@ -1,8 +1,8 @@
-"""A training loop with local steps: it trains its own model with its part of each batch, and the daemon mixes this model with others.
+"""A training loop as the trainer of a gossip algorithm. With ring all-reduce, it exchanges each gradient before the step of its optimizer.
 
-The loop reports its model after the steps of a round, when a new round has opened, and otherwise as often as this costs almost no time. So
-a round that closes early has most of its steps. A late or resumed loop skips steps, with almost empty batches, until it has the position of
-the run. The daemon's end is grapevine/daemon/script_link.py."""
+Otherwise the daemon mixes models. The loop then reports its model after the steps of a round, when a new round has opened, and as often as
+this costs almost no time. So a round that closes early has most of its steps. A late or resumed loop skips steps, with almost empty
+batches, until it has the position of the run. The daemon's ends are script_link.py and gradient_link.py in grapevine/daemon."""
 
 from __future__ import annotations
 
@@ -12,30 +12,38 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
-from functools import wraps
+from functools import cache, wraps
 from pathlib import Path
 from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
-from torch.optim import Optimizer
+from torch.optim import LBFGS, Optimizer
 
+from grapevine.members.lockstep import LEAD
+from grapevine.members.loop_progress import MAX_RATES
 from grapevine.options.request import ClusterRequest
 from grapevine.script import stop_signals
 from grapevine.script.daemon_connection import ClusterError, DaemonConnection
+from grapevine.script.gossip.accumulation import Accumulation
+from grapevine.script.gossip.gradient_slots import GradientSlots
 from grapevine.script.gossip.kept_files import KeptFiles
 from grapevine.script.gossip.loop_end import LoopEnd
 from grapevine.script.gossip.model_vector import ModelVector
-from grapevine.script.optimizer_state import StateError
+from grapevine.script.gossip.saved_state import Received, packed, packed_apart
+from grapevine.script.gossip.step_count import StepCount
+from grapevine.script.gossip.training_length import IGNORED, describe, planned_steps
+from grapevine.script.optimizer_state import parameters_of
 from grapevine.script.patching import Method, patched
 from grapevine.script.split.batches import Batches
+from grapevine.script.split.gradient_vector import GradientVector
 from grapevine.script.split.gradients import Gradients
+from grapevine.script.step_settings import rate_of, with_rate
 from grapevine.sharing import channel
-from grapevine.sharing.channel import Mixed, Moved
+from grapevine.sharing.channel import Lengths, Mixed, Moved, Offer
 from grapevine.sharing.contribution import SKIPPED, Contribution, Sum
-from grapevine.sharing.pace import Pace
+from grapevine.sharing.pace import Pace, cure_for
 from grapevine.sharing.parts import WHOLE, Part, Share
-from grapevine.state.snapshot import BadSnapshot, pack_tree, unpack_tree
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice, print_warning
 
@@ -47,10 +55,10 @@ REPORT_SECONDS: Final = 1.0
 WHOLE_STEPS: Final = 2
 #: If the mean of all models takes longer, a line says what the script waits for.
 PATIENT_SECONDS: Final = 10.0
-#: With its own data, a loop that has made less than this fraction of the steps of another one gets a warning.
-FEWER: Final = 0.8
 #: After the end of the others, a loop skips steps until it has twice as many as they had, plus so many. It may wait for a certain loss.
 SPARE_STEPS: Final = 100
+#: A site leaves out at most so many times the steps that it has made, unless it has planned more.
+SPARE_FACTOR: Final = 100
 ENDLESS: Final = "the other machines have ended, but this training loop does not end with their mean model"
 PREMATURE: Final = (
     "the training has not continued: the script has ended after {} steps, but the run is at step {}. The model does not improve in "
@@ -65,9 +73,26 @@ ONE_SITE: Final = (
     f"{REPLACED}. That is the model of one site; keep the mean, or use ring-all-reduce without --local-steps"
 )
 UNEQUAL: Final = (
-    "one machine has ended after {} steps, and another one after {}, so the model may have forgotten the data of the first; give all the "
-    "same number of steps, with RandomSampler(data, num_samples=N) and without early stopping"
+    "one site has ended after {} steps, and another one after {}, so the model may have forgotten the data of the first"
 )
+STOPPED: Final = (
+    "another site has ended after step {}, so this one skips its further steps, and its figures for them are wrong"
+)
+LEFT_OUT: Final = (
+    "this site has left out its last {} steps, so that the model does not forget a site that had ended. If no script has stopped early, "
+    "set --site-steps; --keep-training allows such steps"
+)
+ONE_RATE: Final = (
+    "the learning-rate schedulers of the sites disagree; all use the highest rate, whatever the script prints"
+)
+DRIFTED: Final = (
+    "this script had other weights than the first machine, and has got those of that one; load or change weights, and call the "
+    "optimizers, in the same way on all machines"
+)
+NO_GRADIENTS: Final = "--compress: LBFGS needs exact gradients; leave the option out"
+SLOW_SITE: Final = "waiting for the other machines; a site may validate, restart or be cut off"
+#: A line says what the script waits for if a round takes so many seconds.
+SLOW_SECONDS: Final = 60.0
 CURE: Final = "a faster link, more --local-steps, or --wire-dtype int8"
 OTHER_MODEL: Final = "the script now trains other parameters than in its first step, which gossip can't mix"
 UNNOTICED: Final = (
@@ -94,27 +119,34 @@ class GossipLoop:
 
     def __init__(self, daemon: DaemonConnection, request: ClusterRequest, seed: int) -> None:
         has_own_data, whole_batches = request.has_own_data, request.whole_batches
-        self.steps, self._local_steps = 0, request.local_steps
+        self._count, self._request, self._local_steps = StepCount(), request, request.local_steps
         self.on_first_step: Callable[[], object] = lambda: None
-        self.pace = Pace(cure=CURE, counts_samples=whole_batches or has_own_data)
+        cure = cure_for(request.compress_ratio) if request.sums_gradients else CURE
+        self.pace = Pace(cure=cure, counts_samples=whole_batches or has_own_data)
         self.batches = Batches(seed, self._divide, are_whole=whole_batches)
         self.gradients = gradients = Gradients(self, self.batches.samples_of_step, print_warning)
         self.batches.random.accelerators = gradients.accelerators
         gradients.is_alone, gradients.on_step, gradients.on_refusal = self._before_step, self._after_step, daemon.lose
-        gradients.losses.is_idle = True
+        gradients.losses.is_idle, gradients.sums_buffers = not request.sums_gradients, False
+        gradients.num_whole = lambda: self.batches.num_whole
         self._daemon, daemon.on_lost = daemon, self._continue_alone
         self._has_own_data, self._whole_batches = has_own_data, whole_batches
         self._pid, self._patches, self._end = os.getpid(), ExitStack(), LoopEnd(self.end_loop)
         self._files = KeptFiles(lambda: self.steps < self._mixed.position and not self._is_current)
         self._first = 0, 0  # the loop skips up to here: its steps, and the optimizers of the last one
-        self._has_one_model = request.options.get("algorithm") == "ring-all-reduce" and request.local_steps == 1
+        self._slots: GradientSlots | None = None  # if the loop exchanges gradients
+        self._accumulation, self._applied = Accumulation(), (0, 0)
+        self._rates: dict[int, float] = {}  # by the number of a sum in its step
+        self._stopped_at: int | None = None  # `StepCount.in_loop` when another site had ended
+        self._planned = self._num_left_out = 0
+        self._say_once = cache(print_notice)
         self._has_replaced = False  # the mean, by other weights
         self._model: ModelVector | None = None
         self._mixed = Mixed()  # the last reply
-        self._state: tuple[int, bytes] | None = None  # to be restored after so many steps
+        self._state: Received | None = None
         self._new, self._in_round = _Unreported(), 0
-        self._stepped: set[int] = set()  # the ids of the optimizers that have made their part of the present step
         self._is_stale = False  # whether the model is not that of the run, because the loop has skipped steps
+        self._is_outdated = False  # whether the present gradient belongs to other weights
         self._divides = self._has_mean = self._awaits_reply = False
         self._stepped_at = self._report_at = self._gain_at = self._report_seconds = 0.0
         self._weight, self._gain = 0.0, channel.Gain()
@@ -147,6 +179,10 @@ class GossipLoop:
     # for the cluster
 
     @property
+    def steps(self) -> int:
+        return self._count.steps
+
+    @property
     def has_trained(self) -> bool:
         return self._model is not None
 
@@ -164,9 +200,11 @@ class GossipLoop:
 
     def summary(self) -> list[str]:
         sentences = list(self.pace.summary()) if self.pace.num_steps else []
-        if self._has_replaced:
+        if self._has_replaced and self._slots is not None:
+            sentences.append(f"{REPLACED}; other machines may have chosen another one")
+        elif self._has_replaced:
             sentences.append(f"{REPLACED}; files from inside the loop have the model of this machine")
-        elif self._has_mean and self.pace.num_machines > 1:
+        elif self._has_mean and self.pace.num_machines > 1 and self._slots is None:
             sentences.append(
                 "after its loop, the script got the mean of all models; figures and files from inside the loop are those of this machine"
             )
@@ -174,12 +212,23 @@ class GossipLoop:
 
     def end_loop(self) -> None:
         """Wait until the other loops have ended too, and continue with the mean of all models."""
+        if self._stopped_at is not None:
+            self._num_left_out, self._stopped_at = self._num_left_out + self._count.in_loop, None
+            self._count.steps = self._mixed.position
+            self._count.begin_loop()
+            self._use_part()
         if self._model is None or self._has_mean or not self._daemon.is_open or os.getpid() != self._pid:
             return
         if stop_signals.received:  # this is not the end of the training, so it must not end the others
             return
+        if self._slots is not None and not self._skips:
+            self._restore()
+            self._model.vector.copy_(self._model.copy())
         self._report(leaves=True)
-        self._has_mean = self._mixed.has_model
+        self._has_mean, self._accumulation = self._mixed.has_model, Accumulation()
+        self._count.begin_loop()
+        if self._is_current:  # all scripts count on from the same step
+            self._count.steps = self._mixed.averaged.began
         if num_lost := self._mixed.averaged.num_lost:
             print_warning(f"the mean model lacks the last steps of {num_lost} of the machines, which were lost")
 
@@ -188,7 +237,7 @@ class GossipLoop:
         """Why a script that ends now lacks the result of the training."""
         if self.is_premature or (not self._has_mean and self.steps < self._first[0]):
             return ClusterError(PREMATURE.format(self.steps, self._mixed.position), ExitCode.CONFIG)
-        if self._has_replaced and self._has_own_data and not self._has_one_model:
+        if self._has_replaced and self._has_own_data and not self._request.sums_gradients:
             return ClusterError(ONE_SITE, ExitCode.INCOMPLETE)
         return None
 
@@ -201,7 +250,7 @@ class GossipLoop:
         """Leave the cluster. is_complete: whether the script has ended normally."""
         if os.getpid() != self._pid:
             return
-        if is_complete and not self.gradients.is_whole_process:
+        if is_complete and (self._has_own_data or not self.gradients.is_whole_process):
             self.end_loop()
         if is_complete and self._daemon.is_open:
             if self.has_trained and not self._has_mean and self._daemon.num_others:
@@ -209,26 +258,77 @@ class GossipLoop:
             if self._is_current and not self.pace.num_steps:
                 print_warning(UNTRAINED)
             self._daemon.finish(self._save)
-        _, fewest, most, _ = self._mixed.averaged
-        if self._has_own_data and fewest < FEWER * most:  # at the very end, so that no output of the script hides it
+        fewest, most = self._mixed.averaged.fewest_steps, self._mixed.averaged.most_steps
+        # At the very end, so that no output of the script hides them.
+        if self._has_own_data and most > fewest + (LEAD + 1) * self._local_steps:
             print_warning(UNEQUAL.format(fewest, most))
+        if self._num_left_out:
+            print_warning(LEFT_OUT.format(self._num_left_out))
         self._patches.close()
         self._daemon.close()
 
-    # `Adder`, for the gradients of skipped steps
+    # `Adder`
 
     def allocate(self, num_elements: int) -> Tensor:
         return torch.empty(num_elements, dtype=torch.float32, device="cpu")
 
     def add_up(self, vector: Tensor, contribution: Contribution) -> Sum:
+        optimizer, model = self.gradients.summing, self._model
+        if optimizer is None or model is None:
+            return SKIPPED
+        gradient, has_scaler = self.gradients.vector_of(optimizer), self.gradients.has_scaler
+        own = contribution._replace(weight=self._weight * gradient.take_density() * contribution.is_finite)
+        if self._skips:
+            model.write_buffers()
+            return SKIPPED
+        if self._slots is not None:
+            total = self._exchange(self._slots, optimizer, gradient, own)
+        else:
+            total = self._accumulate(optimizer, gradient, own)
+        if total.is_finite:
+            return total
+        if has_scaler:  # it skips the step
+            self._count.add_step(_trained_ids(optimizer))
+        return Sum(0.0, (1 << len(gradient.parameters)) - 1, False, "") if has_scaler else SKIPPED
+
+    def _accumulate(self, optimizer: Optimizer, gradient: GradientVector, own: Contribution) -> Sum:
+        self._accumulation.add(gradient, own.weight, own.present)
+        if not (self._count.applies and own.is_finite):
+            return SKIPPED._replace(is_finite=own.is_finite)
+        groups, number = optimizer.param_groups, self._count.key[1]
+        rate = max(self._mixed.rates[number : number + 1], default=0.0)
+        return Sum(*self._accumulation.take(gradient), True, with_rate(groups, rate) if rate > rate_of(groups) else "")
+
+    def _exchange(self, slots: GradientSlots, optimizer: Optimizer, gradient: GradientVector, own: Contribution) -> Sum:
+        """Hand a gradient to the daemon. In a common step, replace it by the mean. The daemon can answer with a new state instead."""
+        count, overflows = self._count, not own.is_finite and self.gradients.has_scaler
+        slots.write(gradient, own.present)
+        while not self._skips:
+            self._restore()
+            weight, self._is_outdated = 0.0 if self._is_outdated else own.weight, False
+            offer = Offer(count.key, count.applies, self._applied, weight, own.is_finite, overflows)
+            if count.applies:
+                offer = offer._replace(settings=own.settings, rate=rate_of(optimizer.param_groups), marks=slots.marks())
+            self._report(offer=offer)
+            if not self._daemon.is_open:
+                return Sum(own.weight, own.present, own.is_finite, "")
+            if not count.applies:
+                return SKIPPED._replace(is_finite=own.is_finite)
+            if (total := self._mixed.sum) is not None:
+                return total._replace(present=slots.read(gradient)) if total.weight else total
         return SKIPPED
 
     # steps
 
     @property
     def _skips(self) -> bool:
-        is_in_step = (self.steps, len(self._stepped)) < self._first and self._daemon.is_open
-        return self._mixed.is_over or self.steps < self._mixed.position or is_in_step
+        is_in_step = (self.steps, self._count.num_stepped) < self._first and self._daemon.is_open
+        return self._is_over or self.steps < self._mixed.position or is_in_step
+
+    @property
+    def _is_over(self) -> bool:
+        """Whether the loop skips all its further steps."""
+        return self._mixed.is_over or self._stopped_at is not None
 
     @property
     def _is_current(self) -> bool:
@@ -236,11 +336,48 @@ class GossipLoop:
         return self._has_mean and not self.is_premature
 
     def _before_step(self, weight: float, *_: object) -> bool:
-        """Return whether the optimizer makes its step. weight: the samples of its gradient."""
+        """Return whether the optimizer makes its step with its own gradient; otherwise `add_up` follows. weight: its samples."""
         if self._model is None and self._daemon.is_open:
             self._begin()
+        optimizer, count, last = self.gradients.summing, self._count, self._mixed.last
+        if optimizer is None or not self._daemon.is_open:
+            self._weight = weight
+            return weight > 0 and not self._is_over
+        is_new = count.is_new(parameters := _trained_ids(optimizer))
+        if is_new and last is not None and self.steps >= last and not (self._skips or self._request.keeps_training):
+            self._stop(last)
+        if is_new and count.in_loop == 1 and self._has_own_data and not self._is_over:
+            self._agree_on_length()
+        count.add_gradient(parameters)
         self._weight = 0.0 if self._skips else weight
-        return self._weight > 0
+        if self._weight and count.applies and count.key[1] < MAX_RATES:
+            self._rates[count.key[1]] = rate_of(optimizer.param_groups)
+        return self._weight > 0 and self._slots is None and count.accumulation == 1 and not self._mixed.rates
+
+    def _stop(self, last: int) -> None:
+        """Take the common model, and skip the rest of the loop."""
+        made = self._count.in_loop
+        self.end_loop()
+        self._stopped_at = made
+        print_notice(STOPPED.format(last))
+
+    def _agree_on_length(self) -> None:
+        self._planned = self._request.site_steps or planned_steps(self.gradients.optimizers)
+        own = Lengths() if self._has_line_search else Lengths(self._planned, self.batches.epoch)
+        self._daemon.send(own)
+        began, self._awaits_reply = time.monotonic(), True
+        if isinstance(shortest := self._next_reply(), Lengths):
+            self._count.accumulation, self._stepped_at = own.over(shortest), self._stepped_at + time.monotonic() - began
+            self._report_at = 0.0
+            if self._request.site_steps and not shortest.planned:
+                print_warning(IGNORED)
+            if sentence := describe(own, shortest):
+                self._say_once(sentence)
+
+    @property
+    def _has_line_search(self) -> bool:
+        """Such an optimizer needs the loss of its gradient, so it makes its own steps."""
+        return any(isinstance(each, LBFGS) for each in self.gradients.optimizers)
 
     def _after_step(self, optimizer: Optimizer) -> None:
         if self._model is None or not self._daemon.is_open:
@@ -252,29 +389,45 @@ class GossipLoop:
                 self._daemon.finish(self._save)
             self._daemon.lose(OTHER_MODEL)
             return
+        if self._stopped_at is not None:
+            self._count.add_step(_trained_ids(optimizer))
+            self.batches.skip()
+            if self._count.in_loop > max(SPARE_FACTOR * (self._stopped_at + 1), 2 * self._planned):
+                raise ClusterError(
+                    f"{ENDLESS}; end it after a number of steps, or add --keep-training", ExitCode.CONFIG
+                )
+            return
         self._has_mean = self._has_replaced = False
-        if self._mixed.is_over and self.steps > 2 * self._mixed.averaged.most_steps + SPARE_STEPS:
+        if (
+            self._mixed.is_over
+            and not self._has_own_data
+            and self.steps > 2 * self._mixed.averaged.most_steps + SPARE_STEPS
+        ):
             self._daemon.finish(self._save)
             self._daemon.lose(ENDLESS)
             return
-        self._is_stale |= self._skips
-        self._new.has_moved |= self._weight > 0
-        if not self._stepped or id(optimizer) in self._stepped:  # all optimizers of a GAN together make one step
-            self._stepped.clear()
+        if self._slots is None:
+            self._is_stale |= self._skips
+            self._new.has_moved |= self._weight > 0 and self._count.applies
+        if self._count.add_step(_trained_ids(optimizer)):
             self._count_step()
-        self._stepped.add(id(optimizer))
-        if self.gradients.is_between_steps:
+        if self.gradients.is_between_steps and self._count.applies:
             self._between_steps()
 
     def _between_steps(self) -> None:
-        if self._state is not None and self.steps >= self._state[0]:
-            self._restore(self._state[1])
+        if self._slots is None:
+            self._restore()
+        else:
+            self._applied = max(self._applied, self._count.key) if self._mixed.sum is not None else self._applied
         is_asked = False
         while (message := self._daemon.receive(waits=False)) is not None:
             is_asked |= isinstance(message, channel.Opened)
             if isinstance(message, channel.Save):
                 self._save()
-        if self._is_stale and not self._skips:
+        if self._slots is not None:
+            if self._skips and time.monotonic() >= self._report_at:
+                self._report()
+        elif self._is_stale and not self._skips:
             self._new, self._is_stale = _Unreported(), False
             self._report(is_full=True)
         elif self._in_round >= self._local_steps and not self._skips:
@@ -285,10 +438,9 @@ class GossipLoop:
 
     def _count_step(self) -> None:
         now, new, weight = time.monotonic(), self._new, self._weight
-        self.steps += 1
         if weight:
             whole = max(self.batches.num_whole, weight)
-            self._in_round += 1
+            self._in_round += self._count.applies
             new.num_steps, new.samples, new.whole = new.num_steps + 1, new.samples + weight, new.whole + whole
             new.seconds += now - self._stepped_at if self.pace.num_steps else 0.0
             self._measure(weight, whole)
@@ -298,7 +450,7 @@ class GossipLoop:
         """Record a step for the summary. If the machines have different batches, all of them together count as one batch."""
         share = self._mixed.share
         if self._has_own_data or self._whole_batches:
-            whole = own * (share.num_machines - share.lacking) / share.speed
+            whole = own / self._mixed.work
         self.pace.use(share._replace(part=Part(0.0, min(own / whole, 1.0))))
         self.pace.add(0.0, own, whole)
 
@@ -307,25 +459,31 @@ class GossipLoop:
         self.on_first_step()
         try:
             self._model = ModelVector(self.gradients.optimizers, has_own_data=self._has_own_data)
+            sums = self._request.sums_gradients and not self._has_line_search
+            self._slots = slots = GradientSlots(self._model) if sums else None
         except OSError as error:
             raise ClusterError(f"can't share the model with the daemon: {error.strerror}") from None
-        self._daemon.send(self._model.message)
+        message = self._model.message
         try:
+            if self._request.compress_ratio and slots is None:
+                raise ClusterError(NO_GRADIENTS, ExitCode.CONFIG)
+            self._daemon.send(
+                message._replace(gradient_path=str(slots.path), shapes=slots.shapes) if slots else message
+            )
             self._daemon.join()
         finally:
+            if slots is not None:
+                channel.remove(slots.path)
             channel.remove(Path(self._model.message.path))
         self._report()
         self._daemon.can_go_on = True
         self._first, self._files.began_at = (self._mixed.position, self._mixed.num_stepped), self._mixed.began_at
-        if self._mixed.state:
-            self._state = self._mixed.state_steps, Path(self._mixed.state).read_bytes()
-            channel.remove(Path(self._mixed.state))
         if self._mixed.position:
             print_notice(
                 f"the run is at step {self._mixed.position}; the script skips the steps before it, so its figures for them are wrong"
             )
 
-    def _report(self, *, is_full: bool = False, leaves: bool = False) -> None:
+    def _report(self, *, is_full: bool = False, leaves: bool = False, offer: Offer | None = None) -> None:
         """Send the steps since the last report to the daemon, and continue with the model that it returns."""
         assert self._model is not None
         if self._awaits_reply:  # the script has caught a ctrl-C that came during the last report
@@ -346,11 +504,15 @@ class GossipLoop:
             samples=max(round(new.samples), 1),
             fraction=new.samples / new.whole if new.whole else 1.0,
             seconds=new.seconds,
-            loss=sum(map(float, losses)) if losses and new.has_moved and not self._has_own_data else math.nan,
+            loss=sum(map(float, losses))
+            if losses and (new.has_moved or new.num_steps) and not self._has_own_data
+            else math.nan,
             batch_size=self.batches.batch_size,
             min_samples=self.batches.min_samples,
             gain=self._gain,
-            num_stepped=len(self._stepped),
+            num_stepped=self._count.num_stepped,
+            rates=() if self._skips else tuple(self._rates.values()),
+            offer=offer,
         )
         self._daemon.send(moved)
         self._awaits_reply = True
@@ -359,17 +521,35 @@ class GossipLoop:
         self._receive()
         self._use(self._mixed.share, time.monotonic() - began, has_copied=new.has_moved)
 
+    def _next_reply(self) -> Mixed | Lengths | None:
+        """Wait for the reply to the last request. None: the daemon has ended."""
+        while True:
+            if self._daemon.is_open and not self._daemon.has_message(SLOW_SECONDS):
+                self._say_once(SLOW_SITE)
+            if isinstance(message := self._daemon.receive(), Mixed | Lengths | None):
+                self._awaits_reply = False
+                return message
+            if isinstance(message, channel.Save):
+                self._save()
+
     def _receive(self) -> None:
         """Wait for the reply to a report, and load its model."""
         assert self._model is not None
-        while not isinstance(message := self._daemon.receive(), Mixed):
-            if message is None:
-                return
-            if isinstance(message, channel.Save):
-                self._save()
-        was_over, self._mixed, self._awaits_reply = self._mixed.is_over, message, False
+        if not isinstance(message := self._next_reply(), Mixed):
+            return
+        was_over, self._mixed = self._mixed.is_over, message
+        if message.applied is not None:  # after a partition, the script can be ahead of the run
+            self._applied, self._count.steps = message.applied, min(self.steps, message.applied[0])
+            self._is_outdated = self._model.has_changed and self.gradients.summing is not None
+        if message.state or message.moments:
+            self._state = Received(message)
         if message.has_model:
             self._model.write()
+        self.pace.has_unequal_sites |= message.has_unequal_sites
+        if message.rates:
+            self._say_once(ONE_RATE)
+        if message.has_drifted:
+            self._say_once(DRIFTED)
         if message.is_over and not was_over:
             print_notice(
                 f"the others have ended their training, so this machine skips its steps after step {self.steps}"
@@ -383,7 +563,7 @@ class GossipLoop:
             self._report_seconds = min(self._report_seconds or seconds, seconds)
         self._report_at = time.monotonic() + (REPORT_SECONDS if self._skips else self._report_seconds / REPORTING)
         self.pace.add_wait(seconds, max(self._in_round, 1), self._model.vector.nbytes)
-        self._in_round *= not self._mixed.has_model
+        self._in_round *= not self._mixed.has_model and self._slots is None
         for sentence in self.pace.news():
             print_notice(sentence)
         is_needed = share.num_machines > 1 and not (self.pace.is_undivided or self._has_own_data or self._whole_batches)
@@ -401,7 +581,7 @@ class GossipLoop:
         if not self._daemon.is_open or not (self._divides or self.batches.problem is not None):
             return
         # A loader requests batches in advance, and the first one after the skipped steps must have its samples.
-        is_far = self._mixed.is_over or self.steps + self.batches.num_ahead + 2 < self._mixed.position
+        is_far = self._is_over or self.steps + self.batches.num_ahead + 2 < self._mixed.position
         part = WHOLE if self._has_own_data and self._whole_batches else self._mixed.share.part
         self.batches.use_part(part, 0, self._daemon.join().peer)
         if is_far:
@@ -415,15 +595,25 @@ class GossipLoop:
     # the state of the optimizers
 
     def _save(self) -> None:
-        try:
-            packed = pack_tree(self.gradients.state())
-        except (StateError, BadSnapshot):  # the other machine or a later process begins with new optimizers
-            packed = None
-        self._daemon.send_optimizers(packed, self.steps)
+        assert self._model is not None
+        if self._slots is None:
+            state = packed(self.gradients.state)
+        elif self._state is not None:
+            state = None
+        else:
+            model = self._model.vector if self._has_mean else self._model.copy()
+            state = packed_apart(self.gradients, model, self._applied)
+        self._daemon.send_optimizers(state, self.steps)
 
-    def _restore(self, packed: bytes) -> None:
-        self._state = None
-        try:
-            self.gradients.restore(unpack_tree(packed))
-        except (StateError, BadSnapshot, LookupError, TypeError) as error:
-            print_warning(f"the optimizers begin without their saved state: {error}")
+    def _restore(self) -> None:
+        """Load the state from the daemon, if the loop has reached it."""
+        assert self._model is not None
+        if (state := self._state) is not None and self.steps >= state.steps:
+            self._state = None
+            state.restore(self.gradients, is_in_step=self._slots is not None)
+            if self._slots is not None:
+                self._model.write()
+
+
+def _trained_ids(optimizer: Optimizer) -> list[int]:
+    return [id(each) for each in parameters_of(optimizer) if each.requires_grad]

@@ -85,9 +85,28 @@ class ModelVector:
         copy_to_host(self._pairs())
 
     def write(self) -> None:
-        """Copy the vector into the model. A mixed and displaced variance of BatchNorm can be below 0."""
-        pairs = self._pairs()
-        for buffer, pair in zip(self._buffers, pairs[len(self._parameters) :], strict=True):
+        """Copy the vector into the model."""
+        copy_from_host(self._pairs()[: len(self._parameters)])
+        self.write_buffers()
+
+    @property
+    def parameters(self) -> Sequence[Tensor]:
+        return self._parameters
+
+    def copy(self) -> Tensor:
+        """Return a new vector with the parameters of the model, and with the buffers of this vector."""
+        copy = self.vector.clone()
+        copy_to_host(pairs_of(copy[: self.message.num_params], [*map(_real, self._parameters)]))
+        return copy
+
+    def read_buffers(self, target: Tensor) -> Tensor:
+        copy_to_host(pairs_of(target, self._tensors()[len(self._parameters) :]))
+        return target
+
+    def write_buffers(self) -> None:
+        """Copy only the buffers into the model. A mixed and displaced variance of BatchNorm can be below 0."""
+        pairs = pairs_of(self.vector[self.message.num_params :], self._tensors()[len(self._parameters) :])
+        for buffer, pair in zip(self._buffers, pairs, strict=True):
             if buffer.name == "running_var":
                 pair.on_host.abs_()
         copy_from_host(pairs)

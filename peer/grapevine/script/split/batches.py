@@ -144,6 +144,11 @@ class Batches:
         return 0 if self._are_whole or self.problem is not None else self._longest or 0
 
     @property
+    def epoch(self) -> int:
+        """How many batches the loader of the last step has; 0: unknown. Of several, the longest one counts."""
+        return max((each.length or 0 for each in self._steps.latest), default=0)
+
+    @property
     def has_loader(self) -> bool:
         """Whether a step has used the batches of a DataLoader."""
         return self._sources.longest is not None

@@ -35,6 +35,7 @@ class GradientVector:
 
     kind: identifies the shapes of the parameters and buffers. num_exact: the number of elements in `tail`, after the gradients.
     marks: the elements for `Agreement`. real_shapes: of the gradients in the vector, where a complex number has two elements.
+    flat, flat_parts: all gradients, and each of them.
     factors: with `--compress`, they travel instead. Then the vector has only the gradients, and is on their device."""
 
     def __init__(
@@ -75,15 +76,15 @@ class GradientVector:
         present, pairs = self._prepare()
         copy_to_host([*pairs, *self.buffers.outgoing()])
         if not density:  # a mean of no tokens is NaN
-            self._gradient.zero_()
+            self.flat.zero_()
         elif scale * density != 1:
-            self._gradient.mul_(scale * density)
+            self.flat.mul_(scale * density)
         if self.buffers.size:
             self.buffers.write(self._exact)
         self.tail[-2], self.tail[-1] = density, loss * density
-        is_finite = math.isfinite(self._gradient.sum().item()) or bool(self._gradient.isfinite().all())
+        is_finite = math.isfinite(self.flat.sum().item()) or bool(self.flat.isfinite().all())
         if not is_finite:
-            self._gradient.zero_()
+            self.flat.zero_()
         return present, is_finite
 
     def read(self, present: int, is_finite: bool, scale: float) -> float:
@@ -94,9 +95,9 @@ class GradientVector:
         density, loss = map(float, self.tail[-2:].tolist())
         density = density if density > 0 and abs(density - 1) > ROUNDING else 1.0
         if not is_finite:
-            self._gradient.fill_(math.nan)
+            self.flat.fill_(math.nan)
         elif scale != density:
-            self._gradient.mul_(scale / density)
+            self.flat.mul_(scale / density)
         pairs: list[Pair] = []
         for number, (parameter, part) in enumerate(zip(self.parameters, self._parts, strict=True)):
             if present >> number & 1:
@@ -107,6 +108,13 @@ class GradientVector:
             pairs += self.buffers.take_mean(self._exact)
         copy_from_host(pairs)
         return loss / density
+
+    def take_density(self) -> float:
+        """Undo the multiplication by the density, and return it. This is for an adder that weights the gradients itself."""
+        if (density := float(self.tail[-2])) not in (0, 1):
+            self.flat.div_(density)
+            self.tail[-2:].div_(density)
+        return density
 
     def mark(self) -> None:
         """Treat the present gradients as the mean of all machines."""
@@ -126,9 +134,10 @@ class GradientVector:
         else:
             self.vector = torch.empty(num_gradient, dtype=torch.float32, device=self.parameters[0].device)
             self.tail = torch.zeros(self.num_exact, dtype=torch.float32, device="cpu")
-        self._gradient = self.vector[:num_gradient]
+        self.flat = self.vector[:num_gradient]
         self._exact, self.marks = self.tail[:-2].split([self.buffers.size, NUM_MARKS])  # type: ignore[no-untyped-call]
-        parts = zip(self._gradient.split(self._sizes), self.parameters, strict=True)  # type: ignore[no-untyped-call]
+        self.flat_parts = self.flat.split_with_sizes(self._sizes)
+        parts = zip(self.flat_parts, self.parameters, strict=True)
         self._parts = [_shape(part, parameter) for part, parameter in parts]
         self._addresses = [part.data_ptr() for part in self._parts]
         self._storage = self.vector.untyped_storage()

@@ -25,6 +25,7 @@ from torch.optim import LBFGS, Optimizer, SparseAdam
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
+from grapevine.script.optimizer_state import read_optimizer, restore_optimizer
 from grapevine.script.patching import Method, before_clipping, outside_compiler, patched
 from grapevine.script.split.agreement import Agreement
 from grapevine.script.split.factors import Factors
@@ -71,13 +72,15 @@ class _Trained:
         self.sum_settings: str | None = None
         self.vector: GradientVector | None = None
         self.modules: list[object] = []  # those that own the buffers in the vector
+        self.hidden: list[tuple[Tensor, Tensor]] = []  # parameters and their gradients, during a skipped step
         self.handles: list[RemovableHandle] = []
 
     def prepare_step(self, optimizer: Optimizer) -> None:
         """Use the settings that came with the last sum, until the step ends. If the step must be skipped, remove the gradients: all
         optimizers leave parameters without a gradient unchanged. This is too late for GradScaler to notice, which needs gradients."""
         if self.is_skipped:
-            for parameter in _parameters(optimizer):
+            self.hidden = [(each, each.grad) for each in _parameters(optimizer) if each.grad is not None]
+            for parameter, _ in self.hidden:
                 parameter.grad = None
         elif self.sum_settings is not None:
             self.settings.apply(optimizer.param_groups, self.sum_settings)
@@ -105,6 +108,7 @@ class Gradients:
     on_step: called with the optimizer after each step. Steps that GradScaler skips do not count, nor does a step inside another one.
     is_whole_process: whether all models in this process belong to the training, so that a new machine also needs those without optimizer.
     ratio: of `--compress`, or 0. factors: those of the present sum.
+    sums_buffers: whether float buffers travel with the gradients. summing: the optimizer of the last sum.
     agreement: compares the machines in each sum; None: nobody does.
     num_whole: returns how many samples the batch of this step has on all machines together; 0: unknown.
     loss: the loss of the last whole batch, as this machine's part estimates it; None: unknown.
@@ -123,6 +127,8 @@ class Gradients:
         self.on_step: Callable[[Optimizer], object] = lambda _: None
         self.is_whole_process, self.ratio = False, 0.0
         self.factors: Factors | None = None
+        self.sums_buffers = True
+        self.summing: Optimizer | None = None
         self.agreement: Agreement | None = None
         self.is_alone: Callable[[float, Callable[[], str], bool], bool] = lambda *_: False
         self.on_refusal: Callable[[str], object] = lambda _: None
@@ -195,9 +201,32 @@ class Gradients:
         state = read_state(self.optimizers, list(self._scalers), self._buffers, is_whole=self.is_whole_process)
         return {**state, "is_trained": self._are_trained()}
 
-    def restore(self, state: TrainingState) -> None:
-        """Load the state of another machine into the objects of the script. Raises StateError if the models or optimizers differ."""
+    def vector_of(self, optimizer: Optimizer) -> GradientVector:
+        """Return the vector of an optimizer's last sum."""
+        vector = self._trained[optimizer].vector
+        assert vector is not None
+        return vector
+
+    @property
+    def has_scaler(self) -> bool:
+        return any(each.is_enabled() for each in self._scalers)
+
+    def moments(self) -> TrainingState:
+        """Return the part of the state that follows from the gradients alone. Raises StateError."""
+        return {str(self._trained[each].number): read_optimizer(each)["states"] for each in self.optimizers}
+
+    def restore_moments(self, moments: TrainingState) -> None:
+        with torch.no_grad():
+            for each in self.optimizers:
+                restore_optimizer(each, {"settings": [], "states": moments.get(str(self._trained[each].number), [])})
+
+    def restore(self, state: TrainingState, *, skips: bool = True) -> None:
+        """Load the state of another machine into the objects of the script. Raises StateError if the models or optimizers differ.
+
+        skips: whether it contains the present step."""
         restore_state(state, self.optimizers, list(self._scalers), self._buffers)
+        if not skips:
+            return
         parameters = [parameter for optimizer in self.optimizers for parameter in _parameters(optimizer)]
         for parameter, own, wanted in zip(parameters, self._are_trained(), state["is_trained"], strict=True):
             if own != wanted:
@@ -282,6 +311,9 @@ class Gradients:
         trained = self._trained[optimizer]
         self._recent.append((optimizer, trained.modules))
         trained.settings.restore()
+        while trained.hidden:  # the script may read them after the step
+            parameter, gradient = trained.hidden.pop()
+            parameter.grad = gradient
         trained.sum_settings = None
         trained.is_summed = trained.is_skipped = False
         trained.has_stepped = trained.may_step = True
@@ -340,7 +372,7 @@ class Gradients:
             trained.may_step = trained.has_stepped or not trained.is_summed
             self._summed.append(trained)
             trained.is_summed, trained.is_skipped = True, False
-            weight = self._weight()
+            weight, self.summing = self._weight(), optimizer
             if self.is_alone(weight, lambda: self._kind(optimizer, trained), trained.last is None):
                 self.whole_loss, _ = self.losses.take(0.0, 0.0)
                 vector.mark()
@@ -421,6 +453,7 @@ class Gradients:
             everything = [p for other in self.optimizers for p in _parameters(other)]
             buffers = self._buffers.of(_parameters(optimizer), everything)
             trained.modules = [buffer.module() for buffer in buffers]
+            buffers = buffers if self.sums_buffers else []
             means = MeanBuffers(buffers, self._buffers.changing, trained.vector.buffers if trained.vector else None)
             # LBFGS estimates the curvature from differences of gradients, so it needs exact ones.
             ratio = 0.0 if isinstance(optimizer, LBFGS) else self.ratio

@@ -1,0 +1,46 @@
+"""Notices that the schedulers of sites disagree. From then on, all use the highest learning rate, so it falls when all have lowered it."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping
+from itertools import zip_longest
+from typing import Final
+
+from grapevine.members.loop_progress import LoopProgress
+
+#: Rates that differ by a smaller factor are equal.
+TOLERANCE: Final = 1.05
+#: So many reports of the own script are kept.
+NUM_KEPT: Final = 256
+
+
+class Rates:
+    """The sites are a few steps apart. So the rates of another one are compared with the own ones from before and after its step."""
+
+    def __init__(self) -> None:
+        self._differ = False
+        self._own: deque[tuple[int, tuple[float, ...]]] = deque(maxlen=NUM_KEPT)
+        self._unchecked: dict[int, LoopProgress] = {}
+
+    def highest(self, own: LoopProgress, others: Mapping[int, LoopProgress]) -> tuple[float, ...]:
+        """Return the highest rate of the other sites for each optimizer of a step; nothing while the schedulers agree."""
+        if not own.rates:
+            return ()
+        if not self._own or self._own[-1][0] < own.steps:
+            self._own.append((own.steps, own.rates))
+        training = {j: each for j, each in others.items() if each.rates and each.num_ended == own.num_ended}
+        self._unchecked = training | self._unchecked
+        for j in [j for j, each in self._unchecked.items() if each.steps + 1 < own.steps]:
+            self._differ |= self._differs(self._unchecked.pop(j))
+        columns = zip_longest(*(each.rates for each in training.values()), fillvalue=0.0)
+        return tuple(map(max, columns)) if self._differ else ()
+
+    def _differs(self, other: LoopProgress) -> bool:
+        around = []
+        for steps, rates in reversed(self._own):
+            around.append(rates)
+            if steps + 1 < other.steps:
+                columns = zip(other.rates, *around, strict=False)
+                return any(not min(own) / TOLERANCE <= rate <= max(own) * TOLERANCE for rate, *own in columns)
+        return False

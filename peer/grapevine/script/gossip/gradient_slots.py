@@ -1,0 +1,58 @@
+"""Moves the gradient of one optimizer to and from a vector with the layout of the model, which the script shares with its daemon."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+from grapevine.script.gossip.model_vector import ModelVector
+from grapevine.script.split.gradient_vector import GradientVector
+from grapevine.sharing import channel
+
+
+class GradientSlots:
+    """The vector has a slot for each parameter, one for the change of all buffers, and then a flag for each slot.
+
+    path, shapes: as in `channel.Model`. Raises OSError if there is no room for the file."""
+
+    def __init__(self, model: ModelVector) -> None:
+        self._model, self._common = model, model.vector[model.message.num_params :]
+        self._numbers = {id(each): number for number, each in enumerate(model.parameters)}
+        self.shapes = (*((*each.shape, *[2] * each.is_complex()) for each in model.parameters), (len(self._common),))
+        sizes = [*map(math.prod, self.shapes), len(self.shapes)]
+        self.path = channel.make_file(4 * sum(sizes))
+        *self._slots, self._flags = channel.map_vector(self.path, sum(sizes)).split_with_sizes(sizes)
+
+    def write(self, gradient: GradientVector, present: int) -> None:
+        """present: as in `Contribution`."""
+        flags = [0.0] * len(self._numbers)
+        for bit, slot, part in self._parts(gradient):
+            self._slots[slot].copy_(part)
+            flags[slot] = channel.PRESENT if present >> bit & 1 else channel.ABSENT
+        self._flags.numpy()[:] = [*flags, channel.PRESENT]
+        self._model.read_buffers(self._slots[-1]).sub_(self._common).nan_to_num_(0.0, 0.0, 0.0)
+
+    def read(self, gradient: GradientVector) -> int:
+        """Load the mean gradient and the common buffers. Return `present`."""
+        flags, present = self._flags.tolist(), 0
+        for bit, slot, part in self._parts(gradient):
+            if flags[slot] == channel.PRESENT:
+                part.copy_(self._slots[slot])
+                present |= 1 << bit
+        self._common.add_(self._slots[-1])
+        self._model.write_buffers()
+        return present
+
+    def marks(self) -> tuple[float, ...]:
+        """Return a few weights from all over the model."""
+        tensors, count = [each.detach() for each in self._model.parameters if each.numel()], channel.NUM_MARKS
+        chosen = [tensors[number * (len(tensors) - 1) // (count - 1)] for number in range(count)]
+        values = [each[tuple(size * number // count for size in each.shape)] for number, each in enumerate(chosen)]
+        return tuple(torch.stack([each.real.to(values[0].device, torch.float32) for each in values]).tolist())
+
+    def _parts(self, gradient: GradientVector) -> Sequence[tuple[int, int, Tensor]]:
+        pairs = enumerate(zip(map(id, gradient.parameters), gradient.flat_parts, strict=True))
+        return [(bit, self._numbers[key], part) for bit, (key, part) in pairs if key in self._numbers]
