@@ -1,4 +1,5 @@
-"""An ordinary PyTorch script for several sites that keep their data. Each site has pictures of only some kinds of clothes.
+"""An ordinary PyTorch script for several sites that keep their data. Each site has pictures of only some kinds of clothes, and the first
+of four sites has ten times as many as the last one.
 
 apt install dataset-fashion-mnist        # 70,000 pictures, 30 MB
 python examples/sites.py --site 0        # one site alone learns only its own kinds
@@ -11,13 +12,19 @@ from pathlib import Path
 
 import torch
 from torch import nn
-from torch.utils.data import DataLoader, RandomSampler, TensorDataset
+from torch.utils.data import DataLoader, Dataset, RandomSampler, TensorDataset, random_split
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--data", type=Path, default=Path("/usr/share/datasets/fashion-mnist"))
-parser.add_argument("--site", type=int, help="the number of this site, from 0 (default: train on all data)")
+parser.add_argument(
+    "--site", type=int, help="the number of this site, from 0 (default: train on the data of all sites)"
+)
 parser.add_argument("--sites", type=int, default=4, choices=range(1, 11))
-parser.add_argument("--steps", type=int, default=1000)
+length = parser.add_mutually_exclusive_group()
+length.add_argument("--epochs", type=int, default=10)
+length.add_argument("--steps", type=int, help="train on so many batches instead")
+parser.add_argument("--lr", type=float, default=3e-3)
+parser.add_argument("--seed", type=int, default=0)
 parser.add_argument("--batch", type=int, default=32)
 parser.add_argument("--save", type=Path, default=Path("sites.pt"))
 given = parser.parse_args()
@@ -25,36 +32,49 @@ if given.site is not None and not 0 <= given.site < given.sites:
     parser.error(f"--site must be from 0 to {given.sites - 1}; for more sites, set --sites")
 
 
-def read(part: str, site: int | None = None) -> TensorDataset:
+def read(part: str) -> tuple[torch.Tensor, torch.Tensor]:
     pixels = gzip.decompress((given.data / f"{part}-images-idx3-ubyte.gz").read_bytes())[16:]
     kinds = gzip.decompress((given.data / f"{part}-labels-idx1-ubyte.gz").read_bytes())[8:]
     images = torch.frombuffer(bytearray(pixels), dtype=torch.uint8).view(-1, 1, 28, 28)
-    labels = torch.frombuffer(bytearray(kinds), dtype=torch.uint8).long()
-    kept = slice(None) if site is None else labels % given.sites == site
-    return TensorDataset(images[kept] / 255, labels[kept])
+    return images, torch.frombuffer(bytearray(kinds), dtype=torch.uint8).long()
 
 
-torch.manual_seed(0)
-train = read("train", given.site)
-# The data sets differ in size, but all sites make the same number of steps.
-loader = DataLoader(train, given.batch, sampler=RandomSampler(train, num_samples=given.batch * given.steps))
+def evaluate(data: Dataset[tuple[torch.Tensor, ...]]) -> float:
+    model.eval()
+    with torch.no_grad():
+        return torch.cat([model(x).argmax(1) == y for x, y in DataLoader(data, 500)]).float().mean().item()
+
+
+torch.manual_seed(given.seed)
 model = nn.Sequential(
     *(nn.Conv2d(1, 16, 3, stride=2), nn.ReLU(), nn.Conv2d(16, 32, 3, stride=2), nn.ReLU()),
     *(nn.Flatten(), nn.Linear(1152, 10)),
 )
-optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, given.steps)
+
+images, labels = read("train")
+sizes = torch.logspace(4, 3, given.sites).round().long()  # from 10,000 pictures down to 1,000
+of_sites = [torch.where(labels % given.sites == site)[0][:size] for site, size in enumerate(sizes)]
+own = torch.cat(of_sites) if given.site is None else of_sites[given.site]
+train, validation = random_split(TensorDataset(images[own] / 255, labels[own]), [0.9, 0.1])
+loader = DataLoader(train, given.batch, shuffle=True)
+if given.steps is not None:
+    given.epochs = 1
+    loader = DataLoader(train, given.batch, sampler=RandomSampler(train, num_samples=given.batch * given.steps))
+
+optimizer = torch.optim.AdamW(model.parameters(), lr=given.lr)
+schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, given.epochs * len(loader))
 criterion = nn.CrossEntropyLoss()
 
-for x, y in loader:
-    optimizer.zero_grad()
-    criterion(model(x), y).backward()
-    optimizer.step()
-    schedule.step()
+for epoch in range(given.epochs):
+    model.train()
+    for x, y in loader:
+        optimizer.zero_grad()
+        criterion(model(x), y).backward()
+        optimizer.step()
+        schedule.step()
+    print(f"epoch {epoch + 1}: accuracy on own kinds {evaluate(validation):.1%}", flush=True)
 
-model.eval()
-test = read("t10k")
-with torch.no_grad():
-    accuracy = sum(int((model(x).argmax(1) == y).sum()) for x, y in DataLoader(test, 1000)) / len(test)
+images, labels = read("t10k")
+accuracy = evaluate(TensorDataset(images / 255, labels))
 print(f"accuracy on all kinds {accuracy:.1%}")
 torch.save(model.state_dict(), given.save)

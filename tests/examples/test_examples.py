@@ -78,14 +78,15 @@ def test_a_site_alone_learns_only_its_own_classes(tmp_path: Path) -> None:
     """The first of four sites has three of the ten classes."""
 
     def accuracy(*words: str) -> float:
-        common = ["--data", str(FASHION), "--steps", "300", "--save", str(tmp_path / "model.pt")]
+        common = ["--data", str(FASHION), "--save", str(tmp_path / "model.pt")]
         output, errors = start("examples/sites.py", *common, *words).communicate(timeout=LIMIT_SECONDS)
         assert output, errors[-3000:]
+        assert output.count("accuracy on own kinds") == (2 if "--epochs" in words else 1)
         return float(output.split()[-1].removesuffix("%"))
 
-    assert 20 < accuracy("--site", "0") <= 30
+    assert 20 < accuracy("--site", "0", "--sites", "4", "--steps", "300", "--batch", "16") <= 30
     assert (tmp_path / "model.pt").exists()
-    assert accuracy() > 60
+    assert accuracy("--epochs", "2") > 60
 
 
 @pytest.mark.slow
