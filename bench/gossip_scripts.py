@@ -1,7 +1,7 @@
 """Run unchanged training scripts with the gossip algorithms, and print each result beside its reference.
 
     python bench/gossip_scripts.py                            # execute the missing runs, then print the tables; about 20 minutes
-    python bench/gossip_scripts.py --only delays sites        # only these parts: links, delays, sites, bytes
+    python bench/gossip_scripts.py --only delays bytes        # only these parts: links, delays, bytes
     python bench/gossip_scripts.py --only links --rows alone matcha    # only the runs whose names contain one of these words
     python bench/gossip_scripts.py --table                    # only print the tables of the result file
     python bench/gossip_scripts.py --insert                   # the same, and write them into docs/reference/results.md
@@ -55,10 +55,6 @@ LINKS_OPTIONS = [
 #: An eighth of a batch takes 0.05 s without a delay, and 0.1 s on average.
 DELAYS = "loop.py --batch 256 --sample-ms 1.6 --delay 1 --machine {peer} --steps 120 --target-loss 0.6 0.55 0.5"
 DELAYS_OPTIONS = ["--algorithm dpsgd", "--algorithm matcha"]
-
-SITES = "sites.py --steps 600 --batch 32 --site {peer} --sample-ms 0.5 --slowness 1 1 1 10"
-ALL_DATA = "sites.py --steps 600 --batch 128"
-SITES_OPTIONS = ["--algorithm dpsgd", "--algorithm matcha", "--algorithm ring-all-reduce"]
 
 BYTES = "loop.py --sample-ms 3 --ballast 100000 --steps 250"
 BYTES_OPTIONS = ["--algorithm dpsgd --topology ring", "--algorithm matcha --topology ring --budget 0.5"]
@@ -165,16 +161,6 @@ def delays_table(part: Part, results: Sequence[Sequence[Result]]) -> str:
     return table(timed_head(part), rows)
 
 
-def sites_table(part: Part, results: Sequence[Sequence[Result]]) -> str:
-    rows, reference = [], median(results[0], "accuracy")
-    for run, found in zip(part.runs, results, strict=True):
-        rows.append([run.name])
-        if (accuracy := median(found, "accuracy")) is not None:
-            points = "–" if reference is None else f"{100 * (accuracy - reference):+.1f}"
-            rows[-1] += [f"{100 * accuracy:.1f} %", points]
-    return table([part.title, "test accuracy", "difference in points"], rows)
-
-
 def bytes_table(part: Part, results: Sequence[Sequence[Result]]) -> str:
     rows, reference = [], median(results[0], "bytes")
     for run, found in zip(part.runs, results, strict=True):
@@ -211,16 +197,6 @@ PARTS = {
             for closing in (" --closing barrier", "")
         ],
         delays_table,
-        repeats=1,
-        execute=execute_briefly,
-    ),
-    "sites": Part(
-        "4 sites with different classes, one 10x slower",
-        [
-            Run("one machine alone, with all data", ALL_DATA, "alone"),
-            *(Run(name_of(each), SITES, machines=4, options=f"{each} --partition own") for each in SITES_OPTIONS),
-        ],
-        sites_table,
         repeats=1,
         execute=execute_briefly,
     ),
