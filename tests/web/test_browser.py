@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
+from grapevine.members.absence import Absence
 from grapevine.members.script_status import ScriptStatus
 from grapevine.web.cluster_monitor import ClusterMonitor, PeerEnd
 from tests.launch.test_up import DONE_WITHIN, assert_no_orphans, start_command, wait_for
@@ -197,6 +198,7 @@ def test_the_page_of_a_script(browser: Browser) -> None:
     monitor.about = {**monitor.about, "algorithm": "shared-batch", "closing": "none", "task": "script"}
     training = ScriptStatus("alice", "cuda:1 NVIDIA A100", "training", "", 1.0, 1.4, "slower", "bob is slow", {2: 96})
     training = training._replace(time_parts={"link": 1.0, "start": 3.0, "codec": 0.0})
+    training = training._replace(missing=(Absence(2, 12.0, 90, "lost", 12.0, 90, host="bob"),))
     receive_records(
         monitor,
         member(1, version=11, script=training._replace(counter="Trainer", progress=0.425, seconds_left=600.0)),
@@ -214,7 +216,10 @@ def test_the_page_of_a_script(browser: Browser) -> None:
         expect(page.locator("#peer-1")).to_contain_text("alicecuda:1 NVIDIA A100")
         expect(page.locator("#peer-2")).to_contain_text("fast-forwards7 steps behind")
         expect(page.locator("#peer-2 [data-label^='rows computed again']")).to_have_text("96")
-        expect(page.locator("#warnings")).to_have_text("Peer 3 on <b>carol has other data.")
+        missing = (
+            "The data of peer 2 on bob have been missing for 12 s and 90 steps, because it has failed or is cut off."
+        )
+        expect(page.locator("#warnings p")).to_have_text([missing, "Peer 3 on <b>carol has other data."])
         assert not re.search(r"\bround(?!-trip)|mixing|exchanging", page.locator("body").inner_text())
         assert page.evaluate("document.documentElement.scrollWidth") <= 390, "the page fits on a narrow screen"
         page.close()

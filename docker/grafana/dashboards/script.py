@@ -11,6 +11,7 @@ from dashboards.panels import (
     RED,
     THIRD,
     YELLOW,
+    AnyPanel,
     Query,
     stat_panel,
     state_timeline,
@@ -41,7 +42,7 @@ def script_overview() -> Dashboard:
                 False,
             )
         ],
-        [_now(), _machines(), _speed(), _training()],
+        [_now(), _machines(), _speed(), _training(), _sites()],
     )
 
 
@@ -249,6 +250,37 @@ def _training() -> Section:
                 Query(_named(rate("grapevine_neighbor_sent_bytes_total", RUN, "peer")), MACHINE),
                 unit="Bps",
                 width=THIRD,
+            ),
+        ],
+    )
+
+
+def _sites() -> Section:
+    def panel(title: str, description: str, metric: str, unit: str) -> AnyPanel:
+        """A site that was cut off has missed all others, so the panel has the median of all views."""
+        query = Query(f"quantile by (site) (0.5, {metric}{{{RUN}}})", "peer {{site}}")
+        return time_series(title, f"{description} Only with --partition own.", query, unit=unit, width=THIRD)
+
+    return Section(
+        "Sites with private data",
+        [
+            panel(
+                "Missing now",
+                "Duration of the present absence of each site.",
+                "grapevine_script_site_absence_seconds",
+                "s",
+            ),
+            panel(
+                "Time without a site",
+                "For how long its data were missing, in all.",
+                "grapevine_script_site_missing_seconds_total",
+                "s",
+            ),
+            panel(
+                "Steps without a site",
+                "How many steps lack its data.",
+                "grapevine_script_site_missing_steps_total",
+                "none",
             ),
         ],
     )

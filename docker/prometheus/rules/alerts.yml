@@ -111,6 +111,23 @@ groups:
           description: Its script differs from the others, or could not stay in the cluster. Its terminal and the page have the reason.
           runbook: docs/guides/monitoring.md#grapevinescriptleftout
 
+      # A peer that is cut off lacks all other sites, so its view counts only if there is no other one.
+      - alert: GrapevineSiteMissing
+        expr: |
+          (
+            max by (run, site) (
+              grapevine_script_site_absence_seconds unless on (run, peer) grapevine_script_state{state="cut_off"} == 1
+            )
+            or max by (run, site) (grapevine_script_site_absence_seconds)
+          ) > 0
+        for: 30s
+        labels:
+          severity: critical
+        annotations:
+          summary: Run {{ $labels.run }} trains without the data of peer {{ $labels.site }}
+          description: They have been missing for {{ $value | humanizeDuration }}. The model forgets them unless this site returns.
+          runbook: docs/guides/monitoring.md#grapevinesitemissing
+
       # The distance always grows in the first minutes, so the alert compares it with its value five minutes earlier. The second condition
       # detects NaN, which is not equal to itself.
       - alert: GrapevineConsensusDistanceGrows

@@ -14,7 +14,7 @@ from rich.live import Live
 from rich.text import Text
 
 from grapevine.members.script_status import MAX_TEXT
-from grapevine.options.config import SCRIPT
+from grapevine.options.config import MAX_PEERS, SCRIPT
 from grapevine.security.keyring import Keyring
 from grapevine.system.event_loop import Interrupted, add_signal_handler, unless_stopped
 from grapevine.terminal.crawl import Crawl
@@ -113,6 +113,9 @@ def _about_scripts(crawl: Crawl) -> Iterator[Text]:
         yield Text(f"progress {format_progress(script)}", style="bold not dim")
     if len(crawl.rows) > 1:
         yield Text(f"gain {format_gain(script)}", style="not dim")
+    for absence in script.missing:
+        if absence.is_valid(MAX_PEERS):
+            yield Text(printable(absence.sentence(has_ended=script.state == "ended"), MAX_TEXT), style="red not dim")
     for peer, row in sorted(crawl.rows.items()):
         if row.answers and (own := row.script) is not None and own.problem:
             yield Text(f"peer {peer} {printable(own.problem, MAX_TEXT)}", style="red not dim")

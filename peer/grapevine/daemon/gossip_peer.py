@@ -24,6 +24,7 @@ from grapevine.daemon.script_connection import ScriptConnection
 from grapevine.daemon.script_link import ScriptLink
 from grapevine.daemon.script_trainer import ScriptTrainer
 from grapevine.daemon.script_watch import TimeLeft, is_cut_off
+from grapevine.daemon.site_watch import SiteWatch
 from grapevine.gossip.closing import Patient
 from grapevine.gossip.ring import RingAlgorithm
 from grapevine.members.script_status import MAX_TEXT, ScriptStatus
@@ -69,7 +70,9 @@ class GossipPeer(Peer):
         self._joining.first_model = checksum(vector)
         self.control.means, self.snapshots.optimizer_state = link.end.means, link.optimizer_state
         self.script_status, script.on_advanced = self._script_status, self._advance
-        self.on_start.append(self._has_started.set)
+        self._sites = SiteWatch(config, self.control, link, self._trainer)
+        link.end.final_absences = self._sites.end_loop
+        self.on_start += [self._sites.start, self._has_started.set]
 
     def _make_parts(
         self, model: channel.Model, vector: Tensor, config: Config, peer: int, notify: Callable[[ChunkEvent], None]
@@ -144,11 +147,12 @@ class GossipPeer(Peer):
         self._script.send(channel.Left())
 
     async def _report_others(self) -> None:
-        """Send the number of other machines to the script whenever it changes. Never returns."""
+        """Send the number of other machines to the script whenever it changes, and count what is missing. Never returns."""
         await self._has_started.wait()
         before = self.num_ready()
         while True:
             await asyncio.sleep(COUNT_SECONDS)
+            self._sites.update()
             if (now := self.num_ready()) != before and not self._link_to_script.has_ended:
                 self._script.send(channel.Others((before := now) - 1))
 
@@ -184,6 +188,7 @@ class GossipPeer(Peer):
             counter=advanced.counter,
             progress=1.0 if is_complete else advanced.fraction,
             seconds_left=0.0 if is_complete else self._time_left.seconds(time.monotonic()),
+            missing=self._sites.absences(),
         )
 
     def _reason(self) -> str:

@@ -21,6 +21,7 @@ from grapevine.assembly.parts import in_effect
 from grapevine.daemon.evaluation import Evaluation
 from grapevine.gossip.broadcast import Broadcast
 from grapevine.gossip.coordination import Coordination, Status
+from grapevine.members.absence import Absence
 from grapevine.members.records import State
 from grapevine.members.script_status import LIMITS, STATES, TIME_PARTS, ScriptStatus
 from grapevine.options.config import Config
@@ -128,6 +129,7 @@ def _chosen(state: str, among: Iterable[str]) -> dict[str, float]:
 _ROUND_SECONDS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 100.0)
 _LAG_SECONDS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
 _NEIGHBOR: Final = {"neighbor": "id of a neighbour"}
+_SITE: Final = {"site": "id of the peer of that site"}
 CLOSED_KINDS: Final = ("new", "known", "stale", "future", "own")
 DROPS: Final = (
     *("truncated", "tag", "length", "dtype", "range", "size", "order", "duplicate", "stale"),
@@ -184,6 +186,17 @@ def _of_script(read: Callable[[ScriptStatus], Values]) -> Callable[[MeteredPeer]
 def _recomputed(peer: MeteredPeer) -> Values:
     script = peer.script()
     return None if script is None else dict.fromkeys(peer.coordination.members.held, 0) | dict(script.recomputed)
+
+
+def _of_sites(read: Callable[[Absence], float]) -> Callable[[MeteredPeer], Values]:
+    """Return the function that reads a metric with a value for each site. Only scripts with private data have it."""
+
+    def values(peer: MeteredPeer) -> Values:
+        if peer.config.partition != "own" or (script := peer.script()) is None:
+            return None
+        return dict.fromkeys(range(peer.config.peers), 0.0) | {each.site: read(each) for each in script.missing}
+
+    return values
 
 
 #: All metrics by section.
@@ -263,6 +276,24 @@ SECTIONS["Scripts"] = [
         "grapevine_script_remaining_seconds",
         "An estimate of the seconds until the end of the training, from its recent progress",
         read=_of_script(lambda script: None if math.isnan(script.seconds_left) else script.seconds_left),
+    ),
+    Metric(
+        "grapevine_script_site_absence_seconds",
+        "Duration of the present absence of a site's data from the training; 0 while it takes part. Only with --partition own",
+        _SITE,
+        read=_of_sites(lambda absence: absence.last_seconds if absence.cause else 0.0),
+    ),
+    Metric(
+        "grapevine_script_site_missing_seconds_total",
+        "Seconds in which the training has gone on without the data of a site. Only with --partition own",
+        _SITE,
+        read=_of_sites(lambda absence: absence.seconds),
+    ),
+    Metric(
+        "grapevine_script_site_missing_steps_total",
+        "Steps that the training has made without the data of a site. Only with --partition own",
+        _SITE,
+        read=_of_sites(lambda absence: absence.steps),
     ),
 ]
 

@@ -14,6 +14,7 @@ from torch import Tensor
 from grapevine.daemon.control_links import ControlLinks
 from grapevine.daemon.mean_model import MeanModel, checksum
 from grapevine.daemon.round_runner import RoundRunner
+from grapevine.members.absence import Absence
 from grapevine.members.ending import RETURN_SECONDS, Ending
 from grapevine.members.lockstep import LEAD
 from grapevine.members.loop_progress import LoopProgress
@@ -62,6 +63,7 @@ class ScriptEnd:
         )
         self.averaged = Averaged()
         self.of_script: Tensor | None = None
+        self.final_absences: Callable[[], tuple[Absence, ...]] = tuple
         self.means = MeanModel(
             control.peer, len(runner.master.params), control.transport, self._read, config.round_timeout
         )
@@ -134,7 +136,7 @@ class ScriptEnd:
         steps, is_premature = [each.steps for each in loops], all(each.is_skipping for each in loops)
         self.means.mean, self.averaged = (
             mean,
-            Averaged(self._ending.num_lost, min(steps), max(steps), is_premature, began),
+            Averaged(self._ending.num_lost, min(steps), max(steps), is_premature, began, self.final_absences()),
         )
         self._gives_up_at.clear()
         self._publish(mean=number, checksum=checksum, began=began)

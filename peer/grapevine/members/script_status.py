@@ -8,6 +8,8 @@ from collections.abc import Iterable, Mapping
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
+from grapevine.members.absence import Absence
+
 #: The states of a script, each with its text for people.
 STATES: Final = {
     "starting": "starting",
@@ -73,11 +75,13 @@ class ScriptStatus(NamedTuple):
     progress: float = 0.0
     seconds_left: float = math.nan
     time_parts: Mapping[str, float] = MappingProxyType({})
+    missing: tuple[Absence, ...] = ()
 
     def is_valid(self, num_slots: int) -> bool:
         has_short_texts = all(len(each) <= MAX_TEXT for each in self if isinstance(each, str))
         has_times = all(part in TIME_PARTS and 0 <= each < math.inf for part, each in self.time_parts.items())
-        return has_short_texts and has_times and all(0 <= owner < num_slots for owner in self.recomputed)
+        has_sites = len(self.missing) <= num_slots and all(each.is_valid(num_slots) for each in self.missing)
+        return has_short_texts and has_times and has_sites and all(0 <= owner < num_slots for owner in self.recomputed)
 
 
 def representative(scripts: Iterable[tuple[float, ScriptStatus]]) -> ScriptStatus | None:

@@ -22,6 +22,7 @@ from multiprocessing.connection import Client, Connection
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
+from grapevine.members.absence import Absence
 from grapevine.sharing.contribution import Contribution, Shapes, Sum
 from grapevine.sharing.encoding import Amount, Encoding
 from grapevine.sharing.parts import Share
@@ -337,13 +338,15 @@ class Moved(NamedTuple):
 class Averaged(NamedTuple):
     """The loops of the last mean. num_lost: how many it lacks. fewest_steps, most_steps: of one loop.
 
-    is_premature: whether all of them have ended while they were skipping steps. began: as in `LoopProgress`."""
+    is_premature: whether all of them have ended while they were skipping steps. began: as in `LoopProgress`.
+    missing: the sites whose data some steps lack."""
 
     num_lost: int = 0
     fewest_steps: int = 0
     most_steps: int = 0
     is_premature: bool = False
     began: int = 0
+    missing: tuple[Absence, ...] = ()
 
 
 class Mixed(NamedTuple):

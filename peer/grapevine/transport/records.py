@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
+from grapevine.members.absence import Absence
 from grapevine.members.digest import NUMBERS, Digest
 from grapevine.members.loop_progress import LoopProgress
 from grapevine.members.records import MAX_IN_MESSAGE, Checkpoint, Member, Proposal, State, invalid_member_field
@@ -82,7 +83,11 @@ def _decode_digest(digest: wire.Digest) -> Digest:
 
 
 def encode_script(script: ScriptStatus | None) -> wire.ScriptStatus | None:
-    return None if script is None else wire.ScriptStatus(**script._asdict())
+    if script is None:
+        return None
+    fields = script._asdict()
+    fields["missing"] = [wire.Absence(**each._asdict()) for each in script.missing]
+    return wire.ScriptStatus(**fields)
 
 
 def decode_script(message: wire.Digest | wire.StatusReply) -> ScriptStatus | None:
@@ -90,7 +95,8 @@ def decode_script(message: wire.Digest | wire.StatusReply) -> ScriptStatus | Non
     if not message.HasField("script"):
         return None
     script = ScriptStatus(*(getattr(message.script, name) for name in ScriptStatus._fields))
-    return script._replace(recomputed=dict(script.recomputed), time_parts=dict(script.time_parts))
+    missing = tuple(Absence(*(getattr(each, name) for name in Absence._fields)) for each in script.missing)
+    return script._replace(recomputed=dict(script.recomputed), time_parts=dict(script.time_parts), missing=missing)
 
 
 def _shares(shares: Mapping[int, float]) -> list[wire.Share]:

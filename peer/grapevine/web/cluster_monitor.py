@@ -278,7 +278,9 @@ def _of_scripts(monitor: ClusterMonitor, now: float) -> dict[str, Any]:
 
 def _script(script: ScriptStatus) -> dict[str, Any]:
     numbers = {name: _number(value) for name, value in script._asdict().items() if isinstance(value, float)}
-    return {**script._asdict(), **numbers, "recomputed": dict(script.recomputed), "time_parts": dict(script.time_parts)}
+    tables = {"recomputed": dict(script.recomputed), "time_parts": dict(script.time_parts)}
+    missing = [{**each._asdict(), "text": each.sentence(has_ended=script.state == "ended")} for each in script.missing]
+    return {**script._asdict(), **numbers, **tables, "missing": missing}
 
 
 def _shown(monitor: ClusterMonitor, edges: Sequence[tuple[int, int]]) -> dict[int, None]:

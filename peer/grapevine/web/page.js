@@ -158,7 +158,9 @@ function warningOf(row) {
   return `${name} trains alone: all its model exchanges in the last ${whole(row.rounds_alone)} rounds were lost. The log of peer ${row.peer} has the reasons.`;
 }
 function drawWarnings() {
-  const texts = current.peers.filter(isAlone).map(warningOf);
+  const script = current.peers.find((row) => row.peer === about.peer)?.script || current.script;
+  const missing = (script?.missing || []).map(({ text }) => `${text[0].toUpperCase()}${text.slice(1)}.`);
+  const texts = [...missing, ...current.peers.filter(isAlone).map(warningOf)];
   const box = $("warnings");
   box.hidden = !texts.length;
   if (box.children.length !== texts.length) box.replaceChildren(...texts.map(() => element("p")));

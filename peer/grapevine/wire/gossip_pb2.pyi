@@ -476,6 +476,7 @@ class ScriptStatus(_message.Message):
     PROGRESS_FIELD_NUMBER: _builtins.int
     SECONDS_LEFT_FIELD_NUMBER: _builtins.int
     TIME_PARTS_FIELD_NUMBER: _builtins.int
+    MISSING_FIELD_NUMBER: _builtins.int
     host: _builtins.str
     """The name of the computer, without its domain."""
     device: _builtins.str
@@ -506,6 +507,10 @@ class ScriptStatus(_message.Message):
     def time_parts(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
         """The seconds of each part of the time since the start, as in peer/grapevine/members/script_status.py. Only with shared calls."""
 
+    @_builtins.property
+    def missing(self) -> _containers.RepeatedCompositeFieldContainer[Global___Absence]:
+        """With private data: the sites without which the training has gone on, as this peer has seen it."""
+
     def __init__(
         self,
         *,
@@ -522,14 +527,65 @@ class ScriptStatus(_message.Message):
         progress: _builtins.float = ...,
         seconds_left: _builtins.float = ...,
         time_parts: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
+        missing: _abc.Iterable[Global___Absence] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["counter", b"counter", "device", b"device", "gain", b"gain", "host", b"host", "limit", b"limit", "part", b"part", "problem", b"problem", "progress", b"progress", "reason", b"reason", "recomputed", b"recomputed", "seconds_left", b"seconds_left", "state", b"state", "time_parts", b"time_parts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counter", b"counter", "device", b"device", "gain", b"gain", "host", b"host", "limit", b"limit", "missing", b"missing", "part", b"part", "problem", b"problem", "progress", b"progress", "reason", b"reason", "recomputed", b"recomputed", "seconds_left", b"seconds_left", "state", b"state", "time_parts", b"time_parts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ScriptStatus: _TypeAlias = ScriptStatus  # noqa: Y015
+
+@_typing.final
+class Absence(_message.Message):
+    """For how long the data of one site were missing."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SITE_FIELD_NUMBER: _builtins.int
+    SECONDS_FIELD_NUMBER: _builtins.int
+    STEPS_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    LAST_SECONDS_FIELD_NUMBER: _builtins.int
+    LAST_STEPS_FIELD_NUMBER: _builtins.int
+    STEPS_SINCE_FIELD_NUMBER: _builtins.int
+    HOST_FIELD_NUMBER: _builtins.int
+    site: _builtins.int
+    """The id of its peer."""
+    seconds: _builtins.float
+    """For how long the others have trained without it, in all."""
+    steps: _builtins.int
+    """How many steps they have made in this time."""
+    cause: _builtins.str
+    """Why it is missing now, as in peer/grapevine/members/absence.py. Empty if it has returned."""
+    last_seconds: _builtins.float
+    """The seconds of its present or last absence."""
+    last_steps: _builtins.int
+    """The steps of this absence."""
+    steps_since: _builtins.int
+    """The steps of the run since its return."""
+    host: _builtins.str
+    """The name of its computer. Empty if it has never joined."""
+    def __init__(
+        self,
+        *,
+        site: _builtins.int = ...,
+        seconds: _builtins.float = ...,
+        steps: _builtins.int = ...,
+        cause: _builtins.str = ...,
+        last_seconds: _builtins.float = ...,
+        last_steps: _builtins.int = ...,
+        steps_since: _builtins.int = ...,
+        host: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "host", b"host", "last_seconds", b"last_seconds", "last_steps", b"last_steps", "seconds", b"seconds", "site", b"site", "steps", b"steps", "steps_since", b"steps_since"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Absence: _TypeAlias = Absence  # noqa: Y015
 
 @_typing.final
 class Digest(_message.Message):

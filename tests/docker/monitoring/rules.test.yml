@@ -488,3 +488,43 @@ tests:
       - eval_time: 310s
         alertname: GrapevineScriptLeftOut
         exp_alerts: []
+
+  - name: for two minutes, site 2 of run a is cut off, and one of the two sites of run b is down
+    interval: 5s
+    input_series:
+      - series: grapevine_script_site_absence_seconds{run="a",peer="0",site="0"}
+        values: 0x37
+      - series: grapevine_script_site_absence_seconds{run="a",peer="0",site="2"}
+        values: 0+5x24 0x12
+      - series: grapevine_script_site_absence_seconds{run="a",peer="2",site="0"}
+        values: 0+5x24 0x12
+      - series: grapevine_script_site_absence_seconds{run="a",peer="2",site="2"}
+        values: 0x37
+      - series: grapevine_script_state{run="a",peer="0",state="cut_off"}
+        values: 0x37
+      - series: grapevine_script_state{run="a",peer="2",state="cut_off"}
+        values: 1x24 0x12
+      - series: grapevine_script_site_absence_seconds{run="b",peer="0",site="1"}
+        values: 0+5x24 0x12
+      - series: grapevine_script_state{run="b",peer="0",state="cut_off"}
+        values: 1x24 0x12
+    alert_rule_test:
+      - eval_time: 20s
+        alertname: GrapevineSiteMissing
+        exp_alerts: []
+      - eval_time: 90s
+        alertname: GrapevineSiteMissing
+        exp_alerts:
+          - exp_labels: {severity: critical, run: a, site: "2"}
+            exp_annotations:
+              summary: Run a trains without the data of peer 2
+              description: They have been missing for 1m 30s. The model forgets them unless this site returns.
+              runbook: docs/guides/monitoring.md#grapevinesitemissing
+          - exp_labels: {severity: critical, run: b, site: "1"}
+            exp_annotations:
+              summary: Run b trains without the data of peer 1
+              description: They have been missing for 1m 30s. The model forgets them unless this site returns.
+              runbook: docs/guides/monitoring.md#grapevinesitemissing
+      - eval_time: 130s
+        alertname: GrapevineSiteMissing
+        exp_alerts: []

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import shutil
 import signal
 import time
@@ -15,7 +16,8 @@ from tests.docker.monitoring.panel_queries import boards, queries, with_variable
 from tests.docker.monitoring.prometheus import Prometheus, running, static, wait_until
 from tests.docker.monitoring.test_queries import VALUES, Monitoring, query_problems
 from tests.ports import free_address, free_block
-from tests.script.machines import machines
+from tests.script.gossip.test_faults import STEP, finish, start_site
+from tests.script.machines import Machine, machines
 from tests.script.test_watching import SCRIPT, Watched
 from tests.web.rig import running_server
 
@@ -26,6 +28,8 @@ pytestmark = [
 ]
 #: These alerts can be right on a busy computer.
 BUSY = "GrapevineLoopLag|GrapevineStraggler"
+QUERIES = list(queries("script.json", boards()["script.json"]))
+OF_SITES = [each for each in QUERIES if "site" in each.labels]
 
 
 def wait_for_alerts(prometheus: Prometheus, *expected: str) -> None:
@@ -58,12 +62,43 @@ def test_every_panel_has_data_and_every_alert_ends_with_its_cause(tmp_path: Path
         wait_for_alerts(prometheus)
 
         def problems() -> list[str]:
-            every = queries("script.json", boards()["script.json"])
+            every = [each for each in QUERIES if each not in OF_SITES]
             return [
                 text for each in every for text in query_problems(monitoring, each, with_variables(each.expr, values))
             ]
 
         wait_until(problems, lambda found: not found)
+
+
+@pytest.mark.timeout(400)
+def test_alert_panels_and_summary_show_a_restarted_site_and_one_that_never_joins(tmp_path: Path) -> None:
+    port = free_block(3)
+    words = ["--join", free_address(), "--peers", "3", "--min-peers", "2", "--partition", "own"]
+    with machines(tmp_path) as machine, running(tmp_path, port + 2, static([port, port + 1])) as prometheus:
+
+        def start(site: int) -> Machine:
+            return start_site(machine, tmp_path, site, [*words, "--metrics-port", str(port + site)])
+
+        def wait_for_sites(query: str, *sites: str) -> None:
+            prometheus.wait_until(query, lambda found: {each["metric"]["site"] for each in found} == set(sites))
+
+        alert = 'ALERTS{alertstate="firing",alertname="GrapevineSiteMissing"}'
+        (first := start(0)).wait_for("waiting until 2")
+        (second := start(1)).wait_for(STEP, count=20)
+        wait_for_sites(alert, "2")
+        second.kill()
+        wait_for_sites(alert, "1", "2")
+        assert len(OF_SITES) == 3
+        for each in OF_SITES:
+            wait_for_sites(f"{with_variables(each.expr, prometheus.instant(alert)[0]['metric'])} > 0", "1", "2")
+        position = int((second := start(1)).wait_for(r"(?<=the run is at step )\d+"))
+        wait_for_sites(alert, "2")
+        first.wait_for_more(STEP, 50)
+        for output in finish([first, second], tmp_path):
+            assert re.search(r"peer 1 on \S+ were missing for .* steps; it took part in the last", output)
+            never = re.search(r"peer 2 were missing at the END .* (\d+) steps, because it has never joined", output)
+            assert never
+            assert int(never[1]) > position / 2, "the restarted site has the earlier steps too"
 
 
 @pytest.mark.parametrize(("token", "up"), [("the-token", "1"), ("READ_TOKEN", "0")])

@@ -208,7 +208,7 @@ class GossipLoop:
             sentences.append(
                 "after its loop, the script got the mean of all models; figures and files from inside the loop are those of this machine"
             )
-        return sentences
+        return sentences + [each.sentence(has_ended=True) for each in self._mixed.averaged.missing]
 
     def end_loop(self) -> None:
         """Wait until the other loops have ended too, and continue with the mean of all models."""
@@ -229,6 +229,9 @@ class GossipLoop:
         self._count.begin_loop()
         if self._is_current:  # all scripts count on from the same step
             self._count.steps = self._mixed.averaged.began
+        if not self.gradients.is_whole_process:  # `grapevine.join` prints no summary
+            for each in self._mixed.averaged.missing:
+                print_warning(each.sentence(has_ended=True))
         if num_lost := self._mixed.averaged.num_lost:
             print_warning(f"the mean model lacks the last steps of {num_lost} of the machines, which were lost")
 
