@@ -108,6 +108,9 @@ class StubService:
     async def complete_snapshot(self, *, of_script: bool = False) -> Tensor | None:
         return self.vector.view(torch.uint8).clone() if self.vector.numel() else None
 
+    async def answer(self, question: bytes) -> Tensor | None:
+        return None
+
     async def script_weights(self) -> Tensor | None:
         return None
 

@@ -17,6 +17,7 @@ from grapevine.options.request import SHARED_BATCH
 from grapevine.report.model_file import ModelFile, NotSaved
 from grapevine.security.keyring import Keyring
 from grapevine.state.checkpoints import CheckpointFile, files_of
+from grapevine.state.phases import folder_of, last_phase
 from grapevine.state.snapshot import BadSnapshot, Snapshot, read, unpack
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.system.output import OutputFile
@@ -117,7 +118,12 @@ def export_checkpoints(folders: Sequence[Path], path: Path, console: Console, ta
     if of_script := checkpoints_in(folders):
         write_weights(newest_state(of_script, reporter), path, reporter)
         return
-    checkpoints = _find(folders, reporter)
+    if (phase := max(map(last_phase, folders))) > 1:
+        earlier = f"for an earlier one, export {folders[0] / 'phase-1'} or another number"
+        reporter.emit(f"this is phase {phase} of the script; {earlier}", "export-phase", phase=phase)
+    # The first phase has no folder of its own.
+    folders = [each.parent if each.name == "phase-1" and not each.exists() else each for each in folders]
+    checkpoints = _find([folder_of(each, phase) for each in folders], reporter)
     newest = max((file for files in checkpoints.values() for file in files), key=lambda file: file.samples_clock)
     if _shares_batches(facts := _read(newest.path, values=False)):
         checkpoints = {facts.peer: [newest]}

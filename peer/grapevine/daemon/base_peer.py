@@ -96,6 +96,7 @@ class BasePeer(ABC):
         self.on_training_caller: Callable[[str, str], object] = lambda address, run: None
         self.script_status: Callable[[], ScriptStatus | None] = lambda: None
         self.script_weights: Callable[[], Coroutine[Any, Any, Tensor | None]] = _no_weights
+        self.answer: Callable[[bytes], Coroutine[Any, Any, Tensor | None]] = lambda question: _no_weights()
         self._loop = asyncio.get_running_loop()
         self._offered: dict[int, float] = {}  # slots that a machine is about to take, and until when
         self._is_complete = False  # whether the training has ended because its goal is reached
@@ -142,6 +143,10 @@ class BasePeer(ABC):
     def state(self) -> str:
         """The state of this peer: starting, ready, training, finished, or draining (about to exit)."""
         return self.control.coordination.members.own.state.name.lower()
+
+    @property
+    def joining(self) -> Joining:
+        return self._joining
 
     @property
     def _broadcast(self) -> Broadcast | None:

@@ -205,6 +205,10 @@ class ControlLinks:
         self.on_membership()
         self.state_changed.set()
 
+    def publish_loop(self, **changes: Any) -> None:
+        """Publish new values of fields in the `LoopProgress` of this peer."""
+        self.coordination.publish_loop(self.coordination.members.own.loop._replace(**changes), self._now())
+
     def announce_exit(self) -> None:
         """Publish that this peer is about to exit. It closes its links itself, so their end is no longer logged as a failure."""
         self.announce(State.DRAINING)

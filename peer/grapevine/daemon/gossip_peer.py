@@ -14,12 +14,14 @@ from torch import Tensor
 
 from grapevine.assembly.parts import make_algorithm, make_policy, make_real_scenario, make_schedule
 from grapevine.daemon.base_peer import AddressBook
+from grapevine.daemon.frozen_copy import FrozenCopy
 from grapevine.daemon.gradient_link import GradientLink
 from grapevine.daemon.gradient_ring import GradientRing
 from grapevine.daemon.gradient_trainer import GradientTrainer
 from grapevine.daemon.mean_model import checksum
 from grapevine.daemon.peer import Peer
 from grapevine.daemon.peer_parts import Parts, identity
+from grapevine.daemon.phase_end import PhaseEnd
 from grapevine.daemon.script_connection import ScriptConnection
 from grapevine.daemon.script_link import ScriptLink
 from grapevine.daemon.script_trainer import ScriptTrainer
@@ -41,7 +43,7 @@ COUNT_SECONDS: Final = 0.25
 class GossipPeer(Peer):
     """model: describes the vector [d] with the first weights of the script. is_stopped: returns whether the user has stopped the script.
 
-    before_leaving: awaited when the script has ended. is_complete: whether it has ended normally."""
+    before_leaving: awaited when the script has ended. is_complete: whether it has ended normally. left: the reply to its end."""
 
     def __init__(
         self,
@@ -73,6 +75,9 @@ class GossipPeer(Peer):
         self._sites = SiteWatch(config, self.control, link, self._trainer)
         link.end.final_absences = self._sites.end_loop
         self.on_start += [self._sites.start, self._has_started.set]
+        self.frozen = FrozenCopy(script, self.control, model, config.round_timeout)
+        self.phase_end, self.left = PhaseEnd(self.control), channel.Left()
+        self._joining.copy_frozen, script.on_ended = self.frozen.copy, self.phase_end.see
 
     def _make_parts(
         self, model: channel.Model, vector: Tensor, config: Config, peer: int, notify: Callable[[ChunkEvent], None]
@@ -143,8 +148,10 @@ class GossipPeer(Peer):
             if self._trainer.is_open:  # the model does not change then
                 await self.snapshots.between_rounds(self._checkpoints, is_last=True)
             await link.end.wait_until_needless()
+            self.left = await self.phase_end.finish()
         self.is_complete = not self._is_stopped()
-        self._script.send(channel.Left())
+        if not self.left.goes_on:  # otherwise the session replies, when this peer sends no more messages
+            self._script.send(self.left)
 
     async def _report_others(self) -> None:
         """Send the number of other machines to the script whenever it changes, and count what is missing. Never returns."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final
 
@@ -50,13 +51,18 @@ class Joining:
 
     begins: whether the peer may start a new run together with others. resumed: a text with the round and the model with which the peer
     continues; "" for a new run. is_late: whether the other peers already trained when this peer joined.
-    first_model: a checksum of the first weights, if peers can have different ones. All then copy those of the peer with the lowest id."""
+    first_model: a checksum of the first weights, if peers can have different ones. All then copy those of the peer with the lowest id.
+
+    Only for scripts: expected: how many peers will come, if that is known. check: called while the peer waits for a run to begin; it may
+    raise Fatal. copy_frozen: copies the frozen weights of a neighbour."""
 
     def __init__(self, config: Config, control: ControlLinks, *, begins: bool) -> None:
         self.resumed = ""
         self.is_late = False
         self.begins = begins
-        self.first_model = 0
+        self.first_model = self.expected = 0
+        self.check: Callable[[], object] = lambda: None
+        self.copy_frozen: Callable[[int], Awaitable[None]] | None = None
         self._config = config
         self._control = control
         self._coordination = control.coordination
@@ -103,6 +109,8 @@ class Joining:
                 return True
         elif self.begins and self._has_records() and not self._can_begin():
             await self._agree()
+        if not coordination.has_begun:
+            self.check()
         self._check_time()
         return self._can_begin()
 
@@ -129,6 +137,8 @@ class Joining:
     def _min_peers(self) -> int | None:
         """`--min-peers`. Scripts whose run can have any size wait for so many only until the deadline."""
         config = self._config
+        if self.expected and self._loop.time() < self._deadline:
+            return self.expected
         is_open = config.task == SCRIPT and has_open_size(config.algorithm, config.partition)
         return 1 if config.min_peers and is_open and self._loop.time() >= self._deadline else config.min_peers
 
@@ -184,9 +194,15 @@ class Joining:
     def _check_refusals(self) -> None:
         """Raise Fatal if all neighbours refuse the options of this peer. If only some do, their own options may be wrong."""
         refusals, wanted = self._control.refusals, self._neighbors.wanted
-        reasons = [refusals[j] for j in sorted(wanted) if j in refusals and refusals[j].field not in TEMPORARY]
+        temporary = (*TEMPORARY, "run") if self.expected else TEMPORARY  # a neighbour is about to leave the last phase
+        reasons = [refusals[j] for j in sorted(wanted) if j in refusals and refusals[j].field not in temporary]
         if reasons and len(reasons) == len(wanted):
-            raise Fatal(ExitCode.REFUSED, f"peer {self._peer}: {reasons[0].sentence}")
+            has_moved_on = (
+                self._config.task == SCRIPT and reasons[0].field == "run"
+            )  # the script then searches it again
+            raise Fatal(
+                ExitCode.ABSENT if has_moved_on else ExitCode.REFUSED, f"peer {self._peer}: {reasons[0].sentence}"
+            )
 
     async def keep_introducing(self) -> None:
         """Regularly send the record of this peer to peers without a link to it, because they may not have its address. Never returns.
@@ -205,7 +221,7 @@ class Joining:
             missing = self._neighbors.missing()
             if missing and not has_links:  # any peer may have the new addresses of the missing ones
                 missing += [j for j in addresses if j not in missing and j != self._peer]
-            if has_links or is_training or self._config.min_peers != 1:
+            if has_links or is_training or (self.expected or self._config.min_peers) != 1:
                 missing = missing[:INTRODUCE_TO]
             answers = await asyncio.gather(*(self._introduce_to(j) for j in missing))
             self._is_alone = not has_links and not any(answers) and addresses == self._neighbors.addresses
@@ -317,7 +333,7 @@ class JoiningWithState(Joining):
         it, at most `--start-timeout`."""
         coordination = self._coordination
         own, present = coordination.members.own, self._present()
-        expected = (self._config.task == SCRIPT and self._config.min_peers) or self._config.peers
+        expected = self.expected or (self._config.task == SCRIPT and self._config.min_peers) or self._config.peers
         if self._checkpoints.are_used and self._loop.time() < self._deadline and len(present) < expected:
             return
         records = {j: coordination.members.get(j) for j in present}
@@ -326,7 +342,9 @@ class JoiningWithState(Joining):
         start = choose_start(offers, common=is_exact, parameter_server=parameter_server_of(self._config))
         first = records[present[0]] or own
         start_clock = start.samples_clock or (first.start_clock if self.first_model else 0)
-        if own.state is State.READY and own.start_clock == start_clock:
+        if not await self._get_frozen(first):
+            return
+        if coordination.members.own.state is State.READY and own.start_clock == start_clock:
             return
         if not start.samples_clock and start_clock != self.first_model and not await self._copy_first_model(first):
             return
@@ -356,6 +374,22 @@ class JoiningWithState(Joining):
         offer = tuple(dict.fromkeys((*self._checkpoints.found, self._own_state))) if self.resumed else ()
         self._control.announce(State.READY, start_clock=start_clock, checkpoints=offer[-MAX_CHECKPOINTS:])
 
+    async def _get_frozen(self, source: Member) -> bool:
+        """Copy the frozen weights of a peer, from any neighbour that has them. Return whether this peer has them now."""
+        members = self._coordination.members
+        if self.copy_frozen is None or members.own.loop.frozen == source.loop.frozen:
+            return True
+        if members.own.state is State.READY:
+            self._control.announce(State.STARTING)
+        for j in sorted(self._transport.linked()):
+            if (record := members.get(j)) is not None and record.loop.frozen == source.loop.frozen:
+                try:
+                    await self.copy_frozen(j)
+                    return True
+                except PeerUnreachable as missing:
+                    self._refusal = f"peer {j} did not send its frozen weights: {missing}"
+        return False
+
     async def _copy_first_model(self, first: Member) -> bool:
         """Copy the first weights of a peer, from any neighbour that is ready with them. Return whether that succeeded."""
         for j in sorted(self._transport.linked()):
@@ -384,9 +418,10 @@ class JoiningWithState(Joining):
         # Sorted by the distance from this peer, so that joining peers copy from different ones.
         for j in sorted(self._coordination.sources(), key=lambda j: (j - self._peer) % self._config.peers):
             record = self._coordination.members.get(j)
+            if record is None or not await self._get_frozen(record):
+                continue
             try:
-                snapshot = await self._receive(j)
-                if snapshot is None or record is None:
+                if (snapshot := await self._receive(j)) is None:
                     continue
                 await self._snapshots.restore(snapshot)
             except BadSnapshot as error:

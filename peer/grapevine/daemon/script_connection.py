@@ -28,6 +28,8 @@ class ScriptConnection:
         self.was_interrupted = False
         self.on_advanced: Callable[[channel.Advanced], object] = lambda advanced: None
         self.on_saved: Callable[[Tensor | None, int], object] = lambda state, steps: None
+        self.on_frozen: Callable[[channel.Frozen], object] = lambda reply: None
+        self.on_ended: Callable[[channel.Ended], object] = lambda ended: None
         self.closed = asyncio.Event()
         self._connection = connection
         self._requests: asyncio.Queue[channel.Message | None] = asyncio.Queue()  # it waits for the reply to each
@@ -68,6 +70,10 @@ class ScriptConnection:
         match message:
             case channel.Advanced():
                 self.on_advanced(message)
+            case channel.Frozen():
+                self.on_frozen(message)
+            case channel.Ended():
+                self.on_ended(message)
             case channel.Interrupt():
                 self.was_interrupted = True
             case channel.Saved(path, steps):

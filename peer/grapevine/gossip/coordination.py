@@ -293,9 +293,13 @@ class Coordination:
             slot
             for slot, (member, _) in sorted(self.members.held.items())
             if member.state in (State.READY, State.TRAINING)
-            and member.start_clock == self.members.own.start_clock
+            and self._begins_alike(member)
             and (slot == self.peer or self.is_alive(slot))
         ]
+
+    def _begins_alike(self, member: Member) -> bool:
+        own = self.members.own
+        return member.start_clock == own.start_clock and member.loop.frozen == own.loop.frozen
 
     def sources(self) -> list[int]:
         """Return the connected peers that train. If this peer has missed the beginning, it can copy the state of any of them."""
@@ -309,7 +313,7 @@ class Coordination:
         if training and not self.has_begun:
             furthest = max(member.round for member in training)
             was_ready = self.members.own.state is State.READY
-            is_alike = all(member.start_clock == self.members.own.start_clock for member in training)
+            is_alike = all(map(self._begins_alike, training))
             self.is_late = not (was_ready and is_alike) or furthest >= self.round + LEFT_BEHIND
         self.has_begun = bool(training)
         self.is_late &= self.has_begun

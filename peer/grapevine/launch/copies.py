@@ -25,9 +25,9 @@ from grapevine.launch.terminals import hidden_terminal
 from grapevine.launch.torchrun import torchrun_variables
 from grapevine.launch.workplaces import Workplaces, temporary_folder
 from grapevine.options.request import ClusterRequest
-from grapevine.sharing.channel import CLUSTER, CORES, FILES, FIRST, PRIVATE, STARTED, VARIABLE, WARNINGS
+from grapevine.sharing.channel import CLUSTER, CORES, FILES, FIRST, PRIVATE, STARTED, VARIABLE, WARNINGS, Reached
 from grapevine.system.event_loop import Signals
-from grapevine.system.exit_codes import ConfigError
+from grapevine.system.exit_codes import ConfigError, ExitCode
 from grapevine.system.own_process import LAUNCHED, LAUNCHED_AT, command, own_variables, print_notice
 from grapevine.system.quick_imports import quick_imports
 
@@ -130,7 +130,9 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
         if request.num_loops == 1:
             threads.submit(_print_gpus_of_single_copy)
         connections = _start_daemon(request, door, ended, stopped)
-        code, *_ = await asyncio.gather(*ended)
+        code, *others = await asyncio.gather(*ended)
+        if request.is_gossip and ExitCode.ABSENT in others and not (code or Reached.load(Path(files)).steps):
+            code = ExitCode.ABSENT  # the others could not train without the first copy
         await asyncio.to_thread(warnings.finish)
         _, unfinished = await asyncio.wait(connections, timeout=LEAVE_SECONDS)
         for connection in unfinished:
@@ -151,10 +153,12 @@ def _start_daemon(
         session = make_session(request, stopped)
     connections = [asyncio.create_task(session.connect(i, door)) for i in range(request.num_loops)]
 
-    def forget(number: int, _: object) -> None:
+    def forget(number: int, code: asyncio.Future[int]) -> None:
         session.forget(number)
         if number not in session.joined:
             connections[number].cancel()
+            if not (code.cancelled() or stopped.is_set()):
+                connections.append(asyncio.create_task(session.report_absence(number, code.result())))
 
     for number, each in enumerate(ended):
         each.add_done_callback(partial(forget, number))

@@ -79,6 +79,9 @@ class Session:
         """Handle the end of a loop's process. The first step no longer waits for it."""
         self._sharing.expect_one_less()
 
+    async def report_absence(self, number: int, code: int) -> None:
+        """Handle a loop that has ended with this exit code before it has joined. Here, its peer has done all that is needed."""
+
     async def connect(self, number: int, door: Door) -> None:
         """Connect one loop to the cluster until it has ended. Errors are reported to the loop."""
         try:

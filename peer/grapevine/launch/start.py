@@ -141,8 +141,17 @@ class SlotSearch:
             except Fatal as fatal:
                 if self.new_run is None or not _has_run_changed(slot, fatal) or time.monotonic() > until:
                     raise
-                self._tried.discard(slot.number)
+                self.release(slot)
                 await asyncio.sleep(RETRY_SECONDS)
+
+    def release(self, slot: Slot) -> None:
+        """Let a later search find this slot again."""
+        self._tried.discard(slot.number)
+
+    async def is_first(self) -> bool:
+        """Return whether this machine would begin the run."""
+        here = await asyncio.to_thread(lambda: self.listen or address_to_listen_at(self.addresses[0]))
+        return await self._is_free(here)
 
     def add_hint(self, address: str) -> bool:
         """Ask the peer at this address too, from now on. Return whether the hint is new."""

@@ -26,6 +26,12 @@ class LoopProgress(NamedTuple):
     epoch: int = 0
     accumulation: float = 0.0
     rates: tuple[float, ...] = ()
+    frozen: int = 0
+    private: int = 0
+    has_finished: bool = False
+    goes_on: bool = False
+    trained: int = 0
+    untrained: int = 0
 
     @property
     def is_valid(self) -> bool:

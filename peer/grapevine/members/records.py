@@ -40,7 +40,7 @@ SLOT_KEPT_SECONDS: Final = 30.0
 MAX_ADDRESS: Final = 255
 
 _urgent_fields = attrgetter(
-    *("proposal", "state", "broken_links", "address", "checkpoints", "start_clock"),
+    *("proposal", "state", "broken_links", "address", "checkpoints", "start_clock", "loop.frozen", "loop.has_finished"),
     *("loop.speed", "loop.is_skipping", "loop.num_ended", "loop.mean", "loop.rounds", "loop.measured"),
 )
 

@@ -42,6 +42,10 @@ _checksums: Final = WeakTensorKeyDictionary()
 
 def is_large(tensor: Tensor) -> bool:
     """Return whether a tensor has a checksum, and is large enough for it."""
+    return has_checksum(tensor) and tensor.nbytes >= MIN_BYTES
+
+
+def has_checksum(tensor: Tensor) -> bool:
     if (
         isinstance(tensor, UninitializedParameter | UninitializedBuffer)
         or tensor.is_meta
@@ -49,7 +53,7 @@ def is_large(tensor: Tensor) -> bool:
         or is_traceable_wrapper_subclass(tensor)
     ):
         return False
-    return tensor.layout is torch.strided and tensor.itemsize in _INTEGERS and tensor.nbytes >= MIN_BYTES
+    return tensor.layout is torch.strided and tensor.itemsize in _INTEGERS
 
 
 def checksum(tensor: Tensor) -> Tensor:

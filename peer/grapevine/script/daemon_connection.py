@@ -46,6 +46,7 @@ class DaemonConnection:
         self.must_export = False
         self._connection = connection
         self.on_lost: Callable[[str], object] = lambda reason: None
+        self.on_frozen: Callable[[channel.Frozen], object] = lambda message: None
         self._vectors: dict[int, int] = {}  # address of a vector -> its number
         self.cure = FOR_LARGE  # for a slow link
         self._has_rested = self._has_rounded = False
@@ -73,6 +74,16 @@ class DaemonConnection:
             raise self._joined
         return self._joined
 
+    def join_again(self) -> Joined:
+        """Wait until the daemon has joined the next phase of a gossip run. Raises ClusterError."""
+        self.can_go_on = False
+        if not isinstance(joined := self.receive(), Joined):
+            raise ClusterError("the Grapevine daemon of this loop ended before the next phase")
+        self._joined, self.num_others, page = joined, joined.num_others, self.join().page
+        if joined.page != page:
+            print_notice(f"web page of this peer: {joined.page}")
+        return joined
+
     def _join(self) -> Joined:
         if not self.has_message(SILENT_SECONDS):
             print_notice("no answer yet; trying again for up to ten minutes")
@@ -93,15 +104,19 @@ class DaemonConnection:
         self.is_open = False
         self._connection.close()
 
-    def finish(self, save: Callable[[], object]) -> None:
+    def finish(self, save: Callable[[], object]) -> channel.Left:
         """End the training of all machines. save: sends the final state, which others may need."""
         if self._joined is None:  # the loop has made no step
-            return
+            return channel.Left()
         self.send(channel.Finish())
         with suppress(EOFError, OSError, ValueError):
             while not isinstance(message := channel.receive(self._connection), channel.Left):
                 if isinstance(message, channel.Save):
                     save()
+                elif isinstance(message, channel.Frozen):
+                    self.on_frozen(message)
+            return message
+        return channel.Left()
 
     def allocate(self, num_elements: int) -> Tensor:
         """Return a vector in memory that the daemon can use too."""
@@ -127,6 +142,9 @@ class DaemonConnection:
     def send_optimizers(self, packed: Tensor | None, steps: int) -> None:
         """Send the state of the optimizers after so many steps, for a snapshot of a gossip algorithm."""
         self.send(channel.Saved("" if packed is None else _write(packed, "the optimizers are not saved"), steps))
+
+    def send_frozen(self, request: channel.Frozen, packed: Tensor) -> None:
+        self.send(request._replace(path=_write(packed, "another machine can't join yet")))
 
     def export(self, trained: Iterable[Tensor], steps: int) -> None:
         """Send the weights of the models with these parameters."""
@@ -158,6 +176,8 @@ class DaemonConnection:
                     self._report_rest(link_seconds)
                 case channel.Export():
                     self.must_export = True
+                case channel.Frozen():
+                    self.on_frozen(message)
                 case Others(num_others):
                     if num_others != self.num_others:
                         print_notice(f"connected to {_peers(num_others)} now")

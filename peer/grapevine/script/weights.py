@@ -50,14 +50,14 @@ def names_in(state: Any, weights: Mapping[str, Tensor]) -> dict[str, int | None]
     """Return for each weight its number among the tensors of a state; None if the state lacks it."""
     numbers = {(each.data_ptr(), each.shape): number for number, each in enumerate(_tensors(state))}
     return {
-        name: numbers.get((each.data_ptr(), each.shape)) if _is_plain(each) else None for name, each in weights.items()
+        name: numbers.get((each.data_ptr(), each.shape)) if is_plain(each) else None for name, each in weights.items()
     }
 
 
 def exported(trained: Iterable[Tensor], steps: int) -> dict[str, Any]:
     """Return a state with nothing but the models."""
     weights = named_weights(trained)
-    groups = [*{id(each): each for each in weights.values() if _is_plain(each)}.values()]
+    groups = [*{id(each): each for each in weights.values() if is_plain(each)}.values()]
     return {"groups": groups, "names": names_in(groups, weights), "steps": steps}
 
 
@@ -71,7 +71,7 @@ def _tensors(state: Any) -> list[Tensor]:
     return [each for each in tree_leaves(state) if isinstance(each, Tensor)]
 
 
-def _is_plain(tensor: Tensor) -> bool:
+def is_plain(tensor: Tensor) -> bool:
     return (
         type(tensor) in (Tensor, nn.Parameter)
         and tensor.layout is torch.strided

@@ -172,13 +172,15 @@ class Interrupt(NamedTuple):
 class Joined(NamedTuple):
     """This machine is a part of the cluster now. seed: a random number that all machines have. peer: the number of this machine.
 
-    num_others: how many other machines are there. address: where more machines can join. page: the web page of this machine, or ""."""
+    num_others: how many other machines are there. address: where more machines can join. page: the web page of this machine, or "".
+    has_other_buffers: with gossip, whether the private buffers of the sites differ."""
 
     seed: int
     peer: int
     num_others: int
     address: str
     page: str
+    has_other_buffers: bool = False
 
 
 class Others(NamedTuple):
@@ -236,7 +238,12 @@ class TrainingEnded(NamedTuple):
 
 
 class Left(NamedTuple):
-    """The reply to `Finish`: the loop may exit."""
+    """The reply to `Finish`: the loop may exit.
+
+    With gossip: difference: why the final models differ, or empty. goes_on: whether the daemon waits for the `Model` of the next phase."""
+
+    difference: str = ""
+    goes_on: bool = False
 
 
 class DaemonFailed(NamedTuple):
@@ -250,17 +257,48 @@ class DaemonFailed(NamedTuple):
 # between the daemon and a loop that is the trainer of a gossip algorithm
 
 
+#: The `position` of a run that has ended the phase in which the loop is.
+LATER_PHASE: Final = 1 << 40
+
+
+class Weight(NamedTuple):
+    """A weight outside the vector. name: with its shape and type."""
+
+    name: str
+    checksum: int
+    num_bytes: int
+
+
+class Frozen(NamedTuple):
+    """The weights at these places of `Model.frozen`. Without a path, the daemon requests them. With one, it brings those of that peer."""
+
+    numbers: tuple[int, ...]
+    path: str = ""
+    peer: int = 0
+
+
+class Ended(NamedTuple):
+    """Precedes `Finish` if the loop has got the mean. The fields are those of `LoopProgress`."""
+
+    goes_on: bool
+    trained: int = 0
+    untrained: int = 0
+
+
 class Model(NamedTuple):
-    """The loop is at its first step, and has written its model [num_elements] to a file that both use from now on. It waits for `Joined`.
+    """The loop begins a phase, and has written its model [num_elements] to a file that both use from now on. It waits for `Joined`.
 
     num_params, fingerprint: as in `Layout`. names: JSON with (the first element, the shape, the type) of each weight; null: not there.
-    gradient_path, shapes: if the loop exchanges gradients, the file of `GradientSlots`, and the shapes of its slots."""
+    gradient_path, shapes: if the loop exchanges gradients, the file of `GradientSlots`, and the shapes of its slots.
+    private: as in `LoopProgress`."""
 
     path: str
     num_elements: int
     num_params: int
     fingerprint: str
     names: str
+    frozen: tuple[Weight, ...] = ()
+    private: int = 0
     gradient_path: str = ""
     shapes: Shapes = ()
 
@@ -404,7 +442,7 @@ class Computed(NamedTuple):
     error: str = ""
 
 
-_FromLoop: TypeAlias = Enter | Ready | Memory | Step | Saved | Exported | Advanced | Finish | Interrupt
+_FromLoop: TypeAlias = Enter | Ready | Memory | Step | Saved | Exported | Advanced | Finish | Interrupt | Frozen | Ended
 _ToLoop: TypeAlias = Joined | Others | Start | Summed | Restore | Resting | Save | TrainingEnded | Left | DaemonFailed
 _OfGossip: TypeAlias = Model | Lengths | Moved | Mixed | Opened
 Message: TypeAlias = _FromLoop | _ToLoop | Project | Export | _OfGossip | Compute | Computed

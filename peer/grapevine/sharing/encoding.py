@@ -46,8 +46,8 @@ M = TypeVar("M", bound=tuple[Any, ...])
 class Encoding(Generic[M]):
     """The kind of a message and its fields, as JSON. A tensor becomes None. kinds: the union of the classes of all messages."""
 
-    def __init__(self, kinds: object) -> None:
-        self._kinds: tuple[type, ...] = get_args(kinds)
+    def __init__(self, kinds: Any) -> None:
+        self._kinds: tuple[type, ...] = get_args(kinds) or (kinds,)
 
     def encode(self, message: M) -> bytes:
         fields = [each._replace(present=hex(each.present)) if hasattr(each, "present") else each for each in message]

@@ -107,6 +107,10 @@ class PeerClient:
         """Like `complete_snapshot`, for the weights of a script after its next step."""
         return await self._read_bytes(wire.SnapshotRequest(of_script=True), most, timeout)
 
+    async def ask_script(self, question: bytes, most: int, timeout: float) -> bytearray:
+        """Like `complete_snapshot`, for a request to the daemon of a script with gossip."""
+        return await self._read_bytes(wire.SnapshotRequest(of_script=True, question=question), most, timeout)
+
     async def _read_bytes(self, request: wire.SnapshotRequest, most: int, timeout: float) -> bytearray:
         content, request.tag = bytearray(), secrets.randbits(64)
 

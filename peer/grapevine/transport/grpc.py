@@ -91,6 +91,9 @@ class PeerService(Protocol):
 
         of_script: return the state that the script of this peer has last saved instead."""
 
+    async def answer(self, question: bytes, /) -> Tensor | None:
+        """Return the reply to `PeerClient.ask_script` as bytes [n], or None."""
+
     async def script_weights(self) -> Tensor | None:
         """Return the packed weights of this peer's script [n bytes] after its next step, or None."""
 
@@ -288,6 +291,8 @@ class GrpcTransport(Transport):
                 if request.complete or request.of_script:
                     if request.complete:
                         state = await self._service.complete_snapshot(of_script=request.of_script)
+                    elif request.question:
+                        state = await self._service.answer(request.question)
                     else:
                         state = await self._service.script_weights()
                     if state is None:

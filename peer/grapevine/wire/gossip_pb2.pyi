@@ -887,6 +887,12 @@ class LoopProgress(_message.Message):
     EPOCH_FIELD_NUMBER: _builtins.int
     ACCUMULATION_FIELD_NUMBER: _builtins.int
     RATES_FIELD_NUMBER: _builtins.int
+    FROZEN_FIELD_NUMBER: _builtins.int
+    PRIVATE_FIELD_NUMBER: _builtins.int
+    HAS_FINISHED_FIELD_NUMBER: _builtins.int
+    GOES_ON_FIELD_NUMBER: _builtins.int
+    TRAINED_FIELD_NUMBER: _builtins.int
+    UNTRAINED_FIELD_NUMBER: _builtins.int
     round: _builtins.int
     """The round of the member at this time; 0 without common rounds."""
     steps: _builtins.int
@@ -912,6 +918,18 @@ class LoopProgress(_message.Message):
     epoch: _builtins.int
     accumulation: _builtins.float
     """How many gradients the script accumulates for a step; 0: it waits for the lengths of other sites."""
+    frozen: _builtins.int
+    """Identifies the frozen weights with which the phase has begun. A member that has copied them takes the number of their source."""
+    private: _builtins.int
+    """A checksum of 16 bits for all buffers that must stay at the site, at the beginning of the phase."""
+    has_finished: _builtins.bool
+    """Whether the script has ended this phase with the mean. Only then the next three fields are valid."""
+    goes_on: _builtins.bool
+    """Whether the script begins another phase."""
+    trained: _builtins.int
+    """A checksum of the mixed weights at the end of the script."""
+    untrained: _builtins.int
+    """A checksum of all other weights and buffers at the end of its last training loop."""
     @_builtins.property
     def rates(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
         """The learning rate that the script has set, for the first optimizers of a step."""
@@ -933,10 +951,16 @@ class LoopProgress(_message.Message):
         epoch: _builtins.int = ...,
         accumulation: _builtins.float = ...,
         rates: _abc.Iterable[_builtins.float] | None = ...,
+        frozen: _builtins.int = ...,
+        private: _builtins.int = ...,
+        has_finished: _builtins.bool = ...,
+        goes_on: _builtins.bool = ...,
+        trained: _builtins.int = ...,
+        untrained: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accumulation", b"accumulation", "began", b"began", "checksum", b"checksum", "epoch", b"epoch", "is_skipping", b"is_skipping", "mean", b"mean", "measured", b"measured", "num_ended", b"num_ended", "planned", b"planned", "rates", b"rates", "round", b"round", "rounds", b"rounds", "speed", b"speed", "steps", b"steps"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accumulation", b"accumulation", "began", b"began", "checksum", b"checksum", "epoch", b"epoch", "frozen", b"frozen", "goes_on", b"goes_on", "has_finished", b"has_finished", "is_skipping", b"is_skipping", "mean", b"mean", "measured", b"measured", "num_ended", b"num_ended", "planned", b"planned", "private", b"private", "rates", b"rates", "round", b"round", "rounds", b"rounds", "speed", b"speed", "steps", b"steps", "trained", b"trained", "untrained", b"untrained"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1501,6 +1525,7 @@ class SnapshotRequest(_message.Message):
     TAG_FIELD_NUMBER: _builtins.int
     COMPLETE_FIELD_NUMBER: _builtins.int
     OF_SCRIPT_FIELD_NUMBER: _builtins.int
+    QUESTION_FIELD_NUMBER: _builtins.int
     tag: _builtins.int
     """A random number, which each frame of the answer contains."""
     complete: _builtins.bool
@@ -1511,16 +1536,19 @@ class SnapshotRequest(_message.Message):
     """With `complete`: the answer is the state that the script of the peer has last saved for a machine that fast-forwards.
     Without: the weights of the script after its next step.
     """
+    question: _builtins.bytes
+    """With `of_script`: the answer is the reply to this request (peer/grapevine/daemon/script_requests.py)."""
     def __init__(
         self,
         *,
         tag: _builtins.int = ...,
         complete: _builtins.bool = ...,
         of_script: _builtins.bool = ...,
+        question: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["complete", b"complete", "of_script", b"of_script", "tag", b"tag"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["complete", b"complete", "of_script", b"of_script", "question", b"question", "tag", b"tag"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 import slow_links
 
+from grapevine.system.exit_codes import ExitCode
 from tests.launch.ssh.lab import NAMES, Expected, Lab, guide_commands, laboratory, wait_until
 from tests.script.gossip.runs import TRAIN, check_same_model, printed
 
@@ -69,6 +70,17 @@ def test_hosts_with_gossip_end_with_the_same_model_also_after_a_restart(lab: Lab
     run.finish()
     check_same_model([each.read_text() for each in logs], error=0.5)
     assert (lab.project / "model-0.pt").exists()
+    assert not lab.leftovers()
+
+
+@pytest.mark.parametrize("site", [0, 1])
+def test_hosts_do_not_wait_for_a_site_without_a_step(site: int, lab: Lab) -> None:
+    lab.start_sshd()
+    (lab.project / "train.py").write_text(
+        f"import sys, runpy\nif 'site={site}' not in sys.argv: runpy.run_path({TRAIN!r})"
+    )
+    done = lab.start(f"{RUN} --partition own train.py site={{peer}}").finish(ExitCode.ABSENT)
+    assert "the run can't begin without" in done.err
     assert not lab.leftovers()
 
 

@@ -71,15 +71,17 @@ train(*(torch.optim.SGD(layer.parameters(), 0.03) for layer in model))
 
 
 @RARE
-def test_a_script_that_trains_a_new_model_continues_alone(machine: Start, tmp_path: Path) -> None:
+def test_a_script_that_optimizes_its_samples_continues_alone(machine: Start, tmp_path: Path) -> None:
     lines = """
 train(torch.optim.SGD(model.parameters(), 0.03))
-model = nn.Linear(8, 1)
-train(torch.optim.SGD(model.parameters(), 0.1))
+sample = x[0].clone().requires_grad_()
+model(sample).sum().backward()
+torch.optim.SGD([sample], 0.1).step()
+train(torch.optim.SGD(model.parameters(), 0.03))
 """
     (tmp_path / "habit.py").write_text(BEGIN + lines + END)
     for output in run_local(machine, tmp_path, 2, "--algorithm dpsgd", script="habit.py"):
-        assert "now trains other parameters" in output
+        assert "that are no nn.Parameter" in output
         assert printed("error", output) < 0.01
 
 

@@ -170,6 +170,8 @@ class Supervisor:
             except Unusable as unusable:
                 self._terminal.notify(f"{host.name} takes no part: {unusable}")
                 self.code = ExitCode.CONFIG
+                if host in self._sizes:
+                    self._end_without(host, self.code)
                 break
             finally:
                 if not first.done():
@@ -192,8 +194,12 @@ class Supervisor:
         self._first_has_begun.set()
         try:
             await self._wait(connection, attempt.ended)
+            if attempt.is_idle:
+                self._end_without(host, ExitCode.ABSENT)
             self._check_founder()
             if not attempt.is_dropped and not await self._starts_again(attempt):
+                if code := attempt.ended.result():
+                    self._end_without(host, code)
                 self._states[host] = "done"
                 self.changed.set()
                 await self._wait(connection)
@@ -202,6 +208,16 @@ class Supervisor:
             self.attempts.remove(attempt)
             self._check_founder()
             self._follow()
+
+    def _end_without(self, host: Host, code: int) -> None:
+        """End a run that has not begun, if it would wait in vain for the data of this host."""
+        given = self._job.options.given
+        needs_all = given.get("partition") == "own" and "min_peers" not in given
+        if needs_all and not (self.is_ending or any(each.peer for each in self.attempts)):
+            self.is_ending, self.code = True, code
+            self._terminal.notify(
+                f"the script on {host.name} has made no step, and the run can't begin without its data"
+            )
 
     def _may_start(self, host: Host) -> bool:
         """A host that has had an error lets another one begin the run, so that it does not end that run again."""

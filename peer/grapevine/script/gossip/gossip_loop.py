@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
-from functools import cache, wraps
+from functools import cache, partial, wraps
 from pathlib import Path
 from typing import Any, Final
 
@@ -30,6 +30,7 @@ from grapevine.script.gossip.gradient_slots import GradientSlots
 from grapevine.script.gossip.kept_files import KeptFiles
 from grapevine.script.gossip.loop_end import LoopEnd
 from grapevine.script.gossip.model_vector import ModelVector
+from grapevine.script.gossip.phases import Phases
 from grapevine.script.gossip.saved_state import Received, packed, packed_apart
 from grapevine.script.gossip.step_count import StepCount
 from grapevine.script.gossip.training_length import IGNORED, describe, planned_steps
@@ -94,7 +95,12 @@ SLOW_SITE: Final = "waiting for the other machines; a site may validate, restart
 #: A line says what the script waits for if a round takes so many seconds.
 SLOW_SECONDS: Final = 60.0
 CURE: Final = "a faster link, more --local-steps, or --wire-dtype int8"
-OTHER_MODEL: Final = "the script now trains other parameters than in its first step, which gossip can't mix"
+OTHER_MODEL: Final = (
+    "gossip can't mix new tensors that are no nn.Parameter, nor weights whose shapes change inside the loop"
+)
+EARLY_PHASE: Final = (
+    "the script has ended before it has reached the phase in which the run is; start the same script on all machines"
+)
 UNNOTICED: Final = (
     "the script has ended inside its training loop, or a debugger has hidden the end of this loop; so it has kept the model of this "
     "machine, not the mean of all"
@@ -115,7 +121,8 @@ class _Unreported:
 class GossipLoop:
     """The steps of a training loop with its daemon. If the connection is lost, the loop continues alone.
 
-    seed: the same on all machines. steps: how many the loop has made or skipped. on_first_step: called before the first one."""
+    seed: the same on all machines. steps: how many the loop has made or skipped in this phase, and earlier_steps: before it.
+    on_first_step: called before the first one."""
 
     def __init__(self, daemon: DaemonConnection, request: ClusterRequest, seed: int) -> None:
         has_own_data, whole_batches = request.has_own_data, request.whole_batches
@@ -142,6 +149,7 @@ class GossipLoop:
         self._say_once = cache(print_notice)
         self._has_replaced = False  # the mean, by other weights
         self._model: ModelVector | None = None
+        self._phases, self.earlier_steps = Phases(daemon, has_own_data=has_own_data), 0
         self._mixed = Mixed()  # the last reply
         self._state: Received | None = None
         self._new, self._in_round = _Unreported(), 0
@@ -154,7 +162,8 @@ class GossipLoop:
 
     def activate(self, optimizers: list[Optimizer] | None) -> None:
         """Take part from now on. optimizers: those of `grapevine.join`; None: the whole process is the script."""
-        self.gradients.is_whole_process = optimizers is None
+        self.gradients.is_whole_process = self._phases.frozen.is_whole_process = optimizers is None
+        self._patches.enter_context(self._phases.frozen.active())
         self._patches.enter_context(self.batches.active(has_seed=torch.initial_seed() < 2**32))
         self._patches.enter_context(self.gradients.active())
         self._patches.enter_context(self._end.active())
@@ -204,7 +213,7 @@ class GossipLoop:
             sentences.append(f"{REPLACED}; other machines may have chosen another one")
         elif self._has_replaced:
             sentences.append(f"{REPLACED}; files from inside the loop have the model of this machine")
-        elif self._has_mean and self.pace.num_machines > 1 and self._slots is None:
+        elif self._has_mean and self.pace.num_machines > 1 and self._slots is None and not self._phases.difference:
             sentences.append(
                 "after its loop, the script got the mean of all models; figures and files from inside the loop are those of this machine"
             )
@@ -212,7 +221,8 @@ class GossipLoop:
 
     def end_loop(self) -> None:
         """Wait until the other loops have ended too, and continue with the mean of all models."""
-        if self._stopped_at is not None:
+        if self._stopped_at is not None and self._model is not None:
+            self._phases.end_loop(self._model)
             self._num_left_out, self._stopped_at = self._num_left_out + self._count.in_loop, None
             self._count.steps = self._mixed.position
             self._count.begin_loop()
@@ -226,6 +236,7 @@ class GossipLoop:
             self._model.vector.copy_(self._model.copy())
         self._report(leaves=True)
         self._has_mean, self._accumulation = self._mixed.has_model, Accumulation()
+        self._phases.end_loop(self._model)
         self._count.begin_loop()
         if self._is_current:  # all scripts count on from the same step
             self._count.steps = self._mixed.averaged.began
@@ -238,6 +249,8 @@ class GossipLoop:
     @property
     def failure(self) -> ClusterError | None:
         """Why a script that ends now lacks the result of the training."""
+        if self._mixed.position == channel.LATER_PHASE:
+            return ClusterError(EARLY_PHASE, ExitCode.CONFIG)
         if self.is_premature or (not self._has_mean and self.steps < self._first[0]):
             return ClusterError(PREMATURE.format(self.steps, self._mixed.position), ExitCode.CONFIG)
         if self._has_replaced and self._has_own_data and not self._request.sums_gradients:
@@ -260,11 +273,16 @@ class GossipLoop:
                 print_warning(UNNOTICED)
             if self._is_current and not self.pace.num_steps:
                 print_warning(UNTRAINED)
-            self._daemon.finish(self._save)
+            if self._model is not None and self._has_mean:
+                self._phases.end_script(self._model, self._save)
+            else:
+                self._daemon.finish(self._save)
         fewest, most = self._mixed.averaged.fewest_steps, self._mixed.averaged.most_steps
         # At the very end, so that no output of the script hides them.
         if self._has_own_data and most > fewest + (LEAD + 1) * self._local_steps:
             print_warning(UNEQUAL.format(fewest, most))
+        if self._phases.difference:
+            print_warning(self._phases.difference)
         if self._num_left_out:
             print_warning(LEFT_OUT.format(self._num_left_out))
         self._patches.close()
@@ -342,6 +360,7 @@ class GossipLoop:
         """Return whether the optimizer makes its step with its own gradient; otherwise `add_up` follows. weight: its samples."""
         if self._model is None and self._daemon.is_open:
             self._begin()
+        self._follow_parameters()
         optimizer, count, last = self.gradients.summing, self._count, self._mixed.last
         if optimizer is None or not self._daemon.is_open:
             self._weight = weight
@@ -365,7 +384,7 @@ class GossipLoop:
         print_notice(STOPPED.format(last))
 
     def _agree_on_length(self) -> None:
-        self._planned = self._request.site_steps or planned_steps(self.gradients.optimizers)
+        self._planned = self._request.site_steps or planned_steps(self.gradients.optimizers) or self._phases.planned
         own = Lengths() if self._has_line_search else Lengths(self._planned, self.batches.epoch)
         self._daemon.send(own)
         began, self._awaits_reply = time.monotonic(), True
@@ -386,6 +405,7 @@ class GossipLoop:
         if self._model is None or not self._daemon.is_open:
             return
         self._end.watch()
+        self._phases.after_step(self.steps)
         if not (self._model.has(optimizer) and self._model.fits):
             if self._model.fits:
                 self.end_loop()
@@ -457,11 +477,35 @@ class GossipLoop:
         self.pace.use(share._replace(part=Part(0.0, min(own / whole, 1.0))))
         self.pace.add(0.0, own, whole)
 
+    def _follow_parameters(self) -> None:
+        """Begin a new phase if the present step trains other parameters. Raises ClusterError."""
+        if (model := self._model) is None or not self._daemon.is_open:
+            return
+        if not (model.lacks(self.gradients.optimizers) or (self._has_mean and not model.fits)):
+            return
+        planned = self._planned if self._count.in_loop else 0
+        if model.fits:
+            self.end_loop()
+        if not self._has_mean:
+            return
+        # The optimizers belong to the next phase already, so the last checkpoint of this one lacks their settings.
+        state = partial(packed_apart, self.gradients, model.vector, self._applied, has_own=False)
+        self._phases.end_phase(lambda: self._daemon.send_optimizers(state() if self._slots else None, self.steps))
+        if self._daemon.is_open:
+            self.earlier_steps, self._count, self._in_round = self.earlier_steps + self.steps, StepCount(), 0
+            self._mixed, self._state, self._rates, self._phases.planned = Mixed(), None, {}, planned
+            self._first = self._applied = 0, 0
+            self._has_mean = self._is_stale = False
+            self.gradients.forget_dropped()
+            self._begin()
+
     def _begin(self) -> None:
         """Join the cluster, and continue with its model. Raises ClusterError."""
-        self.on_first_step()
+        if self._model is None:
+            self.on_first_step()
+        earlier = self._model.parameters if self._model else ()
         try:
-            self._model = ModelVector(self.gradients.optimizers, has_own_data=self._has_own_data)
+            self._model = ModelVector(self.gradients.optimizers, earlier, has_own_data=self._has_own_data)
             sums = self._request.sums_gradients and not self._has_line_search
             self._slots = slots = GradientSlots(self._model) if sums else None
         except OSError as error:
@@ -470,10 +514,8 @@ class GossipLoop:
         try:
             if self._request.compress_ratio and slots is None:
                 raise ClusterError(NO_GRADIENTS, ExitCode.CONFIG)
-            self._daemon.send(
-                message._replace(gradient_path=str(slots.path), shapes=slots.shapes) if slots else message
-            )
-            self._daemon.join()
+            message = message._replace(gradient_path=str(slots.path), shapes=slots.shapes) if slots else message
+            self._phases.begin(self._model, message)
         finally:
             if slots is not None:
                 channel.remove(slots.path)
@@ -481,7 +523,11 @@ class GossipLoop:
         self._report()
         self._daemon.can_go_on = True
         self._first, self._files.began_at = (self._mixed.position, self._mixed.num_stepped), self._mixed.began_at
-        if self._mixed.position:
+        if self._mixed.position == channel.LATER_PHASE:
+            print_notice(
+                "the run is in a later phase; the script skips the steps before it, so its figures for them are wrong"
+            )
+        elif self._mixed.position:
             print_notice(
                 f"the run is at step {self._mixed.position}; the script skips the steps before it, so its figures for them are wrong"
             )
@@ -591,7 +637,7 @@ class GossipLoop:
             self.batches.skip()
 
     def _continue_alone(self, reason: str) -> None:
-        self._mixed = Mixed()
+        self._mixed, self._has_mean = Mixed(), False
         self.batches.use_part(WHOLE, 0)
         print_warning(f"{reason}; the loop continues without the cluster, with whole batches")
 

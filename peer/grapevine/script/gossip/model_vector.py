@@ -9,11 +9,11 @@ from itertools import accumulate
 from typing import Final
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from grapevine.script.optimizer_state import parameters_of
-from grapevine.script.split.model_buffers import Buffer, ModelBuffers
+from grapevine.script.split.model_buffers import Buffer, ModelBuffers, models_of
 from grapevine.script.split.transfers import Pair, copy_from_host, copy_to_host, pairs_of
 from grapevine.script.weights import named_weights
 from grapevine.sharing import channel
@@ -45,20 +45,25 @@ def mixed_buffers(parameters: Sequence[Tensor], *, has_own_data: bool) -> list[B
 
 
 class ModelVector:
-    """message: describes the vector to the daemon. Raises OSError if there is no room for its file."""
+    """message: describes the vector to the daemon. Raises OSError if there is no room for its file.
 
-    def __init__(self, optimizers: Sequence[Optimizer], *, has_own_data: bool) -> None:
+    earlier: the parameters of the last phase. Those in the same models stay in the vector, so that a checkpoint has all trained ones."""
+
+    def __init__(self, optimizers: Sequence[Optimizer], earlier: Sequence[Tensor] = (), *, has_own_data: bool) -> None:
         found = {id(each): each for optimizer in optimizers for each in mixed_parameters(optimizer)}
-        self._ids, self._parameters = found.keys(), [*found.values()]
-        self._buffers = mixed_buffers(self._parameters, has_own_data=has_own_data)
+        if earlier:
+            kept = {id(each) for model in models_of(found.values()) for each in model.parameters()}
+            found |= {id(each): each for each in earlier if id(each) in kept}
+        self._ids, self.parameters = found.keys(), [*found.values()]
+        self._buffers = mixed_buffers(self.parameters, has_own_data=has_own_data)
         self._modules = [each.module() for each in self._buffers]  # so that they exist as long as the parameters
-        tensors = self._tensors()
+        tensors = self.tensors()
         self._shapes = [each.shape for each in tensors]
         starts = [*accumulate((_real(each).numel() for each in tensors), initial=0)]
         places = {
             id(each): [start, [*each.shape], str(each.dtype)] for each, start in zip(tensors, starts, strict=False)
         }
-        names = {name: places.get(id(each)) for name, each in named_weights(self._parameters).items()}
+        names = {name: places.get(id(each)) for name, each in named_weights(self.parameters).items()}
         fingerprint = hashlib.sha256(repr([self._shapes, len(found)]).encode()).hexdigest()
         path = channel.make_file(4 * starts[-1])
         self.vector = channel.map_vector(path, starts[-1])
@@ -67,17 +72,24 @@ class ModelVector:
 
     def has(self, optimizer: Optimizer) -> bool:
         """Return whether the vector has all parameters that this optimizer changes."""
-        return all(id(each) in self._ids for each in parameters_of(optimizer) if each.grad is not None)
+        return all(
+            id(each) in self._ids for each in parameters_of(optimizer) if each.grad is not None and each.requires_grad
+        )
+
+    def lacks(self, optimizers: Sequence[Optimizer]) -> bool:
+        """Return whether these optimizers are about to train other parameters. Plain tensors do not count, as they can be samples."""
+        outside = (each for optimizer in optimizers for each in parameters_of(optimizer) if id(each) not in self._ids)
+        return any(each.grad is not None and each.requires_grad and isinstance(each, nn.Parameter) for each in outside)
 
     @property
     def fits(self) -> bool:
         """Whether all tensors still have their shapes."""
-        return [each.shape for each in self._tensors()] == self._shapes
+        return [each.shape for each in self.tensors()] == self._shapes
 
     @property
     def has_changed(self) -> bool:
         """Whether the parameters differ from the vector."""
-        pairs = zip(self._pairs(), map(_real, self._parameters), strict=False)
+        pairs = zip(self._pairs(), map(_real, self.parameters), strict=False)
         return not all(torch.equal(pair.on_host.to(each.dtype).view(each.shape), each.cpu()) for pair, each in pairs)
 
     def read(self) -> None:
@@ -86,36 +98,32 @@ class ModelVector:
 
     def write(self) -> None:
         """Copy the vector into the model."""
-        copy_from_host(self._pairs()[: len(self._parameters)])
+        copy_from_host(self._pairs()[: len(self.parameters)])
         self.write_buffers()
-
-    @property
-    def parameters(self) -> Sequence[Tensor]:
-        return self._parameters
 
     def copy(self) -> Tensor:
         """Return a new vector with the parameters of the model, and with the buffers of this vector."""
         copy = self.vector.clone()
-        copy_to_host(pairs_of(copy[: self.message.num_params], [*map(_real, self._parameters)]))
+        copy_to_host(pairs_of(copy[: self.message.num_params], [*map(_real, self.parameters)]))
         return copy
 
     def read_buffers(self, target: Tensor) -> Tensor:
-        copy_to_host(pairs_of(target, self._tensors()[len(self._parameters) :]))
+        copy_to_host(pairs_of(target, self.tensors()[len(self.parameters) :]))
         return target
 
     def write_buffers(self) -> None:
         """Copy only the buffers into the model. A mixed and displaced variance of BatchNorm can be below 0."""
-        pairs = pairs_of(self.vector[self.message.num_params :], self._tensors()[len(self._parameters) :])
+        pairs = pairs_of(self.vector[self.message.num_params :], self.tensors()[len(self.parameters) :])
         for buffer, pair in zip(self._buffers, pairs, strict=True):
             if buffer.name == "running_var":
                 pair.on_host.abs_()
         copy_from_host(pairs)
 
-    def _tensors(self) -> list[Tensor]:
-        return [*self._parameters, *(each.tensor for each in self._buffers if each.tensor is not None)]
+    def tensors(self) -> list[Tensor]:
+        return [*self.parameters, *(each.tensor for each in self._buffers if each.tensor is not None)]
 
     def _pairs(self) -> list[Pair]:
-        return pairs_of(self.vector, [*map(_real, self._tensors())])
+        return pairs_of(self.vector, [*map(_real, self.tensors())])
 
 
 def _can_be_mixed(buffer: Tensor) -> bool:

@@ -24,7 +24,7 @@ def packed(read: Callable[[], Any]) -> Tensor | None:
     return None
 
 
-def packed_apart(gradients: Gradients, model: Tensor, key: channel.SumKey) -> Tensor:
+def packed_apart(gradients: Gradients, model: Tensor, key: channel.SumKey, *, has_own: bool = True) -> Tensor:
     """Return the state of a script that exchanges gradients. Its moments are common, so they may leave a site. The rest may not."""
 
     def own() -> Any:
@@ -33,7 +33,9 @@ def packed_apart(gradients: Gradients, model: Tensor, key: channel.SumKey) -> Te
             each["states"] = []
         return state
 
-    return pack_tree({"model": model, "key": [*key], "own": packed(own), "moments": packed(gradients.moments)})
+    return pack_tree(
+        {"model": model, "key": [*key], "own": packed(own) if has_own else None, "moments": packed(gradients.moments)}
+    )
 
 
 class Received:

@@ -160,6 +160,11 @@ class Gradients:
             self._has_new = False
         return list(self._trained)
 
+    def forget_dropped(self) -> None:
+        """Remove the optimizers that the script has dropped from `optimizers` at once."""
+        self._recent.clear()
+        self._has_new = True
+
     def accelerators(self) -> list[torch.device]:
         """Return the accelerators on which the script trains."""
         return accelerators_of(parameter for optimizer in self._trained for parameter in _parameters(optimizer))
@@ -279,9 +284,9 @@ class Gradients:
 
     def _before_clipping(self, tensors: Sequence[Tensor]) -> None:
         used = {id(tensor) for tensor in tensors}
-        for optimizer in self.optimizers:
-            if any(id(p) in used or id(p.grad) in used for group in optimizer.param_groups for p in group["params"]):
-                self._add_up_if_new(optimizer, self._trained[optimizer])
+        clipped = [o for o in self.optimizers if any(id(p) in used or id(p.grad) in used for p in _parameters(o))]
+        for optimizer in clipped:  # no reference to the others, for `forget_dropped`
+            self._add_up_if_new(optimizer, self._trained[optimizer])
 
     def _before_step(self, optimizer: Optimizer, args: Any, options: Any) -> Any:
         """Add up the gradients before a step. If the step calls a closure, which runs the backward pass, do so after each call."""

@@ -1,0 +1,138 @@
+"""The weights of a script outside its `ModelVector`: frozen layers, a separate feature extractor, a moving average.
+
+The daemons compare their checksums at the start of a phase, and copy only those that differ (grapevine/daemon/frozen_copy.py)."""
+
+from __future__ import annotations
+
+import gc
+import itertools
+import math
+import weakref
+import zlib
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import Final
+
+import torch
+from torch import Tensor, nn
+from torch.nn.modules.module import register_module_parameter_registration_hook
+from torch.utils.hooks import RemovableHandle
+
+from grapevine.script.constants import checksum, has_checksum
+from grapevine.script.daemon_connection import ClusterError, DaemonConnection
+from grapevine.script.split.model_buffers import models_of
+from grapevine.script.weights import is_plain, outermost_modules
+from grapevine.sharing import channel
+from grapevine.state.snapshot import BadSnapshot, pack_tree, unpack_tree
+from grapevine.system.exit_codes import ExitCode
+from grapevine.system.own_process import print_warning
+from grapevine.system.torch_internals import (
+    ORIGINAL_MODULE,
+    NormBase,
+    non_persistent_buffers,
+    own_buffers,
+    own_parameters,
+)
+
+#: All private buffers together have a checksum of 16 bits. With a longer one, another site could find a single value by trying all.
+SHORT: Final = 0xFFFF
+CURE: Final = "call torch.manual_seed directly before the script makes its models, and load the same files"
+COPIED: Final = (
+    "frozen weights such as {} had other values than on peer {}, so this machine has copied them. If the script has already used them, "
+    "for instance to compute features in advance, " + CURE
+)
+
+
+def checksum_of(tensors: Iterable[Tensor]) -> int:
+    """Return 32 bits that depend neither on the order of the tensors nor on copies among them."""
+    return zlib.crc32(repr(sorted({int(checksum(each)) for each in tensors if has_checksum(each)})).encode())
+
+
+class FrozenWeights:
+    """is_whole_process: whether all modules of the process belong to the training, or only those with trained parameters."""
+
+    def __init__(self, daemon: DaemonConnection, *, has_own_data: bool) -> None:
+        self.is_whole_process = True
+        self._daemon, self._has_own_data = daemon, has_own_data
+        self._described: list[tuple[str, weakref.ref[Tensor]]] = []
+        self._made = weakref.WeakValueDictionary[int, nn.Module]()
+        self._has_warned = False
+        daemon.on_frozen = self._serve
+
+    def active(self) -> RemovableHandle:
+        """Record the order in which the script makes its modules. Only this distinguishes two models with the same layers."""
+        numbers = itertools.count()
+        return register_module_parameter_registration_hook(
+            lambda module, *_: self._made.update({next(numbers): module})
+        )
+
+    def describe(self, mixed: Sequence[Tensor]) -> tuple[tuple[channel.Weight, ...], int]:
+        """Return (the weights that may travel, the checksum of the private buffers). mixed: the tensors of the vector."""
+        common, private = self._find(mixed)
+        self._described, self._has_warned = [(name, weakref.ref(each)) for name, each in common], False
+        weights = (
+            channel.Weight(f"{name} {[*each.shape]} {each.dtype}", checksum_of([each]), each.nbytes)
+            for name, each in common
+        )
+        return tuple(weights), checksum_of(private) & SHORT
+
+    def checksum(self, mixed: Sequence[Tensor]) -> int:
+        """Return one checksum for all present weights and buffers outside the vector."""
+        common, private = self._find(mixed)
+        return checksum_of(each for _, each in common) ^ (checksum_of(private) & SHORT)
+
+    def models(self, mixed: Sequence[Tensor]) -> list[nn.Module]:
+        return outermost_modules(gc.get_objects()) if self.is_whole_process else models_of(mixed)
+
+    def _find(self, mixed: Sequence[Tensor]) -> tuple[list[tuple[str, Tensor]], list[Tensor]]:
+        gc.collect()
+        order = {id(module): number for number, module in self._made.items()}
+        roots = self.models(mixed)
+        roots.sort(key=lambda root: min(order.get(id(each), math.inf) for each in root.modules()))
+        seen, common, private = {*map(id, mixed)}, list[tuple[str, Tensor]](), list[Tensor]()
+        for root in (getattr(each, ORIGINAL_MODULE, each) for each in roots):
+            for path, module in root.named_modules(prefix=type(root).__name__):
+                for name, tensor in _saved_tensors(module).items():
+                    if id(tensor) in seen:
+                        continue
+                    seen.add(id(tensor))
+                    if self._has_own_data and name in own_buffers(module) and not isinstance(module, NormBase):
+                        private.append(tensor)
+                    else:
+                        common.append((f"{path}.{name}", tensor))
+        return common, private
+
+    def _serve(self, message: channel.Frozen) -> None:
+        """Send these weights to the daemon, or load them. Raises ClusterError."""
+        tensors = [self._described[number][1]() for number in message.numbers]
+        if not message.path:
+            packed = pack_tree([each if each is not None and is_plain(each) else None for each in tensors])
+            self._daemon.send_frozen(message, packed)
+            return
+        names = [self._described[number][0] for number in message.numbers]
+        try:
+            values = unpack_tree(Path(message.path).read_bytes())
+        except BadSnapshot as error:
+            raise ClusterError(f"the copy of the frozen weights {error}", ExitCode.LOST) from None
+        finally:
+            channel.remove(Path(message.path))
+        for name, tensor, value in zip(names, tensors, values, strict=True):
+            if tensor is None or not is_plain(tensor) or not isinstance(value, Tensor) or value.shape != tensor.shape:
+                problem = f"the frozen weight {name} has other values than on peer {message.peer}, and can't be copied"
+                raise ClusterError(f"{problem}; {CURE}", ExitCode.REFUSED)
+            with torch.inference_mode(tensor.is_inference()):
+                tensor.data.copy_(value)
+        if not self._has_warned:
+            self._has_warned = True
+            print_warning(COPIED.format(names[0], message.peer))
+
+
+def _saved_tensors(module: nn.Module) -> dict[str, Tensor]:
+    """Return what `state_dict` has of a module without its children. Counts of batches and class weights of a loss are no model."""
+    if type(module).__module__ == nn.MSELoss.__module__:
+        return {}
+    ignored = {*non_persistent_buffers(module), "num_batches_tracked"}
+    found = {**own_parameters(module), **own_buffers(module)}
+    return {
+        name: each for name, each in found.items() if each is not None and name not in ignored and has_checksum(each)
+    }

@@ -1,0 +1,104 @@
+"""Begins and ends the phases of a script. A new one begins when an optimizer is about to train parameters outside the `ModelVector`.
+
+The daemon runs a new peer for each phase (grapevine/launch/gossip_session.py)."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable
+from typing import Final
+
+from torch import Tensor, nn
+
+from grapevine.script.daemon_connection import DaemonConnection
+from grapevine.script.gossip.frozen_weights import FrozenWeights, checksum_of
+from grapevine.script.gossip.model_vector import ModelVector
+from grapevine.sharing import channel
+from grapevine.system.own_process import print_notice, print_warning
+from grapevine.system.torch_internals import BatchNorm
+
+BATCH_NORM: Final = (
+    "BatchNorm trains with the statistics of each site's own data, so the model loses accuracy if the sites differ; use GroupNorm or "
+    "LayerNorm, or keep pretrained BatchNorm layers in eval()"
+)
+OWN_BUFFERS: Final = (
+    "the buffers of the model differ between the sites, and stay different, because buffers can hold private data; make a random one "
+    "with its own seed, or as nn.Parameter(..., requires_grad=False), which the sites copy"
+)
+ALONE: Final = "the script now trains other parameters, but the scripts of the other machines have ended"
+DIFFERENT: Final = "the machines have ended with different models: "
+#: The causes in `channel.Left`.
+CAUSES: Final = {
+    "phase": "only some scripts have trained a further phase",
+    "trained": "a script has changed the model after the loop, for instance with its own best checkpoint or BatchNorm in train()",
+    "untrained": "the trained weights are equal, but each has its own buffers or untrained weights, such as a moving average",
+}
+
+
+def _num_batches(layer: nn.Module) -> int | None:
+    return int(count) if isinstance(count := layer.num_batches_tracked, Tensor) and not count.is_meta else None
+
+
+class Phases:
+    """number: that of the present phase, from 1. difference: why the machines have ended with different models, or empty.
+
+    planned: the steps of the training loop, if this phase has begun inside it and they are known."""
+
+    def __init__(self, daemon: DaemonConnection, *, has_own_data: bool) -> None:
+        self.number, self.difference, self.planned = 0, "", 0
+        self.frozen = FrozenWeights(daemon, has_own_data=has_own_data)
+        self._daemon, self._has_own_data = daemon, has_own_data
+        self._untrained = 0  # the checksum at the end of the last loop
+        self._norms: list[tuple[weakref.ref[nn.Module], int | None]] = []
+        self._warned: set[str] = set()
+
+    def begin(self, model: ModelVector, message: channel.Model) -> None:
+        """Join the next phase of the run. Raises ClusterError."""
+        self.number += 1
+        if self.number > 1:
+            print_notice(
+                f"the script trains other parameters now; phase {self.number} mixes {len(model.vector):,} values"
+            )
+        frozen, private = self.frozen.describe(model.tensors())
+        self._daemon.send(message._replace(frozen=frozen, private=private))
+        joined = self._daemon.join() if self.number == 1 else self._daemon.join_again()
+        if joined.has_other_buffers:
+            self._warn(OWN_BUFFERS)
+        if self._has_own_data:
+            layers = (each for root in self.frozen.models(model.parameters) for each in root.modules())
+            self._norms = [(weakref.ref(each), _num_batches(each)) for each in layers if isinstance(each, BatchNorm)]
+
+    def after_step(self, steps: int) -> None:
+        """Warn about BatchNorm. A script can call `train()` at any time, and a model that it does not use is in this mode too."""
+        for reference, before in self._norms if steps.bit_count() == 1 else ():
+            if (
+                (layer := reference()) is not None
+                and (before is None or _num_batches(layer) != before)
+                and layer.training
+            ):
+                self._warn(BATCH_NORM)
+
+    def end_loop(self, model: ModelVector) -> None:
+        """Record the untrained weights. At the end of the script, they may no longer exist."""
+        self._untrained, self.planned = self.frozen.checksum(model.tensors()), 0
+
+    def end_phase(self, save: Callable[[], object]) -> None:
+        """Wait until the other scripts have reached their next phase too. If all have ended instead, the loop continues alone."""
+        self._finish(channel.Ended(goes_on=True), save)
+
+    def end_script(self, model: ModelVector, save: Callable[[], object]) -> None:
+        """Leave the run, and compare the final model with those of the others. save: as in `DaemonConnection.finish`."""
+        self._finish(channel.Ended(False, checksum_of(model.tensors()), self._untrained), save)
+
+    def _finish(self, ended: channel.Ended, save: Callable[[], object]) -> None:
+        self._daemon.send(ended)
+        left = self._daemon.finish(save)
+        if left.difference:
+            self.difference = DIFFERENT + CAUSES[left.difference]
+        if ended.goes_on and not left.goes_on and self._daemon.is_open:
+            self._daemon.lose(ALONE if left.difference else "the peer of this loop has stopped")
+
+    def _warn(self, sentence: str) -> None:
+        if sentence not in self._warned:
+            self._warned.add(sentence)
+            print_warning(sentence)

@@ -1,0 +1,28 @@
+"""Names the phases of a script with gossip. A phase has one set of trained parameters, and is a run with its own name and checkpoints."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Final
+
+_ENDING: Final = re.compile(r"-?phase-(\d+)$")
+
+
+def phase_of(name: str) -> int:
+    """Return the phase, from 1, in the name of a run or of a folder."""
+    return int(found[1]) if (found := _ENDING.search(name)) else 1
+
+
+def next_run(run: str) -> str:
+    return f"{_ENDING.sub('', run)}-phase-{phase_of(run) + 1}"
+
+
+def folder_of(checkpoints: Path, phase: int) -> Path:
+    """Return where a phase has its checkpoints. checkpoints: the folder of `--checkpoint`."""
+    return checkpoints if phase == 1 else checkpoints / f"phase-{phase}"
+
+
+def last_phase(checkpoints: Path) -> int:
+    """Return the last phase with a checkpoint in this folder."""
+    return max((phase_of(each.parts[-3]) for each in checkpoints.glob("phase-*/peer-*/*.safetensors")), default=1)
