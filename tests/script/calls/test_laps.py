@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import pytest
+
+from grapevine.script.calls.kinds import Costs
 from grapevine.script.calls.laps import Laps, Way
 
 
@@ -41,3 +44,23 @@ def test_shared_laps_count_although_whole_calls_interrupt_them() -> None:
         run(laps, "shared", 5, 5, 5)
         run(laps, "whole", 1)
     assert laps.paces["shared"] == 5
+
+
+def test_whole_calls_that_stay_slower_than_their_shards_count_as_measured() -> None:
+    """For instance, a whole batch does not fit into the memory."""
+    costs = Costs()
+    costs.add_call(8, 8)
+
+    def run(way: Way, seconds: float) -> None:
+        for _ in range(4):
+            costs.add_whole(8, seconds) if way == "whole" else costs.add_shard(4, seconds)
+            costs.laps.add(way, 8)
+            costs.laps.accounts["shards"] = seconds
+            costs.laps.end()
+
+    run("whole", 1.0)
+    run("shared", 0.01)
+    assert costs.seconds == pytest.approx(0.02)
+    run("whole", 1.0)
+    run("shared", 0.01)
+    assert costs.seconds == pytest.approx(1.0)

@@ -78,8 +78,10 @@ class Costs:
 
     @property
     def seconds(self) -> float:
-        """The time of both passes of a whole call; 0: unknown. The first calls are slow, but a whole call is as efficient as a shard."""
+        """The time of both passes of a whole call; 0: unknown. The first ones are slow, so they count as efficient as a shard."""
         whole = self.laps.paces["whole"] or (self.whole_rate and self.factor / self.whole_rate)
+        if self.laps.is_warm:
+            return self.work * whole
         paces = whole, self.shard_rate and self.factor / self.shard_rate
         return self.work * min(filter(None, paces), default=0.0)
 

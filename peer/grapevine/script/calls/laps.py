@@ -18,12 +18,14 @@ Way: TypeAlias = Literal["shared", "logged", "skipped", "whole"]
 
 class Laps:
     """accounts: the seconds of the present lap, as in `Timesheet`. shared_accounts: those of all shared laps that have counted.
-    paces: the seconds for a unit of work; 0: unknown. count, num_shared: as `num_laps` and `num_shared` in `Cost`."""
+    paces: the seconds for a unit of work; 0: unknown. count, num_shared: as `num_laps` and `num_shared` in `Cost`.
+    is_warm: whether whole laps have been measured after shared ones."""
 
     def __init__(self) -> None:
         self.accounts, self.shared_accounts = defaultdict[str, float](float), defaultdict[str, float](float)
         self.paces = defaultdict[Way, float](float)
         self.count = self.num_shared = 0
+        self.is_warm = False
         self._work = defaultdict[Way, float](float)
         self._way: Way | None = None  # of the last lap
         self._measured: Way | None = None  # of the last one that has counted
@@ -52,5 +54,6 @@ class Laps:
         self._run.append(sum(self.accounts.values()) / sum(self._work.values()))
         if len(self._run) + 1 >= (SHARED_LAPS if way == "shared" else WHOLE_LAPS):
             self.paces[way] = sorted(self._run)[(len(self._run) - 1) // 2]
+            self.is_warm |= way == "whole" and self.num_shared > 0
         for account, seconds in self.accounts.items() if way == "shared" else ():
             self.shared_accounts[account] += seconds
