@@ -1,0 +1,119 @@
+"""Tests sites with their own data against one machine that joins their batches."""
+
+from __future__ import annotations
+
+import re
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import pytest
+import torch
+
+from tests.script.gossip.runs import run_local
+from tests.script.machines import Start
+
+pytestmark = pytest.mark.processes
+RARE = pytest.mark.scripts
+SITE: Final = str(Path(__file__).with_name("site_script.py"))
+
+
+def run(machine: Start, folder: Path, options: str, arguments: str, count: int = 2) -> list[str]:
+    machine = partial(machine, LOGS=str(folder / "logs"))
+    outputs = run_local(machine, folder, count, f"--partition own {options}", f"sites={count} {arguments}", SITE)
+    assert len({lines("final", each)[0] for each in outputs}) == 1, outputs
+    return outputs
+
+
+def lines(name: str, output: str) -> list[str]:
+    return re.findall(rf"^{name} (.+)$", output, re.MULTILINE)
+
+
+@pytest.mark.parametrize(
+    ("options", "arguments"),
+    [
+        ("", "clip=1 schedule=1"),
+        ("--weighting samples", "larger=2 clip=1 optimizers=2"),
+        pytest.param("--weighting samples", "larger=1 scaler=1", marks=RARE),
+        pytest.param("", "scaler=1 overflow=3", marks=RARE),
+        pytest.param("", "optimizers=2 closure=1", marks=RARE),
+    ],
+)
+def test_sites_get_the_weights_of_one_machine_with_the_joined_batches(
+    options: str, arguments: str, machine: Start, tmp_path: Path
+) -> None:
+    machine(SITE, "sites=3", *arguments.split()).finish()
+    first, expected = torch.load(tmp_path / "weights.pt")
+    outputs = run(machine, tmp_path, f"--closing barrier {options}", arguments, 3)
+    assert (torch.load(tmp_path / "weights.pt")[1] - expected).norm() < 1e-3 * (expected - first).norm()
+    assert not any("left out" in each or "disagree" in each or "other weights" in each for each in outputs), outputs
+
+
+@pytest.mark.parametrize(
+    "options", ["--compress", pytest.param("", marks=RARE), pytest.param("--wire-dtype int8", marks=RARE)]
+)
+def test_a_straggler_has_the_same_weights_after_each_step(options: str, machine: Start, tmp_path: Path) -> None:
+    """Site 1 pauses until site 0 has made two steps without it, and reports how far that one has then got."""
+    one, other = run(machine, tmp_path, options, "pause=7 clip=1")
+    assert lines("step", one) == lines("step", other)
+    assert len({*lines("step", one)}) == 24
+    assert lines("lead", other) == ["2"]
+    assert float(lines("error", one)[0]) < 0.5
+
+
+@pytest.mark.parametrize(
+    "algorithm", ["dpsgd", *(pytest.param(each, marks=RARE) for each in ("matcha", "relay", "ad-psgd", "sync-sgd"))]
+)
+def test_no_site_gets_far_ahead(algorithm: str, machine: Start, tmp_path: Path) -> None:
+    _, other = run(machine, tmp_path, f"--algorithm {algorithm}", "pause=7")
+    assert lines("lead", other) == ["2"]
+
+
+@pytest.mark.parametrize(
+    ("options", "arguments"),
+    [
+        ("", "stop=9"),
+        pytest.param("--algorithm dpsgd", "stop=9", marks=RARE),
+        pytest.param("--algorithm relay", "stop=9", marks=RARE),
+        pytest.param("", "stop=9 loops=2", marks=RARE),
+    ],
+)
+def test_the_others_do_not_train_on_after_a_site_has_ended(
+    options: str, arguments: str, machine: Start, tmp_path: Path
+) -> None:
+    one, other = run(machine, tmp_path, options, arguments)
+    left_out = re.search(r"has left out its last (\d+) steps", one)
+    assert left_out, one
+    assert 24 - 9 - 3 <= int(left_out[1]) <= 24 - 9
+    assert len({*lines("step", one)[12:24]}) == 1
+    if not options:
+        assert lines("step", one)[23] == lines("step", other)[8]
+        assert lines("step", one)[28:] == lines("step", other)[13:]
+
+
+@RARE
+def test_an_option_allows_the_steps_after_the_end_of_a_site(machine: Start, tmp_path: Path) -> None:
+    one, _ = run(machine, tmp_path, "--keep-training", "stop=9")
+    assert len({*lines("step", one)}) == 24
+    assert lines("step", one)[-1] == lines("final", one)[0]
+    assert "after 9 steps, and another one after 24" in one
+
+
+@RARE
+def test_an_option_overrides_the_length_of_the_epoch(machine: Start, tmp_path: Path) -> None:
+    one, other = run(machine, tmp_path, "--site-steps 20", "larger=2 limit=20")
+    assert lines("step", one) == lines("step", other)
+    assert len({*lines("step", one)}) == 20
+
+
+@pytest.mark.parametrize("options", ["--algorithm dpsgd", pytest.param("", marks=RARE)])
+def test_all_sites_use_the_highest_learning_rate(options: str, machine: Start, tmp_path: Path) -> None:
+    outputs = run(machine, tmp_path, f"--closing barrier {options}", "lower=6")
+    assert all("schedulers of the sites disagree" in each for each in outputs)
+    assert [float(lines("rate", each)[-1]) for each in outputs] == pytest.approx([0.01, 0.01])
+
+
+def test_a_site_that_changes_its_weights_gets_the_common_ones(machine: Start, tmp_path: Path) -> None:
+    one, other = run(machine, tmp_path, "--closing barrier", "change=5")
+    assert "had other weights" in other
+    assert lines("step", one) == lines("step", other)
