@@ -17,6 +17,7 @@ from grapevine.daemon.gradient_ring import GradientRing
 from grapevine.daemon.gradient_trainer import GradientTrainer
 from grapevine.daemon.peer import Peer
 from grapevine.daemon.script_connection import ScriptConnection
+from grapevine.daemon.script_end import other_loops
 from grapevine.daemon.script_link import ScriptLink, as_file
 from grapevine.sharing.channel import Mixed, Moved, Offer
 from grapevine.state.snapshot import BadSnapshot, unpack_tree
@@ -88,8 +89,8 @@ class GradientLink(ScriptLink):
         def forget() -> None:
             trainer.pending.clear()
             if (key := (reply.averaged.began, AFTER)) > trainer.log.applied:
-                trainer.log.begin(key, trainer.log.after(key))
-                trainer.log.since_saved, trainer.local_optimizer.is_new = None, False
+                trainer.log.skip_to(key)
+                trainer.local_optimizer.is_new = False
 
         if reply.has_model and not reply.averaged.is_premature:
             await self._host.runner.off_loop(forget)
@@ -114,6 +115,8 @@ class GradientLink(ScriptLink):
     async def optimizer_state(self, is_own: bool) -> dict[str, Any]:
         """Raises BadSnapshot if the script is busy for long, or has missed sums."""
         sums = self._trainer.log
+        if sums.is_stale and all(each.is_skipping for each in other_loops(self._host.control).values()):
+            await self._host.runner.off_loop(lambda: sums.skip_to(sums.newest))  # nobody has better weights
         if sums.has_moved_on and not sums.is_stale:
             await self._request_state()
         if sums.since_saved is None:

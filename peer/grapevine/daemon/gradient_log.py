@@ -108,6 +108,11 @@ class SumLog:
         self.newest, self._entries, self.is_stale = entries[-1].key if entries else key, entries, False
         self.keep_from(key)
 
+    def skip_to(self, key: SumKey) -> None:
+        """Take the script's weights for those after this sum. Its saved state is outdated then."""
+        self.begin(key, self.after(key))
+        self.since_saved = None
+
     def keep_from(self, key: SumKey) -> None:
         """Handle that the script has saved its state after this sum."""
         self._saved = self.after(key)

@@ -15,7 +15,15 @@ import torch
 from torch import Tensor
 
 from grapevine.daemon.gradient_log import Entry, Gradient, Pending, SumLog
-from grapevine.gossip.algorithm import MAX_FLOAT32_INTEGER, PeerState, RoundBroken, RoundGenerator, Update, zeros
+from grapevine.gossip.algorithm import (
+    MAX_FLOAT32_INTEGER,
+    PeerState,
+    RoundBroken,
+    RoundGenerator,
+    Update,
+    is_finite,
+    zeros,
+)
 from grapevine.gossip.algorithms.ring_all_reduce import RingAllReduce
 from grapevine.gossip.effects import Accumulate, Accumulated, Effects, GetView, View
 from grapevine.gossip.ring import Ring
@@ -36,17 +44,22 @@ NUM_KEPT: Final = 4
 
 
 class _Factors(WireFormat):
+    """`FinelyRounded`, with zeros that fill the last block."""
+
     def piece_bytes(self, p: int) -> int:
-        return FinelyRounded(p, 0).num_bytes
+        return FinelyRounded(p + -p % FINE_BLOCK, 0).num_bytes
 
     def _encode(self, values: Tensor, code: Tensor) -> None:
+        values = torch.cat([values, zeros(-len(values) % FINE_BLOCK)])
         code.copy_(FinelyRounded(len(values), 0).encode(values))
 
     def _decode(self, code: Tensor, out: Tensor) -> None:
-        FinelyRounded(len(out), 0).decode(code, out)
+        values = zeros(len(out) + -len(out) % FINE_BLOCK)
+        out.copy_(FinelyRounded(len(values), 0).decode(code, values)[: len(out)])
 
     def _is_valid(self, code: Tensor, p: int) -> bool:
-        return bool(FinelyRounded(p, 0).decode(code, zeros(p)).isfinite().all())
+        self._decode(code, values := zeros(p))
+        return is_finite(values)
 
 
 _FACTORS: Final = _Factors(WireDtype("int8"))
@@ -148,7 +161,7 @@ class GradientRing(RingAllReduce):
         if headers[peer].is_stale and self.request is not None:
             self.source = next((j for j in (*waiting, *headers) if not headers[j].is_stale), None)
             if self.source is None:  # nobody has better weights
-                self._log.begin(self._log.newest, [])
+                self._log.skip_to(self._log.newest)
         elif first is not None and peer in waiting:
             marks = waiting[first].marks
             if math.dist(waiting[peer].marks, marks) > DRIFT * math.hypot(*marks):

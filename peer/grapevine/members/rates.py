@@ -20,6 +20,7 @@ class Rates:
 
     def __init__(self) -> None:
         self._differ = False
+        self._in_a_row: dict[int, int] = {}
         self._own: deque[tuple[int, tuple[float, ...]]] = deque(maxlen=NUM_KEPT)
         self._unchecked: dict[int, LoopProgress] = {}
 
@@ -32,7 +33,8 @@ class Rates:
         training = {j: each for j, each in others.items() if each.rates and each.num_ended == own.num_ended}
         self._unchecked = training | self._unchecked
         for j in [j for j, each in self._unchecked.items() if each.steps + 1 < own.steps]:
-            self._differ |= self._differs(self._unchecked.pop(j))
+            self._in_a_row[j] = (self._in_a_row.get(j, 0) + 1) * self._differs(self._unchecked.pop(j))
+            self._differ |= self._in_a_row[j] > 1  # a single rate can be the turning point of a schedule
         columns = zip_longest(*(each.rates for each in training.values()), fillvalue=0.0)
         return tuple(map(max, columns)) if self._differ else ()
 

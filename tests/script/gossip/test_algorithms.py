@@ -115,8 +115,11 @@ def test_a_slow_machine_gets_smaller_parts(options: str, machine: Start, tmp_pat
 
 
 @RARE
-def test_a_straggler_whose_parts_are_no_faster_skips_its_last_steps(machine: Start, tmp_path: Path) -> None:
-    fast, slow = outputs = run_local(machine, tmp_path, 2, "--algorithm dpsgd", "fixed=1 sample=0.002 epochs=6")
+@pytest.mark.parametrize("algorithm", ["dpsgd", "ring-all-reduce"])
+def test_a_straggler_whose_parts_are_no_faster_skips_its_last_steps(
+    algorithm: str, machine: Start, tmp_path: Path
+) -> None:
+    fast, slow = outputs = run_local(machine, tmp_path, 2, f"--algorithm {algorithm}", "fixed=1 sample=0.002 epochs=6")
     check_same_model(outputs)
     skipped = re.search(r"skips its steps after step (\d+)", slow)
     assert skipped, slow

@@ -48,12 +48,13 @@ def finish(sites: list[Machine], home: Path) -> list[str]:
     "options",
     [
         "--algorithm dpsgd",
+        "--partition own",
         *(
             pytest.param(each, marks=RARE)
             for each in (
                 "--algorithm ring-all-reduce",
                 "--algorithm relay",
-                "--partition own",
+                "--partition own --algorithm dpsgd",
                 "--algorithm dpsgd --whole-batches",
             )
         ),
@@ -75,8 +76,9 @@ def test_the_first_machine_is_killed_and_comes_back(options: str, machine: Start
 
 
 @RARE
-def test_the_others_continue_while_a_machine_is_paused(machine: Start, tmp_path: Path) -> None:
-    _, sites = start_three(machine, tmp_path, "--algorithm dpsgd")
+@pytest.mark.parametrize("options", ["--algorithm dpsgd", "--partition own"])
+def test_the_others_continue_while_a_machine_is_paused(options: str, machine: Start, tmp_path: Path) -> None:
+    _, sites = start_three(machine, tmp_path, options)
     os.killpg(sites[1].pid, signal.SIGSTOP)
     sites[0].wait_for_more(STEP, 50)
     os.killpg(sites[1].pid, signal.SIGCONT)
@@ -86,7 +88,7 @@ def test_the_others_continue_while_a_machine_is_paused(machine: Start, tmp_path:
 
 @RARE
 def test_a_site_that_has_ended_waits_for_the_restart_of_another_one(machine: Start, tmp_path: Path) -> None:
-    words = ["--join", free_address(), "--peers", "2", "--partition", "own"]
+    words = ["--join", free_address(), "--peers", "2", "--partition", "own", "--keep-training", "--site-steps", "9"]
     small, large = start_site(machine, tmp_path, 0, words, "epochs=1"), start_site(machine, tmp_path, 1, words)
     small.wait_for("waiting for the other machines")
     large.kill()
@@ -115,12 +117,13 @@ def test_a_machine_gives_up_after_its_start_timeout(machine: Start, tmp_path: Pa
     assert "did not appear within 1 s" in start_site(machine, tmp_path, 0, words).finish(code=ExitCode.ABSENT)
 
 
+@pytest.mark.parametrize("algorithm", ["dpsgd", "ring-all-reduce"])
 def test_a_run_continues_from_its_checkpoints_as_without_the_interruption(
-    machine: Start, grapevine: Grapevine, tmp_path: Path
+    algorithm: str, machine: Start, grapevine: Grapevine, tmp_path: Path
 ) -> None:
     options, arguments = (
-        "--algorithm dpsgd --partition own --closing barrier --whole-batches",
-        "epochs=6 sample=0.001 more=0.001",
+        f"--algorithm {algorithm} --partition own --closing barrier --whole-batches",
+        "epochs=6 sample=0.001 more=10",
     )
     expected = run_local(machine, tmp_path, 2, options, arguments)
     options += " --checkpoint saved --checkpoint-every 0.01"

@@ -1,4 +1,4 @@
-"""Tests that with `--partition own` nothing but the model tells another machine about the data."""
+"""Tests that with `--partition own` nothing but the model or its gradient tells another machine about the data."""
 
 from __future__ import annotations
 
@@ -70,20 +70,18 @@ while not os.path.exists(os.environ["END"]):
 """
 
 
-@pytest.mark.processes
-@pytest.mark.parametrize("partition", ["own", pytest.param("iid", marks=pytest.mark.scripts)])
-def test_only_the_model_leaves_a_machine(partition: str, machine: Start, tmp_path: Path) -> None:
-    """With `iid`, the loss and the momentum do leave the machine. That shows that the test can find them."""
+def record(machine: Start, tmp_path: Path, script: str, partition: str, algorithm: str) -> dict[str, list[bytes]]:
+    """Return what two machines send, of which one is late."""
     (tmp_path / "recording.py").write_text(RECORDING)
     words = ["run", *QUIET, "--join", free_address(), "--peers", "2", "--min-peers", "1", "--partition", partition]
     variables = {"RECORD": str(tmp_path / "sent"), "END": str(tmp_path / "end"), "PARTITION": partition}
     sites = []
     for name in ("first", "late"):
         (folder := tmp_path / name).mkdir()
-        (folder / "train.py").write_text(SCRIPT)
+        (folder / "train.py").write_text(script)
         sites.append(
             machine(
-                str(tmp_path / "recording.py"), *words, "--algorithm", "dpsgd", "train.py", folder=folder, **variables
+                str(tmp_path / "recording.py"), *words, "--algorithm", algorithm, "train.py", folder=folder, **variables
             )
         )
         sites[-1].wait_for("^step", count=5)
@@ -96,6 +94,24 @@ def test_only_the_model_leaves_a_machine(partition: str, machine: Start, tmp_pat
     for line in (tmp_path / "sent").read_text().splitlines():
         kind, _, data = line.partition(" ")
         sent[kind].append(bytes.fromhex(data))
+    return sent
+
+
+@pytest.mark.processes
+def test_only_gradients_and_their_common_moments_leave_a_site(machine: Start, tmp_path: Path) -> None:
+    """The gradient is 3 here. Samples, results, loss and buffer are still the secret."""
+    script = SCRIPT.replace("model(batch).mean()", "(model(batch).detach() + 3 * (model.weight - 1)).mean()")
+    sent = record(machine, tmp_path, script, "own", "ring-all-reduce")
+    assert all(any(struct.pack("<f", 3.0) in each for each in sent[kind]) for kind in ("vector", "snapshot"))
+    secrets = struct.pack("<f", SECRET), struct.pack("<d", SECRET), str(SECRET).encode()
+    assert not any(secret in each for messages in sent.values() for each in messages for secret in secrets)
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("partition", ["own", pytest.param("iid", marks=pytest.mark.scripts)])
+def test_only_the_model_leaves_a_machine(partition: str, machine: Start, tmp_path: Path) -> None:
+    """With `iid`, the loss and the momentum do leave the machine. That shows that the test can find them."""
+    sent = record(machine, tmp_path, SCRIPT, partition, "dpsgd")
     messages = [each for each in map(parse_control, sent["control"]) if each is not None]
     losses = [member.digest.train_loss for each in messages for member in each.members.members]
     has_loss = any(loss == pytest.approx(SECRET) for loss in losses)

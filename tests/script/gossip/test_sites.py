@@ -15,7 +15,7 @@ from tests.script.machines import Start
 
 pytestmark = pytest.mark.processes
 RARE = pytest.mark.scripts
-SITE: Final = str(Path(__file__).with_name("site_script.py"))
+SITE: Final = str(Path(__file__).parents[1] / "scripts" / "site_script.py")
 
 
 def run(machine: Start, folder: Path, options: str, arguments: str, count: int = 2) -> list[str]:

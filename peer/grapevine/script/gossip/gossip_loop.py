@@ -73,6 +73,9 @@ REPLACED: Final = "after its loop, the script has loaded other weights, such as 
 ONE_SITE: Final = (
     f"{REPLACED}. That is the model of one site; keep the mean, or use ring-all-reduce without --local-steps"
 )
+ALONE: Final = (
+    "this site has made its last steps without the cluster, so its model may have forgotten the data of all others"
+)
 UNEQUAL: Final = (
     "one site has ended after {} steps, and another one after {}, so the model may have forgotten the data of the first"
 )
@@ -155,7 +158,7 @@ class GossipLoop:
         self._new, self._in_round = _Unreported(), 0
         self._is_stale = False  # whether the model is not that of the run, because the loop has skipped steps
         self._is_outdated = False  # whether the present gradient belongs to other weights
-        self._divides = self._has_mean = self._awaits_reply = False
+        self._has_trained_alone = self._divides = self._has_mean = self._awaits_reply = False
         self._stepped_at = self._report_at = self._gain_at = self._report_seconds = 0.0
         self._weight, self._gain = 0.0, channel.Gain()
         self._loss: float | None = None  # if the loop reports it
@@ -255,6 +258,8 @@ class GossipLoop:
             return ClusterError(PREMATURE.format(self.steps, self._mixed.position), ExitCode.CONFIG)
         if self._has_replaced and self._has_own_data and not self._request.sums_gradients:
             return ClusterError(ONE_SITE, ExitCode.INCOMPLETE)
+        if self._has_own_data and self._has_trained_alone:
+            return ClusterError(ALONE, ExitCode.INCOMPLETE)
         return None
 
     @property
@@ -363,7 +368,7 @@ class GossipLoop:
         self._follow_parameters()
         optimizer, count, last = self.gradients.summing, self._count, self._mixed.last
         if optimizer is None or not self._daemon.is_open:
-            self._weight = weight
+            self._weight, self._has_trained_alone = weight, self.has_trained and not self._is_over
             return weight > 0 and not self._is_over
         is_new = count.is_new(parameters := _trained_ids(optimizer))
         if is_new and last is not None and self.steps >= last and not (self._skips or self._request.keeps_training):
