@@ -35,12 +35,15 @@ class GradientLink(ScriptLink):
         super().__init__(script, host, trainer, is_stopped)
         assert isinstance(host.parts.algorithm, GradientRing)
         self._ring = ring = host.parts.algorithm
+        self._has_ended_skipping = False
         self._storing: asyncio.Task[None] | None = None
         trainer.is_awaited, self.end.of_script = lambda: ring.is_awaited, trainer.model
         host.snapshots.has_common_optimizer, host.after_round = True, self._copy_if_needed
 
     @property
     def is_skipping(self) -> bool:
+        if self.has_ended:  # the sums of later steps do not concern it
+            return self._has_ended_skipping
         return self.last.steps < self._trainer.position or self._trainer.log.is_stale or self._is_over
 
     async def _answer(self, moved: Moved) -> Mixed:
@@ -84,6 +87,7 @@ class GradientLink(ScriptLink):
         return Mixed(position=position, sum=trainer.deliver(offer.key))
 
     async def _end_loop(self) -> Mixed:
+        self._has_ended_skipping = self.is_skipping
         reply, trainer = await super()._end_loop(), self._trainer
 
         def forget() -> None:
@@ -115,7 +119,8 @@ class GradientLink(ScriptLink):
     async def optimizer_state(self, is_own: bool) -> dict[str, Any]:
         """Raises BadSnapshot if the script is busy for long, or has missed sums."""
         sums = self._trainer.log
-        if sums.is_stale and all(each.is_skipping for each in other_loops(self._host.control).values()):
+        others = other_loops(self._host.control).values()
+        if sums.is_stale and all(each.is_skipping or each.num_ended > each.mean for each in others):
             await self._host.runner.off_loop(lambda: sums.skip_to(sums.newest))  # nobody has better weights
         if sums.has_moved_on and not sums.is_stale:
             await self._request_state()

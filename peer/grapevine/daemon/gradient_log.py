@@ -100,6 +100,7 @@ class SumLog:
 
     def __init__(self, num_elements: int) -> None:
         self._limit = max(MAX_MODELS * num_elements, MIN_ELEMENTS)
+        self.since_saved: list[Any] | None = None
         self.begin((0, AFTER), [])
 
     def begin(self, key: SumKey, entries: list[Entry]) -> None:
@@ -116,7 +117,7 @@ class SumLog:
     def keep_from(self, key: SumKey) -> None:
         """Handle that the script has saved its state after this sum."""
         self._saved = self.after(key)
-        self.since_saved: list[Any] | None = [each.tree() for each in self._saved]
+        self.since_saved = [each.tree() for each in self._saved]
 
     def after(self, key: SumKey) -> list[Entry]:
         return [each for each in self._entries if each.key > key]
