@@ -107,6 +107,16 @@ KeepTraining = Annotated[
         hidden=True,
     ),
 ]
+MixGradients = Annotated[
+    bool | None,
+    switch(
+        "--mix-gradients/--no-mix-gradients",
+        "With dpsgd and matcha, neighbours also average their gradients, which doubles the traffic; --no-mix-gradients turns it off "
+        "(default: on, except with SGD or slow links)",
+        rich_help_panel=GOSSIP,
+        hidden=True,
+    ),
+]
 Torchrun = Annotated[
     bool | None,
     switch(
@@ -141,6 +151,7 @@ def run(
     resume_changed: ResumeChanged = None,
     site_steps: SiteSteps = None,
     keep_training: KeepTraining = None,
+    mix_gradients: MixGradients = None,
 ) -> None:
     """Run an unmodified PyTorch script, which trains its model together with the same script on other machines."""
     has_hosts, words = hosts is not None or hostfile is not None, [script, *(arguments or [])]
@@ -152,6 +163,7 @@ def run(
         "min_batch_norm": min_batch_norm,
         "site_steps": site_steps,
         "keep_training": keep_training,
+        "mix_gradients": mix_gradients,
     }
     typed |= {"full_precision": full_precision, "resume_changed": resume_changed, "torchrun": torchrun}
     options = read_options(typed, file, counts_peers=not join)

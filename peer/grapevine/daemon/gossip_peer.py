@@ -19,6 +19,8 @@ from grapevine.daemon.gradient_link import GradientLink
 from grapevine.daemon.gradient_ring import GradientRing
 from grapevine.daemon.gradient_trainer import GradientTrainer
 from grapevine.daemon.mean_model import checksum
+from grapevine.daemon.neighbor_link import NeighborLink
+from grapevine.daemon.neighbor_round import NeighborRounds, NeighborTrainer
 from grapevine.daemon.peer import Peer
 from grapevine.daemon.peer_parts import Parts, identity
 from grapevine.daemon.phase_end import PhaseEnd
@@ -27,10 +29,11 @@ from grapevine.daemon.script_link import ScriptLink
 from grapevine.daemon.script_trainer import ScriptTrainer
 from grapevine.daemon.script_watch import TimeLeft, is_cut_off
 from grapevine.daemon.site_watch import SiteWatch
-from grapevine.gossip.closing import Patient
+from grapevine.gossip.closing import Patient, PatientNeighbor
 from grapevine.gossip.ring import RingAlgorithm
 from grapevine.members.script_status import MAX_TEXT, ScriptStatus
 from grapevine.options.config import Config
+from grapevine.options.request import MIXING_GRADIENTS
 from grapevine.report.figures import Measured, PeerSummary
 from grapevine.sharing import channel
 from grapevine.training.trainer import ChunkEvent
@@ -65,7 +68,9 @@ class GossipPeer(Peer):
         self._link_to_script = link = (
             GradientLink(script, self, self._trainer, is_stopped)
             if isinstance(self._trainer, GradientTrainer)
-            else ScriptLink(script, self, self._trainer, is_stopped)
+            else (NeighborLink if isinstance(self._trainer, NeighborTrainer) else ScriptLink)(
+                script, self, self._trainer, is_stopped
+            )
         )
         self._advanced, self._time_left = channel.Advanced(), TimeLeft()
         self._has_started = asyncio.Event()
@@ -82,17 +87,24 @@ class GossipPeer(Peer):
     def _make_parts(
         self, model: channel.Model, vector: Tensor, config: Config, peer: int, notify: Callable[[ChunkEvent], None]
     ) -> Parts:
-        self._trainer: ScriptTrainer = (
-            GradientTrainer(vector, model, notify)
-            if model.gradient_path
-            else ScriptTrainer(vector, model.names, config.local_steps, notify)
-        )
+        self._trainer: ScriptTrainer
+        if not model.gradient_path:
+            self._trainer = ScriptTrainer(vector, model.names, config.local_steps, notify)
+        elif config.algorithm in MIXING_GRADIENTS:
+            self._trainer = NeighborTrainer(vector, model, config, notify)
+        else:
+            self._trainer = GradientTrainer(vector, model, notify)
         trainer, schedule, closing = self._trainer, make_schedule(config), make_policy(config, peer)
         algorithm = make_algorithm(config, peer, vector.clone(), trainer.local_optimizer, num_params=model.num_params)
         if isinstance(trainer, GradientTrainer):
             algorithm = GradientRing(algorithm.state, model.shapes, config.compression, trainer.pending, trainer.log)
         if isinstance(algorithm, RingAlgorithm if config.partition == "own" else GradientRing):
             closing = Patient(closing, lambda: self._link_to_script.round_seconds, config.round_timeout / 2)
+        if isinstance(trainer, NeighborTrainer):
+            algorithm = NeighborRounds(algorithm.state, config, trainer)
+            if config.partition == "own":
+                closing = PatientNeighbor(closing, lambda: self._link_to_script.round_seconds, config.round_timeout / 2)
+        mixing = {"--mix-gradients (its default depends on the optimizer)": str(isinstance(trainer, NeighborTrainer))}
         return Parts(
             task=None,
             schedule=schedule,
@@ -102,7 +114,7 @@ class GossipPeer(Peer):
             trainer=trainer,
             trainer_kind="process",
             fingerprint=model.fingerprint,
-            identity=identity(config, peer, schedule, model.fingerprint),
+            identity=identity(config, peer, schedule, model.fingerprint, **mixing),
             integers={},
             data=None,
         )

@@ -114,13 +114,13 @@ class Parts:
     shapes: tuple[tuple[int, ...], ...] = ()
 
 
-def identity(config: Config, peer: int, schedule: Schedule, fingerprint: str) -> Identity:
+def identity(config: Config, peer: int, schedule: Schedule, fingerprint: str, **more: str) -> Identity:
     """Return what two peers compare when they connect: the run, the layout of the model, and the options that must be equal."""
     settings = {
         flag(name): "none" if value is None else str(value) for name, value in handshake_options(config).items()
     }
     settings["the schedule (--topology, --seed)"] = schedule.digest()
-    return Identity(config.run, peer, config.peers, fingerprint, settings)
+    return Identity(config.run, peer, config.peers, fingerprint, settings | more)
 
 
 def assemble(config: Config, peer: int, notify: Callable[[ChunkEvent], None]) -> Parts:

@@ -97,13 +97,16 @@ class ScriptLink:
 
     async def serve(self) -> bool:
         """Reply to the script until it ends. Return whether it has ended normally."""
-        while isinstance(moved := await self._script.request(), Moved | Lengths):
+        while isinstance(moved := await self._request(), Moved | Lengths):
             self._trainer.is_computing, self._is_notified, self._is_waiting = False, False, True
             self._is_between_loops = False
             self._script.send(await (self._reply(moved) if isinstance(moved, Moved) else self._shortest(moved)))
             self._trainer.is_computing, self._is_waiting = not self._is_between_loops, False
         self._is_waiting = True
         return isinstance(moved, channel.Finish)
+
+    async def _request(self) -> channel.Message | None:
+        return await self._script.request()
 
     async def _shortest(self, own: Lengths) -> Lengths:
         """Return the lengths of the smallest site. A restarted script can be in a loop that the others have left."""

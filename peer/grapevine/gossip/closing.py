@@ -219,6 +219,13 @@ class Patient(ClosingPolicy):
         self._policy.observe(seconds)
 
 
+class PatientNeighbor(Patient):
+    """`Patient` for a graph, in which the others can continue without this peer. It then hurries to reach their round."""
+
+    def decide(self, view: RoundView, now: float) -> CloseReason | None:
+        return self._policy.decide(view, now) if view.neighbors_ahead() >= 1 else super().decide(view, now)
+
+
 class ClosedRounds:
     """Stores for each other peer the newest round that it is known to have closed. This needs one integer for each peer.
 

@@ -4,7 +4,7 @@ One round of an algorithm is a generator that yields effects. The host (host.py)
 generator. So an algorithm needs no clock, socket or thread.
 
     effect                    answer
-    Accumulate                Accumulated
+    Accumulate, FinishStep    Accumulated
     ComputePart               Accumulated
     AddUp                     BatchGradient, or MoreRows
     Exchange, Gather, Reply   Inbox
@@ -29,9 +29,18 @@ from torch import Tensor
 class Accumulate:
     """Effect: add up the gradients of one chunk after the other, until the closing policy ends the round.
 
-    computes: False for a peer that only waits. Its batch counts as finished when all other peers have closed the round."""
+    computes: False for a peer that only waits. Its batch counts as finished when all other peers have closed the round.
+    keeps_open: the answer is empty, and the batch of the trainer stays open until `FinishStep`."""
 
     computes: bool = True
+    keeps_open: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class FinishStep:
+    """Effect: wait at most so many seconds until the trainer has made its step, and close the batch that `Accumulate` has kept open."""
+
+    seconds: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,7 +176,9 @@ class GetView:
     failed: Exception | None = None
 
 
-Effect: TypeAlias = Accumulate | ComputePart | AddUp | Exchange | Gather | Reply | Publish | Both | Either | GetView
+Effect: TypeAlias = (
+    Accumulate | FinishStep | ComputePart | AddUp | Exchange | Gather | Reply | Publish | Both | Either | GetView
+)
 
 
 class Accumulated(NamedTuple):

@@ -34,6 +34,7 @@ from grapevine.gossip.effects import (
     Either,
     EitherAnswer,
     Exchange,
+    FinishStep,
     Gather,
     GetView,
     Inbox,
@@ -195,6 +196,7 @@ class Host:
         self._actions: Actions[RoundReport]
         self._opened_at: float | None = None  # when the trainer began its batch, minus `mixing` at that time
         self._awaited: tuple[float, Callable[[], Collection[int]]] | None = None  # since when, and for whom
+        self._close_reason = ""  # of a round whose batch is still open
         self._repeats = (-1, 0)  # the latest round with a failure for one of OWN_REASONS, and their number
 
     # events
@@ -298,6 +300,8 @@ class Host:
             return self._accumulate_or_gather(effect.gather)
         if isinstance(effect, GetView):
             return self._get_view(effect)
+        if isinstance(effect, FinishStep):
+            return self._finish_step(effect)
         return self._delegate(effect)
 
     def _delegate(self, effect: Delegated) -> Actions[Answer]:
@@ -339,10 +343,20 @@ class Host:
             yield WaitForChange(until)
         computed_until = self._now if self._awaited is None else self._awaited[0]
         self._awaited = None
-        if not effect.computes:
+        if effect.keeps_open:
+            self.computing += computed_until - opened_at
+            self._close_reason = str(reason)
+        if effect.keeps_open or not effect.computes:
             self.accumulating += self._now - opened_at
             return Accumulated(zeros(0), 0, 0, 0.0, (), str(reason))
         return (yield from self._close_batch(str(reason), opened_at, computed_until))
+
+    def _finish_step(self, effect: FinishStep) -> Actions[Accumulated]:
+        started = self._now
+        while not self._driver.is_batch_done() and self._now < started + effect.seconds:
+            self.check_stop()
+            yield WaitForChange(started + effect.seconds)
+        return (yield from self._close_batch(self._close_reason, started, self._now))
 
     def _close_batch(self, reason: str, opened_at: float, computed_until: float) -> Actions[Accumulated]:
         """Return the gradients of a round that has closed. opened_at, computed_until: from when until when the trainer has computed."""

@@ -18,6 +18,8 @@ COMPRESS_RATIO: Final = 64.0
 OF_LOGS: Final = ("log_level", "log_format", "tracing")
 CHECKPOINT_SECONDS: Final = 30.0
 SHARED_BATCH: Final = "shared-batch"
+#: The algorithms that have the option --mix-gradients.
+MIXING_GRADIENTS: Final = ("dpsgd", "matcha")
 NO_CHECKPOINTS: Final = (
     "--checkpoint: a script that splits its loader has no log for a fast-forward; let it save its own checkpoints"
 )
@@ -47,6 +49,7 @@ class ClusterRequest(NamedTuple):
     torchrun: bool = False
     site_steps: int = 0
     keeps_training: bool = False
+    mix_gradients: bool | None = None
 
     @property
     def is_gossip(self) -> bool:

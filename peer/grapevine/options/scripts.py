@@ -25,7 +25,15 @@ from grapevine.options.config import (
     validated,
 )
 from grapevine.options.methods import LocalStepsOptions
-from grapevine.options.request import MIN_BATCH_NORM, NO_CHECKPOINTS, OF_LOGS, SHARED_BATCH, SLOTS, ClusterRequest
+from grapevine.options.request import (
+    MIN_BATCH_NORM,
+    MIXING_GRADIENTS,
+    NO_CHECKPOINTS,
+    OF_LOGS,
+    SHARED_BATCH,
+    SLOTS,
+    ClusterRequest,
+)
 from grapevine.options.sources import from_file, without_removed
 from grapevine.security.keyring import is_loopback
 from grapevine.system.exit_codes import ConfigError
@@ -48,7 +56,15 @@ OF_GOSSIP: Final = (
 SCRIPT_OPTIONS: Final = tuple(name for name in OPTIONS if name in (*OF_ALL, *OF_GOSSIP))
 #: The options that no task has.
 _OF_SITES: Final = ("site_steps", "keep_training")
-ONLY_OF_SCRIPTS: Final = ("split", "min_batch_norm", "full_precision", "resume_changed", "torchrun", *_OF_SITES)
+ONLY_OF_SCRIPTS: Final = (
+    "split",
+    "min_batch_norm",
+    "full_precision",
+    "resume_changed",
+    "torchrun",
+    "mix_gradients",
+    *_OF_SITES,
+)
 
 _OWN_STEP: Final = "needs the gradients and makes the step itself, but a script has its own optimizer; use dpsgd"
 #: The algorithms that can't work with the optimizer of a script, and why.
@@ -137,6 +153,7 @@ class ScriptOptions:
             resumes_changed=given.get("resume_changed", False),
             torchrun=given.get("torchrun", False),
             site_steps=given.get("site_steps", 0),
+            mix_gradients=given.get("mix_gradients"),
             keeps_training=given.get("keep_training", False),
         )
 
@@ -248,12 +265,14 @@ def _refusals(config: Config, given: Mapping[str, Any]) -> Iterator[str]:
         yield f"--partition: {config.partition} needs the labels of a task; use iid, or own with a data set on each machine"
     if given.get("split") not in (None, "calls", "loader"):
         yield f"--split: use calls or loader, not {given['split']!r}"
-    for name in ("full_precision", "resume_changed", "torchrun", "keep_training"):
+    for name in ("full_precision", "resume_changed", "torchrun", "keep_training", "mix_gradients"):
         if not isinstance(given.get(name, False), bool):
             yield f"{flag(name)}: use true or false, not {given[name]!r}"
     for name in ("min_batch_norm", "site_steps"):
         if not isinstance(size := given.get(name, 1), int) or size < 1:
             yield f"{flag(name)}: use at least 1, not {size!r}"
+    if "mix_gradients" in given and (config.algorithm not in MIXING_GRADIENTS or config.local_steps > 1):
+        yield "--mix-gradients: only dpsgd and matcha without --local-steps have this choice; leave it out"
     for name in _OF_SITES:
         if given.get(name) and config.partition != "own":
             yield f"{flag(name)}: this option needs --partition own"

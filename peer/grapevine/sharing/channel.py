@@ -322,6 +322,16 @@ ABSENT, PRESENT = 1.0, 2.0
 NUM_MARKS: Final = 16
 
 
+class MixGradient(NamedTuple):
+    """The loop has written a gradient of so many samples. The daemon mixes it with those of the neighbours, and returns this message.
+
+    opened: as in `Moved`. is_first: whether it is the first gradient of a step."""
+
+    opened: int
+    samples: float
+    is_first: bool
+
+
 class Offer(NamedTuple):
     """The loop has written a gradient for the sum `key`. applies: it waits for this sum; otherwise it accumulates.
 
@@ -444,7 +454,7 @@ class Computed(NamedTuple):
 
 _FromLoop: TypeAlias = Enter | Ready | Memory | Step | Saved | Exported | Advanced | Finish | Interrupt | Frozen | Ended
 _ToLoop: TypeAlias = Joined | Others | Start | Summed | Restore | Resting | Save | TrainingEnded | Left | DaemonFailed
-_OfGossip: TypeAlias = Model | Lengths | Moved | Mixed | Opened
+_OfGossip: TypeAlias = Model | Lengths | MixGradient | Moved | Mixed | Opened
 Message: TypeAlias = _FromLoop | _ToLoop | Project | Export | _OfGossip | Compute | Computed
 _ENCODING: Final = Encoding[Message](Message)
 

@@ -51,7 +51,7 @@ class Pace:
 
     def __init__(self, *, is_whole: bool = False, cure: str = FOR_LARGE, counts_samples: bool = False) -> None:
         """cure: what the user can do if the exchanges take too long. counts_samples: more machines give more samples, not shorter steps."""
-        self._cure, self._counts_samples = cure, counts_samples
+        self.cure, self._counts_samples = cure, counts_samples
         self.num_steps = self.num_gone = 0
         self.num_machines = self.num_making_steps = 1
         self.num_missing, self.has_unequal_sites = 0.0, False
@@ -176,7 +176,7 @@ class Pace:
         if self.has_unequal_sites:
             return "slower", "the sites have different amounts of data, and the largest one sets the pace"
         if any(self._share.link_seconds):
-            return "gradients", too_slow(min(filter(None, self._share.link_seconds)), self._cure)
+            return "gradients", too_slow(min(filter(None, self._share.link_seconds)), self.cure)
         if self.is_undivided:
             return "whole", "the batches can't be divided, so each machine computes whole ones"
         if self.num_gone:
@@ -192,7 +192,7 @@ class Pace:
             size = f"{self._num_bytes / 1e6:.0f} MB"
             return (
                 "gradients",
-                f"the exchange of {size} takes {waiting:.2f} s of each step; use {self._cure}",
+                f"the exchange of {size} takes {waiting:.2f} s of each step; use {self.cure}",
             )
         num_idle = self.num_machines - self.num_making_steps
         if num_idle and computing > SHORT_SECONDS:

@@ -26,6 +26,7 @@ from grapevine.options.request import ClusterRequest
 from grapevine.script import stop_signals
 from grapevine.script.daemon_connection import ClusterError, DaemonConnection
 from grapevine.script.gossip.accumulation import Accumulation
+from grapevine.script.gossip.gradient_mixing import CURE_OF_MIXING, mixes_gradients
 from grapevine.script.gossip.gradient_slots import GradientSlots
 from grapevine.script.gossip.kept_files import KeptFiles
 from grapevine.script.gossip.loop_end import LoopEnd
@@ -41,7 +42,7 @@ from grapevine.script.split.gradient_vector import GradientVector
 from grapevine.script.split.gradients import Gradients
 from grapevine.script.step_settings import rate_of, with_rate
 from grapevine.sharing import channel
-from grapevine.sharing.channel import Lengths, Mixed, Moved, Offer
+from grapevine.sharing.channel import Lengths, Mixed, MixGradient, Moved, Offer
 from grapevine.sharing.contribution import SKIPPED, Contribution, Sum
 from grapevine.sharing.pace import Pace, cure_for
 from grapevine.sharing.parts import WHOLE, Part, Share
@@ -145,6 +146,7 @@ class GossipLoop:
         self._files = KeptFiles(lambda: self.steps < self._mixed.position and not self._is_current)
         self._first = 0, 0  # the loop skips up to here: its steps, and the optimizers of the last one
         self._slots: GradientSlots | None = None  # if the loop exchanges gradients
+        self._mixing: GradientSlots | None = None  # if it mixes models, and also the gradients of neighbours
         self._accumulation, self._applied = Accumulation(), (0, 0)
         self._rates: dict[int, float] = {}  # by the number of a sum in its step
         self._stopped_at: int | None = None  # `StepCount.in_loop` when another site had ended
@@ -311,6 +313,8 @@ class GossipLoop:
             total = self._exchange(self._slots, optimizer, gradient, own)
         else:
             total = self._accumulate(optimizer, gradient, own)
+            if self._mixing is not None and total.weight:
+                total = self._mix(self._mixing, gradient, total)
         if total.is_finite:
             return total
         if has_scaler:  # it skips the step
@@ -324,6 +328,18 @@ class GossipLoop:
         groups, number = optimizer.param_groups, self._count.key[1]
         rate = max(self._mixed.rates[number : number + 1], default=0.0)
         return Sum(*self._accumulation.take(gradient), True, with_rate(groups, rate) if rate > rate_of(groups) else "")
+
+    def _mix(self, slots: GradientSlots, gradient: GradientVector, own: Sum) -> Sum:
+        """Replace a gradient by the mean of the neighbourhood."""
+        if self._awaits_reply:  # as in `_report`
+            self._receive()
+        slots.write(gradient, own.present)
+        self._daemon.send(MixGradient(self._mixed.opened, own.weight, is_first=not self._count.key[1]))
+        began, self._awaits_reply = time.monotonic(), True
+        reply, seconds = self._next_reply(), time.monotonic() - began
+        self._stepped_at += seconds
+        self.pace.add_wait(seconds, 1, gradient.flat.nbytes)
+        return own if reply is None else own._replace(present=slots.read_gradient(gradient))
 
     def _exchange(self, slots: GradientSlots, optimizer: Optimizer, gradient: GradientVector, own: Contribution) -> Sum:
         """Hand a gradient to the daemon. In a common step, replace it by the mean. The daemon can answer with a new state instead."""
@@ -379,7 +395,9 @@ class GossipLoop:
         self._weight = 0.0 if self._skips else weight
         if self._weight and count.applies and count.key[1] < MAX_RATES:
             self._rates[count.key[1]] = rate_of(optimizer.param_groups)
-        return self._weight > 0 and self._slots is None and count.accumulation == 1 and not self._mixed.rates
+        return (
+            self._weight > 0 and not (self._slots or self._mixing) and count.accumulation == 1 and not self._mixed.rates
+        )
 
     def _stop(self, last: int) -> None:
         """Take the common model, and skip the rest of the loop."""
@@ -512,7 +530,11 @@ class GossipLoop:
         try:
             self._model = ModelVector(self.gradients.optimizers, earlier, has_own_data=self._has_own_data)
             sums = self._request.sums_gradients and not self._has_line_search
-            self._slots = slots = GradientSlots(self._model) if sums else None
+            mixes = mixes_gradients(self._request, self.gradients.optimizers)
+            slots = GradientSlots(self._model) if sums or mixes else None
+            self._slots, self._mixing = (None, slots) if mixes else (slots, None)
+            if mixes and not self._has_own_data:
+                self.pace.cure = CURE_OF_MIXING
         except OSError as error:
             raise ClusterError(f"can't share the model with the daemon: {error.strerror}") from None
         message = self._model.message
@@ -575,12 +597,12 @@ class GossipLoop:
         self._receive()
         self._use(self._mixed.share, time.monotonic() - began, has_copied=new.has_moved)
 
-    def _next_reply(self) -> Mixed | Lengths | None:
+    def _next_reply(self) -> Mixed | Lengths | MixGradient | None:
         """Wait for the reply to the last request. None: the daemon has ended."""
         while True:
             if self._daemon.is_open and not self._daemon.has_message(SLOW_SECONDS):
                 self._say_once(SLOW_SITE)
-            if isinstance(message := self._daemon.receive(), Mixed | Lengths | None):
+            if isinstance(message := self._daemon.receive(), Mixed | Lengths | MixGradient | None):
                 self._awaits_reply = False
                 return message
             if isinstance(message, channel.Save):

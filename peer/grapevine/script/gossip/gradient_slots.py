@@ -37,13 +37,16 @@ class GradientSlots:
 
     def read(self, gradient: GradientVector) -> int:
         """Load the mean gradient and the common buffers. Return `present`."""
+        self._common.add_(self._slots[-1])
+        self._model.write_buffers()
+        return self.read_gradient(gradient)
+
+    def read_gradient(self, gradient: GradientVector) -> int:
         flags, present = self._flags.tolist(), 0
         for bit, slot, part in self._parts(gradient):
             if flags[slot] == channel.PRESENT:
                 part.copy_(self._slots[slot])
                 present |= 1 << bit
-        self._common.add_(self._slots[-1])
-        self._model.write_buffers()
         return present
 
     def marks(self) -> tuple[float, ...]:
