@@ -78,6 +78,22 @@ def test_a_restarted_site_continues_the_count_of_another_one() -> None:
     assert watch(trains, restarts(0, 0, 35), missing, start=30) == [Absence(0, 15, 150, "", 15, 150, 250)]
 
 
+def test_a_paused_site_takes_the_seconds_of_the_same_absence_from_another_one() -> None:
+    missing = MissingSites(0, range(2), 1, 5.0)
+    missing.inherit([Absence(0, 4, 300, "", 4, 300)])
+    missing.compare([Absence(0, 34, 301), Absence(0, 60, 20), Absence(1, 90, 300)])
+    assert missing.absences == [Absence(0, 34, 300, "", 34, 300)]
+
+
+def test_a_minority_misses_the_others_only_when_it_stops_waiting() -> None:
+    missing = MissingSites(0, range(3), 1, 5.0)
+    missing.update(dict.fromkeys(range(3), LoopProgress()), 0)
+    missing.update({0: LoopProgress(steps=1)}, 60)
+    assert missing.absences == []
+    missing.update({0: LoopProgress(steps=10)}, 61)
+    assert [(each.site, each.steps) for each in missing.absences] == [(1, 10), (2, 10)]
+
+
 def test_the_pause_between_two_loops_does_not_count() -> None:
     missing = MissingSites(0, range(2), 1, 5.0)
     watch(lambda now: None, missing=missing)

@@ -30,11 +30,14 @@ class SiteWatch:
 
     def start(self) -> None:
         """Begin with the figures of the peer that has trained longest, because this one may be late or restarted."""
+        self._missing.inherit(self._of_oldest())
+        self.update()
+
+    def _of_oldest(self) -> tuple[Absence, ...]:
         held = self._control.coordination.members.held
         digests = [held[slot].member.digest for slot in other_loops(self._control)]
-        if oldest := representative((each.seconds, each.script) for each in digests if each.script):
-            self._missing.inherit(oldest.missing)
-        self.update()
+        oldest = representative((each.seconds, each.script) for each in digests if each.script)
+        return oldest.missing if oldest else ()
 
     def update(self) -> None:
         link = self._link
@@ -42,6 +45,7 @@ class SiteWatch:
         if own.mean < own.num_ended + (not link.has_ended) or not own.mean:  # otherwise, its loop has its mean already
             loops = {**other_loops(self._control), self._control.peer: own}
             self._missing.update(loops, asyncio.get_running_loop().time())
+            self._missing.compare(self._of_oldest())
 
     def end_loop(self) -> tuple[Absence, ...]:
         """Return the absences at the end of a training loop."""

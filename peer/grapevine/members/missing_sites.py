@@ -35,7 +35,7 @@ class MissingSites:
     def __init__(self, peer: int, sites: Iterable[int], local_steps: int, stale_seconds: float) -> None:
         self._peer, self._slack, self._stale_seconds = peer, SLACK_ROUNDS * local_steps, stale_seconds
         self._sites = {site: _Site(Absence(site)) for site in sites}
-        self._position, self._was_training = 0, False
+        self._position, self._was_training, self._is_minority = 0, False, False
         self._updated_at: float | None = None
 
     @property
@@ -48,6 +48,14 @@ class MissingSites:
         for each in absences:
             self._sites[each.site] = _Site(each, None if each.cause == "absent" else LoopProgress())
 
+    def compare(self, absences: Iterable[Absence]) -> None:
+        """Take the seconds of this peer's own absence from another peer, because a paused one notices only the steps that it has missed."""
+        for each in (each for each in absences if each.site == self._peer):
+            site = self._sites[each.site]
+            own, more = site.counted, each.seconds - site.counted.seconds
+            if own.steps and more > 0 and abs(each.steps - own.steps) <= self._slack:
+                site.counted = own._replace(seconds=each.seconds, last_seconds=own.last_seconds + more)
+
     def update(self, loops: Mapping[int, LoopProgress], now: float) -> None:
         """Count the time and the steps since the last call. loops: of all sites that this peer reaches, its own included."""
         mean = loops[self._peer].mean
@@ -57,6 +65,8 @@ class MissingSites:
         steps = max([0, *(each.steps - self._position for each in stepping.values())])
         seconds = now - self._updated_at if self._was_training else 0.0
         self._position, self._updated_at = self._position + steps, now
+        # A minority waits after a few steps, which are in no common model.
+        self._is_minority = 2 * len(loops) < sum(site.loop is not None for site in self._sites.values())
         for number, site in self._sites.items():
             self._count(site, loops.get(number), mean, seconds, steps)
         missing = {each.site for each in self.absences if each.cause}
@@ -83,7 +93,7 @@ class MissingSites:
         site.behind_seconds = site.behind_seconds + seconds if site.steps > self._slack else 0.0
         site.seconds, site.steps = site.seconds + seconds, site.steps + steps
         if not counted.cause:
-            is_behind = site.steps > (0 if cause in ("absent", "lost") else self._slack)
+            is_behind = site.steps > (0 if cause in ("absent", "lost") and not self._is_minority else self._slack)
             if not is_behind or (cause == "stalled" and site.behind_seconds <= self._stale_seconds):
                 site.counted = counted._replace(steps_since=counted.steps_since + steps)
                 return

@@ -154,6 +154,7 @@ const isAlone = (row) => row.age !== null && !isOld(row) && !isLost(row) && row.
 function warningOf(row) {
   const name = `Peer ${row.peer}${row.script ? ` on ${row.script.host}` : ""}`;
   if (row.script?.problem) return `${name} ${row.script.problem}.`;
+  if (row.script && !sharesBatches()) return `${name} has lost all other machines.`;
   if (sharesBatches()) return `${name} trains alone: it has lost all other machines.`;
   return `${name} trains alone: all its model exchanges in the last ${whole(row.rounds_alone)} rounds were lost. The log of peer ${row.peer} has the reasons.`;
 }
