@@ -49,6 +49,10 @@ MISSING: dict[str, tuple[Site, Absence]] = {
     ),
     "twice": (lambda now: None if now > 50 else restarts(20, 30, 35)(now), Absence(1, 25, 250, "lost", 10, 100)),
     "ended": (lambda now: trains(now, end=20), Absence(1, 40, 400, "ended", 40, 400)),
+    "ended between two updates": (
+        lambda now: trains(now) if now < 20 else LoopProgress(steps=193, num_ended=1),
+        Absence(1, 40, 407, "ended", 40, 407),
+    ),
     "hangs": (lambda now: trains(min(now, 20)), Absence(1, 40, 400, "stalled", 40, 400)),
 }
 PRESENT: dict[str, tuple[Site, Site]] = {

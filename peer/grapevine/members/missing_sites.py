@@ -87,7 +87,7 @@ class MissingSites:
         if cause == "ended" and counted.cause:  # it has not made the steps that it lacks
             cause, has_moved = "skipping" if has_moved else counted.cause, False
         if has_moved and cause in ("stalled", "ended"):
-            site.seconds, site.steps = 0.0, 0
+            site.seconds, site.steps = 0.0, max(self._position - loop.steps, 0) if loop and cause == "ended" else 0
             site.counted = counted._replace(cause="", steps_since=counted.steps_since + steps)
             return
         site.behind_seconds = site.behind_seconds + seconds if site.steps > self._slack else 0.0
