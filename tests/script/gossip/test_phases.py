@@ -168,6 +168,15 @@ while not os.path.exists(os.environ["END"]):
     assert COPIED in again.output
 
 
+@RARE
+def test_a_site_that_is_absent_in_one_phase_is_named_after_the_next(machine: Start, tmp_path: Path) -> None:
+    write(tmp_path, TWO_PHASES + "train(optimizer)")
+    options = f"{OWN} --join {free_address()} --peers 3 --min-peers 2"
+    outputs = [each.finish() for each in [start(machine, tmp_path, site, options) for site in range(2)]]
+    check_same_model(outputs)
+    assert "in phase 1, the data of peer 2 were missing" in outputs[0]
+
+
 AVERAGE = """
 optimizer, average = sgd(model), torch.optim.swa_utils.AveragedModel(model)
 for _ in range(2):

@@ -222,7 +222,9 @@ class GossipLoop:
             sentences.append(
                 "after its loop, the script got the mean of all models; figures and files from inside the loop are those of this machine"
             )
-        return sentences + [each.sentence(has_ended=True) for each in self._mixed.averaged.missing]
+        return (
+            sentences + self._phases.missing + [each.sentence(has_ended=True) for each in self._mixed.averaged.missing]
+        )
 
     def end_loop(self) -> None:
         """Wait until the other loops have ended too, and continue with the mean of all models."""
@@ -515,6 +517,7 @@ class GossipLoop:
         state = partial(packed_apart, self.gradients, model.vector, self._applied, has_own=False)
         self._phases.end_phase(lambda: self._daemon.send_optimizers(state() if self._slots else None, self.steps))
         if self._daemon.is_open:
+            self._phases.keep_missing(self._mixed.averaged)
             self.earlier_steps, self._count, self._in_round = self.earlier_steps + self.steps, StepCount(), 0
             self._mixed, self._state, self._rates, self._phases.planned = Mixed(), None, {}, planned
             self._first = self._applied = 0, 0

@@ -48,6 +48,7 @@ class Phases:
         self.number, self.difference, self.planned = 0, "", 0
         self.frozen = FrozenWeights(daemon, has_own_data=has_own_data)
         self._daemon, self._has_own_data = daemon, has_own_data
+        self.missing: list[str] = []  # sentences about the sites that earlier phases have lacked
         self._untrained = 0  # the checksum at the end of the last loop
         self._norms: list[tuple[weakref.ref[nn.Module], int | None]] = []
         self._warned: set[str] = set()
@@ -85,6 +86,12 @@ class Phases:
     def end_phase(self, save: Callable[[], object]) -> None:
         """Wait until the other scripts have reached their next phase too. If all have ended instead, the loop continues alone."""
         self._finish(channel.Ended(goes_on=True), save)
+
+    def keep_missing(self, averaged: channel.Averaged) -> None:
+        for each in averaged.missing:
+            self.missing.append(
+                f"in phase {self.number}, the data of peer {each.site} were missing for {each.steps} steps"
+            )
 
     def end_script(self, model: ModelVector, save: Callable[[], object]) -> None:
         """Leave the run, and compare the final model with those of the others. save: as in `DaemonConnection.finish`."""
