@@ -32,11 +32,11 @@ from torch.utils.data import DataLoader
 site = int(sys.argv[1].removeprefix("site="))
 torch.manual_seed(site)
 x = torch.randn(320, 4)
-features = nn.Identity()
+features, momentum = nn.Identity(), 0.5
 model = nn.Sequential(nn.Linear(4, 16), nn.Linear(16, 16), nn.Linear(16, 1))
 
 def sgd(module):
-    return torch.optim.SGD(module.parameters(), 0.02, momentum=0.5)
+    return torch.optim.SGD(module.parameters(), 0.02, momentum=momentum)
 
 def loss(batch):
     return (model(features(batch)) - batch.sum(1, keepdim=True)).square().mean()
@@ -108,6 +108,8 @@ del optimizer
 features, model = nn.Linear(4, 32), nn.Linear(32, 1)
 train(sgd(model))
 """
+    if "relay" in options:  # its delayed steps oscillate with momentum at this learning rate
+        lines = "momentum = 0" + lines
     outputs = run_local(machine, tmp_path, 3, options, script=write(tmp_path, lines))
     check_same_model(outputs)
     assert len({printed("first", each) for each in outputs}) == 1
@@ -175,6 +177,14 @@ def test_a_site_that_is_absent_in_one_phase_is_named_after_the_next(machine: Sta
     outputs = [each.finish() for each in [start(machine, tmp_path, site, options) for site in range(2)]]
     check_same_model(outputs)
     assert "in phase 1, the data of peer 2 were missing" in outputs[0]
+
+
+@RARE
+def test_a_site_that_exits_inside_its_loop_claims_no_mean(machine: Start, tmp_path: Path) -> None:
+    script = write(tmp_path, "while True:\n    train(sgd(model))\n    sys.exit()")
+    for output in run_local(machine, tmp_path, 2, DPSGD, script=script):
+        assert "ended inside its training loop" in output
+        assert MEAN not in output
 
 
 AVERAGE = """

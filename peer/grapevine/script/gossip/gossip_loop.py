@@ -275,11 +275,13 @@ class GossipLoop:
         """Leave the cluster. is_complete: whether the script has ended normally."""
         if os.getpid() != self._pid:
             return
+        # A script that has ended can't use the mean any more. With common gradients, it has had this model anyway.
+        is_late = self.gradients.is_whole_process and not self._has_mean and self._slots is None
         if is_complete and (self._has_own_data or not self.gradients.is_whole_process):
             self.end_loop()
         if is_complete and self._daemon.is_open:
-            if self.has_trained and not self._has_mean and self._daemon.num_others:
-                print_warning(UNNOTICED)
+            if self.has_trained and (is_late or not self._has_mean) and self._daemon.num_others:
+                self._phases.difference = UNNOTICED
             if self._is_current and not self.pace.num_steps:
                 print_warning(UNTRAINED)
             if self._model is not None and self._has_mean:
