@@ -136,7 +136,7 @@ class ScriptEnd:
         steps, is_premature = [each.steps for each in loops], all(each.is_skipping for each in loops)
         self.means.mean, self.averaged = (
             mean,
-            Averaged(self._ending.num_lost, min(steps), max(steps), is_premature, began, self.final_absences()),
+            Averaged(self._ending.num_lost, max(steps), is_premature, began, self.final_absences()),
         )
         self._gives_up_at.clear()
         self._publish(mean=number, checksum=checksum, began=began)

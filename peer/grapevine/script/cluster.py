@@ -265,8 +265,6 @@ class Cluster:
     @property
     def steps(self) -> int:
         """How many steps the loop has made with the cluster."""
-        if isinstance(self._split, GossipLoop):
-            return self._split.earlier_steps + self._split.steps
         return self._split.steps if self._split is not None else self._connect().gain.steps
 
     @property

@@ -384,13 +384,12 @@ class Moved(NamedTuple):
 
 
 class Averaged(NamedTuple):
-    """The loops of the last mean. num_lost: how many it lacks. fewest_steps, most_steps: of one loop.
+    """The loops of the last mean. num_lost: how many it lacks. most_steps: of one loop.
 
     is_premature: whether all of them have ended while they were skipping steps. began: as in `LoopProgress`.
     missing: the sites whose data some steps lack."""
 
     num_lost: int = 0
-    fewest_steps: int = 0
     most_steps: int = 0
     is_premature: bool = False
     began: int = 0

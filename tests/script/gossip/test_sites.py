@@ -96,7 +96,7 @@ def test_an_option_allows_the_steps_after_the_end_of_a_site(machine: Start, tmp_
     one, _ = run(machine, tmp_path, "--keep-training", "stop=9")
     assert len({*lines("step", one)}) == 24
     assert lines("step", one)[-1] == lines("final", one)[0]
-    assert "after 9 steps, and another one after 24" in one
+    assert "because its training has ended early" in one
 
 
 @RARE

@@ -1,0 +1,88 @@
+"""A script whose optimizer gets the mean gradient of all machines, from ring all-reduce (grapevine/daemon/gradient_link.py)."""
+
+from __future__ import annotations
+
+import time
+from typing import Any, Final
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from grapevine.script.gossip.gradient_slots import GradientSlots
+from grapevine.script.gossip.participant import Participant
+from grapevine.script.gossip.saved_state import packed_apart
+from grapevine.script.split.gradient_vector import GradientVector
+from grapevine.script.step_settings import rate_of
+from grapevine.sharing.channel import Mixed, Offer
+from grapevine.sharing.contribution import SKIPPED, Contribution, Sum
+
+DRIFTED: Final = (
+    "this script had other weights than the first machine, and has got those of that one; load or change weights, and call the "
+    "optimizers, in the same way on all machines"
+)
+
+
+class CommonSteps(Participant):
+    """parts: as in `Participant`."""
+
+    def __init__(self, slots: GradientSlots, *parts: Any) -> None:
+        super().__init__(*parts)
+        self._slots = slots
+        self._applied = 0, 0  # the last sum in the weights
+        self._is_outdated = False  # whether the present gradient belongs to other weights
+
+    @property
+    def _keeps_gradient(self) -> bool:
+        return False
+
+    def _replace(self, optimizer: Optimizer, gradient: GradientVector, own: Contribution) -> Sum:
+        """The daemon can answer with a new state instead of the sum."""
+        slots, count, overflows = self._slots, self.count, not own.is_finite and self._gradients.has_scaler
+        self._finish_request()
+        slots.write(gradient, own.present)
+        while not self.skips:
+            self._catch_up()
+            weight, self._is_outdated = 0.0 if self._is_outdated else own.weight, False
+            offer = Offer(count.key, count.applies, self._applied, weight, own.is_finite, overflows)
+            if count.applies:
+                offer = offer._replace(settings=own.settings, rate=rate_of(optimizer.param_groups), marks=slots.marks())
+            self._report(offer=offer)
+            if not self._daemon.is_open:
+                return Sum(own.weight, own.present, own.is_finite, "")
+            if not count.applies:
+                return SKIPPED._replace(is_finite=own.is_finite)
+            if (total := self.mixed.sum) is not None:
+                return total._replace(present=slots.read(gradient)) if total.weight else total
+        return SKIPPED
+
+    def _between_steps(self) -> None:
+        self._is_outdated = False
+        if self.mixed.sum is not None:
+            self._applied = max(self._applied, self.count.key)
+        self._poll()
+        if self.skips and time.monotonic() >= self._report_at:
+            self._report()
+
+    def end_loop(self) -> None:
+        if not self.skips:
+            self._catch_up()
+            self.model.vector.copy_(self.model.copy())
+        super().end_loop()
+
+    def _catch_up(self) -> None:
+        if self._restore(is_in_step=True):
+            self.model.write()  # the site's own part of the state can have older weights
+
+    def _load(self, reply: Mixed) -> None:
+        if reply.applied is not None:  # after a partition, the script can be ahead of the run
+            self._applied, self.count.steps = reply.applied, min(self.count.steps, reply.applied[0])
+            self._is_outdated = self.model.has_changed and self._gradients.summing is not None
+        if reply.has_drifted:
+            self.say_once(DRIFTED)
+        super()._load(reply)
+
+    def _pack(self, *, ends_phase: bool) -> Tensor | None:
+        if self._state is not None and not ends_phase:  # the daemon has a newer state
+            return None
+        model = self.model.vector if self.has_mean else self.model.copy()
+        return packed_apart(self._gradients, model, self._applied, has_own=not ends_phase)

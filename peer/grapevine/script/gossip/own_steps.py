@@ -1,0 +1,90 @@
+"""A script that makes its own steps, and whose daemon mixes the models (grapevine/daemon/script_link.py).
+
+It reports its model after the steps of a round, when a new round has opened, and otherwise as often as this costs almost no time. So a
+round that closes early has most of its steps."""
+
+from __future__ import annotations
+
+import math
+import time
+from typing import Any, Final
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from grapevine.script.gossip.accumulation import Accumulation
+from grapevine.script.gossip.gradient_slots import GradientSlots
+from grapevine.script.gossip.participant import Participant
+from grapevine.script.gossip.saved_state import packed
+from grapevine.script.split.gradient_vector import GradientVector
+from grapevine.script.step_settings import rate_of, with_rate
+from grapevine.sharing.channel import MixGradient
+from grapevine.sharing.contribution import SKIPPED, Contribution, Sum
+
+#: Reports within a round take at most this fraction of the time.
+REPORTING: Final = 0.04
+#: So many first steps have whole batches. They are reported one by one, so that the daemon knows the time of such a step.
+WHOLE_STEPS: Final = 2
+
+
+class OwnSteps(Participant):
+    """slots: if it also averages its gradients with those of its neighbours. parts: as in `Participant`."""
+
+    def __init__(self, slots: GradientSlots | None, *parts: Any) -> None:
+        super().__init__(*parts)
+        self._slots, self._accumulation, self._report_seconds = slots, Accumulation(), 0.0
+        self._has_moved = False  # since the last report
+        self._is_stale = False  # whether the model is not that of the run, because the loop has skipped steps
+
+    @property
+    def _keeps_gradient(self) -> bool:
+        return self._slots is None and self.count.accumulation == 1 and not self.mixed.rates
+
+    def _replace(self, optimizer: Optimizer, gradient: GradientVector, own: Contribution) -> Sum:
+        self._accumulation.add(gradient, own.weight, own.present)
+        if not (self.count.applies and own.is_finite):
+            return SKIPPED._replace(is_finite=own.is_finite)
+        groups, number = optimizer.param_groups, self.count.key[1]
+        weight, present = self._accumulation.take(gradient)
+        if self._slots is not None and weight:
+            self._finish_request()
+            self._slots.write(gradient, present)
+            if self.ask(MixGradient(self.mixed.opened, weight, is_first=not number)) is not None:
+                present = self._slots.read_gradient(gradient)
+        rate = max(self.mixed.rates[number : number + 1], default=0.0)
+        return Sum(weight, present, True, with_rate(groups, rate) if rate > rate_of(groups) else "")
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        self._is_stale |= self.skips
+        self._has_moved |= self.samples > 0 and self.count.applies
+        super().after_step(optimizer)
+
+    def _between_steps(self) -> None:
+        self._restore(is_in_step=False)
+        is_asked = self._poll() or self.count.steps <= WHOLE_STEPS
+        if self._is_stale and not self.skips:
+            self._times.take()
+            self._has_moved = self._is_stale = False
+            self._report(is_full=True)
+        elif self._in_round >= self._request.local_steps and not self.skips:
+            self._report(is_full=True)
+        elif (is_asked and not self.skips) or time.monotonic() >= self._report_at:
+            self._report()
+
+    def leave_loop(self) -> None:
+        self._accumulation = Accumulation()
+        super().leave_loop()
+
+    def _report(self, since: float | None = None, **fields: Any) -> None:
+        self._finish_request()
+        has_moved, self._has_moved, since = self._has_moved, False, since or time.monotonic()
+        if has_moved:
+            self.model.read()
+        super()._report(since, has_moved=has_moved, **fields)
+        if has_moved:
+            self._report_seconds = min(self._report_seconds or math.inf, time.monotonic() - since)
+        if not self.skips:
+            self._report_at = time.monotonic() + self._report_seconds / REPORTING
+
+    def _pack(self, *, ends_phase: bool) -> Tensor | None:
+        return None if ends_phase else packed(self._gradients.state)

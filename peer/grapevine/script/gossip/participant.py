@@ -1,0 +1,226 @@
+"""A script in one phase of a gossip run: its position, and its requests to the daemon.
+
+A late or resumed loop skips steps, with almost empty batches, until it has the position of the run."""
+
+from __future__ import annotations
+
+import time
+from abc import ABC, abstractmethod
+from functools import cache
+from typing import Any, Final
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from grapevine.members.loop_progress import MAX_RATES
+from grapevine.options.request import ClusterRequest
+from grapevine.script.daemon_connection import DaemonConnection
+from grapevine.script.gossip.model_vector import ModelVector
+from grapevine.script.gossip.saved_state import Received
+from grapevine.script.gossip.step_count import StepCount
+from grapevine.script.gossip.step_times import StepTimes
+from grapevine.script.optimizer_state import parameters_of
+from grapevine.script.split.gradient_vector import GradientVector
+from grapevine.script.split.gradients import Gradients
+from grapevine.script.step_settings import rate_of
+from grapevine.sharing import channel
+from grapevine.sharing.channel import Lengths, Mixed, MixGradient, Moved
+from grapevine.sharing.contribution import SKIPPED, Contribution, Sum
+from grapevine.system.own_process import print_notice
+
+#: A loop that skips steps reports so often, in seconds.
+REPORT_SECONDS: Final = 1.0
+#: If the mean of all models takes longer, a line says what the script waits for.
+PATIENT_SECONDS: Final = 10.0
+#: A line says what the script waits for if a round takes so many seconds.
+SLOW_SECONDS: Final = 60.0
+SLOW_SITE: Final = "waiting for the other machines; a site may validate, restart or be cut off"
+ONE_RATE: Final = (
+    "the learning-rate schedulers of the sites disagree; all use the highest rate, whatever the script prints"
+)
+
+
+def trained_ids(optimizer: Optimizer) -> list[int]:
+    return [id(each) for each in parameters_of(optimizer) if each.requires_grad]
+
+
+class Participant(ABC):
+    """mixed: the last reply. first: the loop skips up to here: its steps, and the optimizers of the last one.
+
+    has_mean: whether the model is that from the end of a loop. is_stopped: whether the loop goes on nevertheless, because another site has
+    ended it. samples: of the present gradient; 0 if it is skipped."""
+
+    def __init__(
+        self,
+        daemon: DaemonConnection,
+        request: ClusterRequest,
+        gradients: Gradients,
+        times: StepTimes,
+        model: ModelVector,
+    ) -> None:
+        self.model, self.count, self.mixed = model, StepCount(), Mixed()
+        self.first, self.samples = (0, 0), 0.0
+        self.has_mean = self.is_stopped = self._awaits_reply = False
+        self.say_once = cache(print_notice)
+        self._daemon, self._request, self._gradients, self._times = daemon, request, gradients, times
+        self._rates: dict[int, float] = {}  # by the number of a sum in its step
+        self._state: Received | None = None
+        self._report_at, self._in_round = 0.0, 0
+
+    @property
+    def skips(self) -> bool:
+        is_in_step = (self.count.steps, self.count.num_stepped) < self.first and self._daemon.is_open
+        return self.is_over or self.count.steps < self.mixed.position or is_in_step
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the loop skips all its further steps."""
+        return self.mixed.is_over or self.is_stopped
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the model is the mean after a training that has gone on meanwhile."""
+        return self.has_mean and not self.mixed.averaged.is_premature
+
+    # the loop
+
+    def begin(self) -> None:
+        """Get the model and the position of the run."""
+        self._report()
+        self.first = self.mixed.position, self.mixed.num_stepped
+
+    def before_step(self, optimizer: Optimizer, samples: float) -> bool:
+        """Return whether the optimizer makes its step with its own gradient; otherwise `add_up` follows."""
+        self.count.add_gradient(trained_ids(optimizer))
+        self.samples = 0.0 if self.skips else samples
+        if self.samples and self.count.applies and (number := self.count.key[1]) < MAX_RATES:
+            self._rates[number] = rate_of(optimizer.param_groups)
+        return self.samples > 0 and self._keeps_gradient
+
+    def add_up(self, optimizer: Optimizer, own: Contribution) -> Sum:
+        """As `Adder.add_up`. A gradient that is not finite is left out, unless a GradScaler must see it."""
+        gradient = self._gradients.vector_of(optimizer)
+        own = own._replace(weight=self.samples * gradient.take_density() * own.is_finite)
+        if self.skips:
+            self.model.write_buffers()
+            return SKIPPED
+        if (total := self._replace(optimizer, gradient, own)).is_finite:
+            return total
+        if not self._gradients.has_scaler:
+            return SKIPPED
+        self.count.add_step(trained_ids(optimizer))  # the scaler skips the step
+        return Sum(0.0, (1 << len(gradient.parameters)) - 1, False, "")
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        self.has_mean = False
+        if self.count.add_step(trained_ids(optimizer)):
+            self._in_round += self.count.applies and self.samples > 0
+            self._times.add_step(self.samples, self.mixed)
+        if self._gradients.is_between_steps and self.count.applies:
+            self._between_steps()
+
+    def end_loop(self) -> None:
+        """Wait until the other loops have ended too, and continue with the common model."""
+        self._report(leaves=True)
+        self.has_mean = self.mixed.has_model
+        self.leave_loop()
+
+    def leave_loop(self) -> None:
+        self.is_stopped = False
+        self.count.begin_loop()
+        if self.is_current:  # all scripts count on from the same step
+            self.count.steps = self.mixed.averaged.began
+
+    @property
+    @abstractmethod
+    def _keeps_gradient(self) -> bool: ...
+
+    @abstractmethod
+    def _replace(self, optimizer: Optimizer, gradient: GradientVector, own: Contribution) -> Sum:
+        """Replace a gradient by that for the step."""
+
+    @abstractmethod
+    def _between_steps(self) -> None: ...
+
+    # the state of the optimizers
+
+    def save(self, *, ends_phase: bool = False) -> None:
+        """ends_phase: the optimizers belong to the next phase already, so their settings are left out."""
+        self._daemon.send_optimizers(self._pack(ends_phase=ends_phase), self.count.steps)
+
+    @abstractmethod
+    def _pack(self, *, ends_phase: bool) -> Tensor | None: ...
+
+    def _restore(self, *, is_in_step: bool) -> bool:
+        """Load the state from the daemon if the loop has reached it, and return whether it has."""
+        if (state := self._state) is None or self.count.steps < state.steps:
+            return False
+        self._state = None
+        state.restore(self._gradients, is_in_step=is_in_step)
+        return True
+
+    # requests
+
+    def ask(self, request: Moved | Lengths | MixGradient, since: float | None = None) -> channel.Message | None:
+        """Return the reply of the daemon; None: it has ended. since: when the loop has begun to prepare the request."""
+        self._finish_request()
+        since, self._awaits_reply = since or time.monotonic(), True
+        self._daemon.send(request)
+        if isinstance(request, Moved) and request.leaves and self._is_silent(PATIENT_SECONDS):
+            print_notice("the training loop has ended; waiting for the other machines, and for the mean of all models")
+        num_steps, reply = self._in_round, self._finish_request()
+        self._times.add_wait(time.monotonic() - since, num_steps, self.model.vector.nbytes)
+        return reply
+
+    def _finish_request(self) -> channel.Message | None:
+        """Wait for the reply to the open request. One stays open if the script catches a ctrl-C that comes meanwhile."""
+        message = None
+        while self._awaits_reply:
+            if self._is_silent(SLOW_SECONDS):
+                self.say_once(SLOW_SITE)
+            message = self._daemon.receive()
+            self._awaits_reply = not isinstance(message, Mixed | Lengths | MixGradient | None)
+            if isinstance(message, channel.Save):
+                self.save()
+            elif isinstance(message, Mixed):
+                self._load(message)
+        return message
+
+    def _is_silent(self, seconds: float) -> bool:
+        return self._daemon.is_open and not self._daemon.has_message(seconds)
+
+    def _poll(self) -> bool:
+        """Handle the messages that have arrived. Return whether the daemon needs a report."""
+        is_asked = False
+        self._finish_request()
+        while (message := self._daemon.receive(waits=False)) is not None:
+            is_asked |= isinstance(message, channel.Opened)
+            if isinstance(message, channel.Save):
+                self.save()
+        return is_asked
+
+    def _report(self, since: float | None = None, **fields: Any) -> None:
+        """Send the steps since the last report to the daemon. fields: further ones of `Moved`."""
+        moved, loss = self._times.take()._replace(**fields), self._times.loss
+        losses = self._gradients.whole_loss if loss is None else [loss]
+        if losses and (moved.has_moved or moved.num_steps) and not self._request.has_own_data:
+            moved = moved._replace(loss=sum(map(float, losses)))
+        moved = moved._replace(steps=self.count.steps, num_stepped=self.count.num_stepped, opened=self.mixed.opened)
+        self.ask(moved._replace(rates=() if self.skips else tuple(self._rates.values())), since)
+        self._report_at = time.monotonic() + REPORT_SECONDS
+        self._times.print_news(self.mixed)
+
+    def _load(self, reply: Mixed) -> None:
+        was_over, self.mixed = self.mixed.is_over, reply
+        if reply.state or reply.moments:
+            self._state = Received(reply)
+        if reply.has_model:
+            self.model.write()
+        if reply.has_model or reply.sum is not None:
+            self._in_round = 0
+        if reply.rates:
+            self.say_once(ONE_RATE)
+        if reply.is_over and not was_over:
+            print_notice(
+                f"the others have ended their training, so this machine skips its steps after step {self.count.steps}"
+            )

@@ -1,0 +1,80 @@
+"""Measures the steps of a gossip script, for its reports and its summary."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass
+from typing import Final
+
+from grapevine.options.request import ClusterRequest
+from grapevine.script.split.batches import Batches
+from grapevine.sharing import channel
+from grapevine.sharing.channel import Mixed, Moved
+from grapevine.sharing.pace import Pace, cure_for
+from grapevine.sharing.parts import Part
+from grapevine.system.own_process import print_notice
+
+#: The gain is calculated anew after so many seconds.
+GAIN_SECONDS: Final = 1.0
+CURE: Final = "a faster link, more --local-steps, or --wire-dtype int8"
+
+
+@dataclass(slots=True)
+class _Unreported:
+    """The steps since the last report. samples, whole: of this machine, and of their batches."""
+
+    num_steps: int = 0
+    samples: float = 0.0
+    whole: float = 0.0
+    seconds: float = 0.0
+
+
+class StepTimes:
+    """loss: of the last step, if the loop reports it."""
+
+    def __init__(self, request: ClusterRequest, batches: Batches) -> None:
+        self._has_own_batches = request.whole_batches or request.has_own_data
+        cure = cure_for(request.compress_ratio) if request.sums_gradients else CURE
+        self.pace = Pace(cure=cure, counts_samples=self._has_own_batches)
+        self.loss: float | None = None
+        self._batches, self._new, self._gain = batches, _Unreported(), channel.Gain()
+        self._stepped_at = self._gain_at = 0.0
+
+    def add_step(self, samples: float, mixed: Mixed) -> None:
+        """If the machines have different batches, all of them together count as one batch in the summary."""
+        now, new, whole = time.monotonic(), self._new, max(self._batches.num_whole, samples)
+        if samples:
+            new.num_steps, new.samples, new.whole = new.num_steps + 1, new.samples + samples, new.whole + whole
+            new.seconds += now - self._stepped_at if self.pace.num_steps else 0.0
+            total = samples / mixed.work if self._has_own_batches else whole
+            self.pace.use(mixed.share._replace(part=Part(0.0, min(samples / total, 1.0))))
+            self.pace.add(0.0, samples, total)
+        self._stepped_at = now
+
+    def add_wait(self, seconds: float, num_steps: int, num_bytes: int) -> None:
+        self._stepped_at += seconds
+        self.pace.add_wait(seconds, max(num_steps, 1), num_bytes)
+
+    def take(self) -> Moved:
+        """Return a report with the figures since the last one."""
+        new, self._new = self._new, _Unreported()
+        if (now := time.monotonic()) >= self._gain_at:
+            self._gain_at, self._gain = now + GAIN_SECONDS, channel.Gain(self.pace.gain, *self.pace.limit())
+        return Moved(
+            num_steps=new.num_steps,
+            samples=max(round(new.samples), 1),
+            fraction=new.samples / new.whole if new.whole else 1.0,
+            seconds=new.seconds,
+            batch_size=self._batches.batch_size,
+            min_samples=self._batches.min_samples,
+            gain=self._gain,
+        )
+
+    def print_news(self, mixed: Mixed) -> None:
+        self.pace.has_unequal_sites |= mixed.has_unequal_sites
+        for sentence in self.pace.news():
+            print_notice(sentence)
+        is_needed = mixed.share.num_machines > 1 and not (self.pace.is_undivided or self._has_own_batches)
+        if is_needed and (problem := self._batches.problem) is not None:
+            self.pace.is_undivided = True
+            print_notice(f"{problem}. Now each machine computes whole batches, so the steps get no shorter")
