@@ -120,6 +120,9 @@ def test_a_snapshot_has_the_sums_after_the_saved_state() -> None:
     saved = unpack_tree(pack_tree(CommonOptimizer("", site.pending, site.log).state_dict()).numpy().tobytes())
     (loading := CommonOptimizer("", late.pending, late.log)).load_state_dict(saved)
     assert common([site, late], 1).mean.values.equal(gradients(1)[0])
+    loading.made = 1
+    with pytest.raises(ValueError, match="behind"):
+        loading.load_state_dict(saved)
     saved["sums"][0][1][0] = [0, 1, 9]
     with pytest.raises(ValueError, match="invalid"):
         loading.load_state_dict(saved)

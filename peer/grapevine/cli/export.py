@@ -52,6 +52,8 @@ class Mean:
             self.first = snapshot
         elif snapshot.fingerprint != self.first.fingerprint:
             raise ConfigError(f"export: peers {self.first.peer} and {snapshot.peer} have different models")
+        elif "sums" in snapshot.optimizer:  # scripts with one model, of which a busy one has saved an older state
+            self.first = max(self.first, snapshot, key=lambda each: each.position)
         elif _shares_batches(snapshot):
             self.first = max(self.first, snapshot, key=lambda each: each.round)
             self.peers = [self.first.peer]

@@ -93,11 +93,12 @@ class GradientLink(ScriptLink):
         def forget() -> None:
             trainer.pending.clear()
             if (key := (reply.averaged.began, AFTER)) > trainer.log.applied:
-                trainer.log.skip_to(key)
+                trainer.log.skip_to(key, lacks_moments=trainer.had_other_model)
                 trainer.local_optimizer.is_new = False
 
         if reply.has_model and not reply.averaged.is_premature:
             await self._host.runner.off_loop(forget)
+        trainer.had_other_model = False
         return reply
 
     def _ask_for_report(self) -> None:
@@ -116,17 +117,17 @@ class GradientLink(ScriptLink):
 
     # the state of the script
 
-    async def optimizer_state(self, is_own: bool) -> dict[str, Any]:
-        """Raises BadSnapshot if the script is busy for long, or has missed sums."""
+    async def optimizer_state(self, is_own: bool) -> Callable[[], dict[str, Any]]:
         sums = self._trainer.log
         others = other_loops(self._host.control).values()
         if sums.is_stale and all(each.is_skipping or each.num_ended > each.mean for each in others):
             await self._host.runner.off_loop(lambda: sums.skip_to(sums.newest))  # nobody has better weights
         if sums.has_moved_on and not sums.is_stale:
             await self._request_state()
-        if sums.since_saved is None:
-            raise BadSnapshot("has no state of its script yet")
-        return self._state_for(is_own)
+        if (storing := self._storing) is not None:
+            self._storing = None
+            await asyncio.shield(storing)
+        return partial(self._state_for, is_own)
 
     def _on_saved(self, packed: Tensor | None, steps: int) -> None:
         trainer, saved, master = self._trainer, self._trainer.local_optimizer, self._host.runner.master

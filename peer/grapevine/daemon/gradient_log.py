@@ -106,13 +106,16 @@ class SumLog:
     def begin(self, key: SumKey, entries: list[Entry]) -> None:
         """Handle that the script gets the state after this sum."""
         self.applied = self._taken = key
+        self._lacks_moments = False
         self.newest, self._entries, self.is_stale = entries[-1].key if entries else key, entries, False
         self.keep_from(key)
 
-    def skip_to(self, key: SumKey) -> None:
-        """Take the script's weights for those after this sum. Its saved state is outdated then."""
+    def skip_to(self, key: SumKey, *, lacks_moments: bool = False) -> None:
+        """Take the script's weights for those after this sum. Its saved state is outdated then.
+
+        lacks_moments: its optimizers have made other steps, so it needs a copy if it trains on."""
         self.begin(key, self.after(key))
-        self.since_saved = None
+        self.since_saved, self._lacks_moments = None, lacks_moments
 
     def keep_from(self, key: SumKey) -> None:
         """Handle that the script has saved its state after this sum."""
@@ -135,7 +138,7 @@ class SumLog:
 
     def reach(self, key: SumKey, applied: SumKey) -> None:
         """Handle that the script asks for a sum."""
-        self.is_stale |= any(self._taken < each.key < key for each in self._entries)
+        self.is_stale |= self._lacks_moments or any(self._taken < each.key < key for each in self._entries)
         self.applied = max(self.applied, applied)
         self._entries = self.after(self.applied)
 

@@ -81,6 +81,11 @@ class _Header(NamedTuple):
     def key(self) -> SumKey:
         return int(self.high) * MAX_FLOAT32_INTEGER + int(self.low), int(self.number)
 
+    def differs_from(self, other: _Header) -> bool:
+        """A single weight can be almost 0, so all of them are compared together."""
+        parts = slice(NUM_MARKS // 2), *(slice(at, at + 1) for at in range(NUM_MARKS // 2, NUM_MARKS))
+        return any(math.dist(self.marks[at], other.marks[at]) > DRIFT * math.hypot(*other.marks[at]) for at in parts)
+
 
 class GradientRing(RingAllReduce):
     """shapes: of the slots. ratio: of `--compress`, or 0.
@@ -100,8 +105,9 @@ class GradientRing(RingAllReduce):
 
     @property
     def is_awaited(self) -> bool:
-        """Whether the script needs another round."""
-        return (request := self.request) is not None and request[0].key > self._log.newest
+        """Whether the script needs another round. One that has missed sums first skips up to the newest, unless its data are private."""
+        needs_copy = self._log.is_stale and self.state.different_data
+        return (request := self.request) is not None and (needs_copy or request[0].key > self._log.newest)
 
     def round(self, plan: RoundPlan) -> RoundGenerator:
         done: Accumulated = yield Accumulate()
@@ -162,10 +168,8 @@ class GradientRing(RingAllReduce):
             self.source = next((j for j in (*waiting, *headers) if not headers[j].is_stale), None)
             if self.source is None:  # nobody has better weights
                 self._log.skip_to(self._log.newest)
-        elif first is not None and peer in waiting:
-            marks = waiting[first].marks
-            if math.dist(waiting[peer].marks, marks) > DRIFT * math.hypot(*marks):
-                self.source, self.has_drifted = first, True
+        elif first is not None and peer in waiting and waiting[peer].differs_from(waiting[first]):
+            self.source, self.has_drifted = first, True
 
     def _average(self, own: Gradient, text: bytes) -> Effects[tuple[Gradient, str]]:
         """Return the weighted mean of all members, and the text that one of them has."""

@@ -19,6 +19,7 @@ from grapevine.gossip.algorithm import zeros
 from grapevine.sharing import channel
 from grapevine.sharing.channel import Moved, Offer, SumKey
 from grapevine.sharing.contribution import SKIPPED, Sum
+from grapevine.state.snapshot import BadSnapshot
 from grapevine.training.trainer import ChunkEvent
 
 #: A gradient is dropped if the others have made more steps since its weights.
@@ -27,16 +28,18 @@ MAX_STALENESS: Final = 4
 
 class CommonOptimizer(ScriptOptimizer):
     """moments: the packed state that all optimizers have after the sum `key`. is_new: whether the script has yet to load it.
-    copied: the last sum that has come with it."""
+    copied: the last sum that has come with it. made: the steps that the script has made or skipped."""
 
     def __init__(self, names: str, pending: Pending, log: SumLog) -> None:
         super().__init__(names)
         self.moments: Tensor | None = None
         self.key = self.copied = log.applied
-        self.is_new = True
+        self.is_new, self.made = True, 0
         self._pending, self._log = pending, log
 
     def state_dict(self) -> dict[str, Any]:
+        if self._log.since_saved is None:
+            raise BadSnapshot("has no state of its script yet")
         return super().state_dict() | {"key": [*self.key], "moments": self.moments, "sums": self._log.since_saved}
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
@@ -46,6 +49,8 @@ class CommonOptimizer(ScriptOptimizer):
                 entries = [read_entry(each, self._pending.sizes) for each in sums]
             case _:
                 raise ValueError("the state of the script is invalid")
+        if entries and step < self.made <= entries[-1].key[0]:  # the script would spend its batches on old sums
+            raise ValueError("its script is behind this one")
         super().load_state_dict(saved)
         self.moments = moments
         self.begin((step, index), entries)
@@ -68,12 +73,14 @@ class GradientTrainer(ScriptTrainer):
         *self._slots, self._flags = shared.split_with_sizes([*sizes, len(sizes)])
         self.model, self.pending, self.log = vector, Pending(sizes), SumLog(len(vector))
         self.local_optimizer = CommonOptimizer(model.names, self.pending, self.log)
+        self.had_other_model = False  # than the common one at the end of a loop
         self.is_awaited: Callable[[], bool] = lambda: False
 
     def hand_over(self, moved: Moved, offer: Offer) -> list[int]:
         """Add the gradient of the script to those for the next sum. Return its slots."""
         flags, log, saved = self._flags.tolist(), self.log, self.local_optimizer
         slots = [slot for slot, flag in enumerate(flags) if flag]
+        saved.made = moved.steps
         if not saved.is_new:
             log.reach(offer.key if offer.applies else log.applied, offer.applied)
         is_fresh = offer.key > saved.copied and log.newest[0] < offer.key[0] + MAX_STALENESS
@@ -85,6 +92,7 @@ class GradientTrainer(ScriptTrainer):
 
     def deliver(self, key: SumKey) -> Sum:
         """Write a sum of the log into the script's vector."""
+        self.local_optimizer.made = key[0]
         if (entry := self.log.take(key)) is None:
             return SKIPPED
         slots, values, weights, present = entry.mean
@@ -94,6 +102,7 @@ class GradientTrainer(ScriptTrainer):
         return Sum(float(weights.any()), 0, entry.is_finite, entry.settings)
 
     def give(self, model: Tensor | None = None) -> int:
+        self.had_other_model |= model is not None and not self.model.equal(model)
         self.model.copy_(self._params[0] if model is None else model)
         return self.opened
 

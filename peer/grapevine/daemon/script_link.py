@@ -121,7 +121,7 @@ class ScriptLink:
             if found is not None and not (self.is_skipping and any(each.mean >= loop for each in others.values())):
                 shortest = Lengths(*found)
                 self._publish(accumulation=float(own.over(shortest)), **shortest._asdict())
-                return shortest if self._trainer.local_optimizer.format > 1 else Lengths()
+                return shortest if self._trainer.local_optimizer.format > 1 else channel.OLD_RUN
             await control.state_changed.next()
         return own
 
@@ -152,7 +152,7 @@ class ScriptLink:
         if self._is_site:
             last, rates = last_step(self._num_left + 1, others), self._rates.highest(self.progress, others)
             largest = max(each.accumulation for each in (self.progress, *others.values()))
-            reply = reply._replace(last=last, rates=rates, has_unequal_sites=largest >= 2)
+            reply = reply._replace(last=last, rates=rates, largest=largest)
         work = self._divide(others)
         return reply._replace(share=self.share, work=work, averaged=self.end.averaged)
 
@@ -308,11 +308,11 @@ class ScriptLink:
 
     # the state of the optimizers
 
-    async def optimizer_state(self, is_own: bool) -> dict[str, Any]:
-        """Return what a snapshot contains of the script. is_own: whether it stays on this machine."""
+    async def optimizer_state(self, is_own: bool) -> Callable[[], dict[str, Any]]:
+        """Return a function for what a snapshot contains of the script. is_own: whether it stays on this machine."""
         if (is_own or not self._is_site) and self.last.steps and not self.is_skipping:
             await self._request_state()
-        return self._state_for(is_own)
+        return partial(self._state_for, is_own)
 
     def _state_for(self, is_own: bool) -> dict[str, Any]:
         """The moments of a site's own gradients are statistics of its data, and so can its buffers be."""

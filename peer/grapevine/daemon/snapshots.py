@@ -45,7 +45,7 @@ class Snapshots:
 
     seconds: returns how long this process has trained. seconds_before: the duration of the training before this process started.
     max_bytes: the maximum size of a snapshot that this peer accepts. With Adam, a normal one is 3 times as large as the model.
-    optimizer_state: for a script, returns what a snapshot contains of its optimizers. The argument: whether it stays on this machine.
+    optimizer_state: for a script, as in `ScriptLink`.
     has_common_optimizer: whether the optimizers of all peers have the same state."""
 
     def __init__(
@@ -53,7 +53,7 @@ class Snapshots:
     ) -> None:
         self.seconds_before = 0.0
         self.max_bytes = 16 * runner.master.params.nbytes + (64 << 20)
-        self.optimizer_state: Callable[[bool], Awaitable[dict[str, Any]]] | None = None
+        self.optimizer_state: Callable[[bool], Awaitable[Callable[[], dict[str, Any]]]] | None = None
         self.has_common_optimizer = parts.trainer.local_optimizer is None
         self._config = config
         self._peer = control.peer
@@ -135,7 +135,7 @@ class Snapshots:
                     position=self._parts.trainer.position,
                     model=model,
                     integers=self._parts.integers,
-                    optimizer=of_script or self._optimizer.state_dict(),
+                    optimizer=(of_script or self._optimizer.state_dict)(),
                     algorithm={name: getattr(algorithm, name) for name in algorithm.saved_attributes},
                     edges=algorithm.edges() if with_edges else {},
                 ).pack()

@@ -44,7 +44,7 @@ from grapevine.wire.compression import PIECE, WireFormat, pieces
 from grapevine_topology import RingSchedule, RoundPlan, Schedule, TopologyError, build
 
 #: Each step of a sum has its own phase. So many phases are reserved for each view, so two views never use the same one.
-#: This limits a ring to about 2,048 peers.
+#: This limits a ring to about 2,048 peers, or 512 with the four sums of a script.
 PHASES = 1 << 12
 
 #: Peers send whole vectors only if each peer sends at most this number of bytes for a sum: 1.25 MiB.

@@ -41,7 +41,15 @@ MAX_ADDRESS: Final = 255
 
 _urgent_fields = attrgetter(
     *("proposal", "state", "broken_links", "address", "checkpoints", "start_clock", "loop.frozen", "loop.has_finished"),
-    *("loop.speed", "loop.is_skipping", "loop.num_ended", "loop.mean", "loop.rounds", "loop.measured"),
+    *(
+        "loop.speed",
+        "loop.is_skipping",
+        "loop.num_ended",
+        "loop.mean",
+        "loop.rounds",
+        "loop.measured",
+        "loop.accumulation",
+    ),
 )
 
 

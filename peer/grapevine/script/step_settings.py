@@ -56,7 +56,7 @@ def rate_of(groups: list[Group]) -> float:
 def with_rate(groups: list[Group], rate: float) -> str:
     """Return the settings in which the highest learning rate is this one, and the others keep their proportions."""
     own = rate_of(groups)
-    return json.dumps([{"lr": rate * rate_of([group]) / own if own else rate} for group in groups])
+    return json.dumps([numbers(group) | {"lr": rate * rate_of([group]) / own if own else rate} for group in groups])
 
 
 def numbers(group: Group) -> dict[str, Any]:

@@ -315,6 +315,8 @@ class Lengths(NamedTuple):
         return next(ratios, Fraction(1))
 
 
+#: The reply in a run whose checkpoints have the format 1 of `ScriptOptimizer`.
+OLD_RUN: Final = Lengths(-1, -1)
 #: The number of a step, from 1, and that of a sum in this step.
 SumKey: TypeAlias = tuple[int, int]
 #: The flag of a slot whose optimizer makes a step: without a gradient, and with one.
@@ -336,7 +338,7 @@ class Offer(NamedTuple):
     """The loop has written a gradient for the sum `key`. applies: it waits for this sum; otherwise it accumulates.
 
     applied: the last sum in its weights. overflows: its GradScaler must skip the step. settings: as in `Contribution`, with this
-    learning `rate`. marks: NUM_MARKS of its weights."""
+    learning `rate`. marks: half of NUM_MARKS are weights, and the others are norms of tensors."""
 
     key: SumKey
     applies: bool
@@ -403,6 +405,7 @@ class Mixed(NamedTuple):
     the optimizers after `state_steps` steps, or empty. num_stepped: as in `Moved`, at this position. began_at: when the run has begun.
 
     For sites: last: after so many steps, another one has ended its loop. rates: as in `Rates.highest`. work: this site's fraction of all.
+    largest: how many gradients the largest one accumulates.
     For gradients: sum: the answer to an `Offer`. applied: the last sum in the new model. moments: a file with the common state of the
     optimizers after it. has_drifted: as in `GradientRing`."""
 
@@ -419,7 +422,7 @@ class Mixed(NamedTuple):
     last: int | None = None
     rates: tuple[float, ...] = ()
     work: float = 1.0
-    has_unequal_sites: bool = False
+    largest: float = 1.0
     sum: Sum | None = None
     applied: SumKey | None = None
     moments: str = ""

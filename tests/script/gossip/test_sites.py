@@ -10,7 +10,8 @@ from typing import Final
 import pytest
 import torch
 
-from tests.script.gossip.runs import run_local
+from grapevine.system.exit_codes import ExitCode
+from tests.script.gossip.runs import QUIET, run_local
 from tests.script.machines import Start
 
 pytestmark = pytest.mark.processes
@@ -88,7 +89,8 @@ def test_the_others_do_not_train_on_after_a_site_has_ended(
     assert len({*lines("step", one)[12:24]}) == 1
     if not options:
         assert lines("step", one)[23] == lines("step", other)[8]
-        assert lines("step", one)[28:] == lines("step", other)[13:]
+        assert lines("step", one)[25:] == lines("step", other)[10:]  # it copies the moments, perhaps two steps later
+        assert "other weights" not in one + other
 
 
 @RARE
@@ -117,3 +119,16 @@ def test_a_site_that_changes_its_weights_gets_the_common_ones(machine: Start, tm
     one, other = run(machine, tmp_path, "--closing barrier", "change=5")
     assert "had other weights" in other
     assert lines("step", one) == lines("step", other)
+
+
+@RARE
+def test_an_optimizer_that_makes_only_some_steps_needs_equal_sites(machine: Start, tmp_path: Path) -> None:
+    one, other = run(machine, tmp_path, "", "optimizers=2 every=3")
+    assert lines("step", one) == lines("step", other)
+    words = f"--local 2 --partition own {SITE} site={{peer}} sites=2 optimizers=2 every=3 larger=1".split()
+    assert "only some of the steps" in machine("run", *QUIET, *words).finish(ExitCode.CONFIG)
+
+
+@RARE
+def test_lbfgs_after_adamw_makes_its_own_steps(machine: Start, tmp_path: Path) -> None:
+    assert all("phase 2" in each and "other weights" not in each for each in run(machine, tmp_path, "", "lbfgs=3"))

@@ -1,6 +1,6 @@
 """The script of a site, with AdamW. Without `site`, one machine trains on the joined batches of all. Its arguments are NAME=NUMBER.
 
-larger: site k has 1 + k * larger times the data of site 0. limit: the steps of each site.
+larger: site k has 1 + k * larger times the data of site 0. limit: the steps of each site. every: of the second optimizer.
 After so many steps, site 1 does the following. pause: it waits for site 0. stop: it leaves its first loop. lower: it lowers its learning
 rate. change: it changes its weights. overflow: its loss is infinite."""
 
@@ -57,7 +57,7 @@ def train(stop: int) -> None:
         scaler.scale(loss_of(x) * (torch.inf if "overflow" in now else 1)).backward()
         if given["clip"]:
             nn.utils.clip_grad_norm_(model.parameters(), 0.5)
-        for optimizer in optimizers:
+        for optimizer in optimizers[: 1 if step % (given["every"] or 1) else 2]:
             optimizer.step(lambda: None) if given["closure"] else scaler.step(optimizer)
         scaler.update()
         for schedule in schedules:
@@ -72,7 +72,7 @@ def train(stop: int) -> None:
         if "lower" in now:
             optimizers[0].param_groups[0]["lr"] = 1e-6
         if "change" in now:
-            model[0].weight.data.mul_(0.9)
+            model[0].weight.data[70:] = 0
         if step in (given["limit"], stop * (site == 1)):
             break
 
@@ -81,6 +81,9 @@ first = weights()
 train(given["stop"])
 if given["loops"]:
     train(0)
+lbfgs = given["lbfgs"] and torch.optim.LBFGS(model.parameters(), max_iter=3, line_search_fn="strong_wolfe")
+for _ in range(given["lbfgs"]):
+    lbfgs.step(lambda: (model.zero_grad(), loss := loss_of(data[site]), loss.backward())[1])
 print("final", zlib.crc32(weights().numpy()))
 print("error", loss_of(torch.cat(data)).item())
 torch.save((first, weights()), "weights.pt")

@@ -12,7 +12,6 @@ from grapevine.script.gossip.gradient_slots import GradientSlots
 from grapevine.script.gossip.participant import Participant
 from grapevine.script.gossip.saved_state import packed_apart
 from grapevine.script.split.gradient_vector import GradientVector
-from grapevine.script.step_settings import rate_of
 from grapevine.sharing.channel import Mixed, Offer
 from grapevine.sharing.contribution import SKIPPED, Contribution, Sum
 
@@ -25,9 +24,11 @@ DRIFTED: Final = (
 class CommonSteps(Participant):
     """parts: as in `Participant`."""
 
+    slots: GradientSlots
+
     def __init__(self, slots: GradientSlots, *parts: Any) -> None:
         super().__init__(*parts)
-        self._slots = slots
+        self.slots = slots
         self._applied = 0, 0  # the last sum in the weights
         self._is_outdated = False  # whether the present gradient belongs to other weights
 
@@ -37,7 +38,7 @@ class CommonSteps(Participant):
 
     def _replace(self, optimizer: Optimizer, gradient: GradientVector, own: Contribution) -> Sum:
         """The daemon can answer with a new state instead of the sum."""
-        slots, count, overflows = self._slots, self.count, not own.is_finite and self._gradients.has_scaler
+        slots, count, overflows = self.slots, self.count, not own.is_finite and self._gradients.has_scaler
         self._finish_request()
         slots.write(gradient, own.present)
         while not self.skips:
@@ -45,7 +46,8 @@ class CommonSteps(Participant):
             weight, self._is_outdated = 0.0 if self._is_outdated else own.weight, False
             offer = Offer(count.key, count.applies, self._applied, weight, own.is_finite, overflows)
             if count.applies:
-                offer = offer._replace(settings=own.settings, rate=rate_of(optimizer.param_groups), marks=slots.marks())
+                settings, rate = self._settings(optimizer, own)
+                offer = offer._replace(settings=settings, rate=rate, marks=slots.marks(count.key[0]))
             self._report(offer=offer)
             if not self._daemon.is_open:
                 return Sum(own.weight, own.present, own.is_finite, "")

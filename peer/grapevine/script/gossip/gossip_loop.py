@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
-from torch.optim import Optimizer
+from torch.optim import LBFGS, Optimizer
 
 from grapevine.options.request import ClusterRequest
 from grapevine.script import stop_signals
@@ -246,9 +246,10 @@ class GossipLoop:
     # phases
 
     def _end_phase(self, script: Participant) -> bool:
-        """End the phase if the present step trains other parameters. Return whether a new one must begin."""
+        """End the phase if the present step trains other parameters, or needs its own gradient. Return whether a new one must begin."""
         model = script.model
-        if not (model.lacks(self.gradients.optimizers) or (script.has_mean and not model.fits)):
+        needs_own = isinstance(self.gradients.summing, LBFGS) and script.slots is not None
+        if not (needs_own or model.lacks(self.gradients.optimizers) or (script.has_mean and not model.fits)):
             return False
         planned = self._sites.planned if script.count.in_loop else 0
         if model.fits:

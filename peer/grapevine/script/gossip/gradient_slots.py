@@ -49,11 +49,13 @@ class GradientSlots:
                 present |= 1 << bit
         return present
 
-    def marks(self) -> tuple[float, ...]:
-        """Return a few weights from all over the model."""
-        tensors, count = [each.detach() for each in self._model.parameters if each.numel()], channel.NUM_MARKS
+    def marks(self, step: int) -> tuple[float, ...]:
+        """Return a few weights from all over the model, and the norms of tensors that take turns."""
+        tensors, count = [each.detach() for each in self._model.parameters if each.numel()], channel.NUM_MARKS // 2
         chosen = [tensors[number * (len(tensors) - 1) // (count - 1)] for number in range(count)]
         values = [each[tuple(size * number // count for size in each.shape)] for number, each in enumerate(chosen)]
+        turn = [tensors[(step * count + number) % len(tensors)] for number in range(min(count, len(tensors)))]
+        values += ([each.abs().sum(dtype=torch.float32) for each in turn] * count)[:count]
         return tuple(torch.stack([each.real.to(values[0].device, torch.float32) for each in values]).tolist())
 
     def _parts(self, gradient: GradientVector) -> Sequence[tuple[int, int, Tensor]]:

@@ -52,7 +52,7 @@ class Outcome:
             return ClusterError(EARLY_PHASE, ExitCode.CONFIG)
         if script.mixed.averaged.is_premature if script.has_mean else steps < script.first[0]:
             return ClusterError(PREMATURE.format(steps, position), ExitCode.CONFIG)
-        if self.request.has_own_data and self.has_replaced and not self.request.sums_gradients:
+        if self.request.has_own_data and self.has_replaced and not isinstance(script, CommonSteps):
             return ClusterError(ONE_SITE, ExitCode.INCOMPLETE)
         if self.request.has_own_data and self.was_alone:
             return ClusterError(ALONE, ExitCode.INCOMPLETE)

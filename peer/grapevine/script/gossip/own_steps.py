@@ -15,9 +15,8 @@ from torch.optim import Optimizer
 from grapevine.script.gossip.accumulation import Accumulation
 from grapevine.script.gossip.gradient_slots import GradientSlots
 from grapevine.script.gossip.participant import Participant
-from grapevine.script.gossip.saved_state import packed
+from grapevine.script.gossip.saved_state import own_state, packed
 from grapevine.script.split.gradient_vector import GradientVector
-from grapevine.script.step_settings import rate_of, with_rate
 from grapevine.sharing.channel import MixGradient
 from grapevine.sharing.contribution import SKIPPED, Contribution, Sum
 
@@ -32,27 +31,27 @@ class OwnSteps(Participant):
 
     def __init__(self, slots: GradientSlots | None, *parts: Any) -> None:
         super().__init__(*parts)
-        self._slots, self._accumulation, self._report_seconds = slots, Accumulation(), 0.0
+        self.slots, self._accumulation, self._report_seconds = slots, Accumulation(), 0.0
         self._has_moved = False  # since the last report
         self._is_stale = False  # whether the model is not that of the run, because the loop has skipped steps
 
     @property
     def _keeps_gradient(self) -> bool:
-        return self._slots is None and self.count.accumulation == 1 and not self.mixed.rates
+        return (
+            self.slots is None and self.count.accumulation == 1 and not (self.mixed.rates or self._gradients.has_scaler)
+        )
 
     def _replace(self, optimizer: Optimizer, gradient: GradientVector, own: Contribution) -> Sum:
         self._accumulation.add(gradient, own.weight, own.present)
         if not (self.count.applies and own.is_finite):
             return SKIPPED._replace(is_finite=own.is_finite)
-        groups, number = optimizer.param_groups, self.count.key[1]
         weight, present = self._accumulation.take(gradient)
-        if self._slots is not None and weight:
+        if self.slots is not None and weight:
             self._finish_request()
-            self._slots.write(gradient, present)
-            if self.ask(MixGradient(self.mixed.opened, weight, is_first=not number)) is not None:
-                present = self._slots.read_gradient(gradient)
-        rate = max(self.mixed.rates[number : number + 1], default=0.0)
-        return Sum(weight, present, True, with_rate(groups, rate) if rate > rate_of(groups) else "")
+            self.slots.write(gradient, present)
+            if self.ask(MixGradient(self.mixed.opened, weight, is_first=not self.count.key[1])) is not None:
+                present = self.slots.read_gradient(gradient)
+        return Sum(weight, present, True, self._settings(optimizer, own)[0])
 
     def after_step(self, optimizer: Optimizer) -> None:
         self._is_stale |= self.skips
@@ -87,4 +86,4 @@ class OwnSteps(Participant):
             self._report_at = time.monotonic() + self._report_seconds / REPORTING
 
     def _pack(self, *, ends_phase: bool) -> Tensor | None:
-        return None if ends_phase else packed(self._gradients.state)
+        return None if ends_phase else packed(lambda: own_state(self._gradients))

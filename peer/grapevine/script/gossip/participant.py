@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 from grapevine.members.loop_progress import MAX_RATES
 from grapevine.options.request import ClusterRequest
 from grapevine.script.daemon_connection import DaemonConnection
+from grapevine.script.gossip.gradient_slots import GradientSlots
 from grapevine.script.gossip.model_vector import ModelVector
 from grapevine.script.gossip.saved_state import Received
 from grapevine.script.gossip.step_count import StepCount
@@ -22,7 +23,7 @@ from grapevine.script.gossip.step_times import StepTimes
 from grapevine.script.optimizer_state import parameters_of
 from grapevine.script.split.gradient_vector import GradientVector
 from grapevine.script.split.gradients import Gradients
-from grapevine.script.step_settings import rate_of
+from grapevine.script.step_settings import rate_of, with_rate
 from grapevine.sharing import channel
 from grapevine.sharing.channel import Lengths, Mixed, MixGradient, Moved
 from grapevine.sharing.contribution import SKIPPED, Contribution, Sum
@@ -49,6 +50,8 @@ class Participant(ABC):
 
     has_mean: whether the model is that from the end of a loop. is_stopped: whether the loop goes on nevertheless, because another site has
     ended it. samples: of the present gradient; 0 if it is skipped."""
+
+    slots: GradientSlots | None
 
     def __init__(
         self,
@@ -130,6 +133,12 @@ class Participant(ABC):
         self.count.begin_loop()
         if self.is_current:  # all scripts count on from the same step
             self.count.steps = self.mixed.averaged.began
+
+    def _settings(self, optimizer: Optimizer, own: Contribution) -> tuple[str, float]:
+        """Return the settings for the present step, with the highest learning rate of all sites, and this rate."""
+        groups, number = optimizer.param_groups, self.count.key[1]
+        rate = max(self.mixed.rates[number : number + 1], default=0.0)
+        return (with_rate(groups, rate), rate) if rate > rate_of(groups) else (own.settings, rate_of(groups))
 
     @property
     @abstractmethod

@@ -12,6 +12,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from grapevine.script.optimizer_state import StateError, schedulers_of
 from grapevine.script.split.gradients import Gradients
+from grapevine.script.split.training_state import TrainingState
 from grapevine.sharing import channel
 from grapevine.state.snapshot import BadSnapshot, pack_tree, unpack_tree
 from grapevine.system.own_process import print_warning
@@ -22,6 +23,18 @@ def packed(read: Callable[[], Any]) -> Tensor | None:
     with suppress(StateError, BadSnapshot):
         return pack_tree(read())
     return None
+
+
+def own_state(gradients: Gradients) -> TrainingState:
+    """Return the state of a script that makes its own steps. Another one loads it right after a step."""
+    return gradients.state() if gradients.is_between_steps else _without_schedules(gradients.state(), gradients)
+
+
+def _without_schedules(state: TrainingState, gradients: Gradients) -> TrainingState:
+    """Inside a step, they are further than after the last one. Skipped steps make them right anyway, unless they follow the loss."""
+    if any(isinstance(each, ReduceLROnPlateau) for each in schedulers_of(gradients.optimizers)):
+        return state
+    return state | {"schedulers": [], "optimizers": [each | {"settings": []} for each in state["optimizers"]]}
 
 
 def packed_apart(gradients: Gradients, model: Tensor, key: channel.SumKey, *, has_own: bool = True) -> Tensor:
@@ -45,18 +58,14 @@ class Received:
         self.steps, self._own, self._moments = reply.state_steps, _take(reply.state), _take(reply.moments)
 
     def restore(self, gradients: Gradients, *, is_in_step: bool) -> None:
-        """is_in_step: whether the script has a gradient already. Its schedules are right anyway, unless they follow the loss."""
+        """is_in_step: whether the script has a gradient already."""
         try:
             if self._moments:
                 gradients.restore_moments(unpack_tree(self._moments))
             if self._own:
-                state, schedulers = unpack_tree(self._own), schedulers_of(gradients.optimizers)
-                if is_in_step:
-                    state["scalers"] = []  # the present gradient has the old scale
-                if is_in_step and not any(isinstance(each, ReduceLROnPlateau) for each in schedulers):
-                    state["schedulers"] = []
-                    for each in state["optimizers"]:
-                        each["settings"] = []
+                state = unpack_tree(self._own)
+                if is_in_step:  # the present gradient has the old scale
+                    state = _without_schedules(state, gradients) | {"scalers": []}
                 gradients.restore(state, skips=not is_in_step)
         except (StateError, BadSnapshot, LookupError, TypeError) as error:
             print_warning(f"the optimizers begin without a part of their saved state: {error}")

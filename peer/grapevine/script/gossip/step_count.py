@@ -13,7 +13,7 @@ class StepCount:
 
     steps: how many common steps it has made or skipped. num_stepped: how many optimizers have made their part of the last one.
     in_loop: the steps that the script has begun in its present training loop. applies: whether the last of them is a common one.
-    accumulation: how many of them make a common one."""
+    accumulation: how many of them make a common one. num_changes: how often one has had another number of optimizers than the last."""
 
     def __init__(self) -> None:
         self.steps = self.num_stepped = 0
@@ -22,7 +22,8 @@ class StepCount:
     def begin_loop(self) -> None:
         self.in_loop, self.applies, self.accumulation = 0, True, Fraction(1)
         self._trained: set[int] = set()  # the ids of the parameters that have had their step
-        self._num_sums = 0
+        self._num_sums = self.num_changes = 0
+        self._num_optimizers = [0, 0]  # in the last step and in the present one
 
     def is_new(self, parameters: Collection[int]) -> bool:
         """Return whether a gradient for the parameters with these ids begins a step."""
@@ -30,6 +31,8 @@ class StepCount:
 
     def add_gradient(self, parameters: Collection[int]) -> None:
         if self.is_new(parameters):
+            earlier, last = self._num_optimizers
+            self.num_changes, self._num_optimizers = self.num_changes + (0 < earlier != last), [last, 0]
             self.in_loop, self._trained, self._num_sums = self.in_loop + 1, set(), 0
             # The first step comes before the lengths are known, so it is a common one at all sites.
             before, after = (max(count // self.accumulation, 1) for count in (self.in_loop - 1, self.in_loop))
@@ -40,6 +43,7 @@ class StepCount:
         """Count the step of an optimizer. Return whether it is the first one in this step of the script."""
         is_first = not self._trained
         self._trained.update(parameters)
+        self._num_optimizers[1] += 1
         if self.applies:
             self.steps, self.num_stepped = self.steps + is_first, 1 if is_first else self.num_stepped + 1
         return is_first

@@ -71,7 +71,7 @@ class StepTimes:
         )
 
     def print_news(self, mixed: Mixed) -> None:
-        self.pace.has_unequal_sites |= mixed.has_unequal_sites
+        self.pace.has_unequal_sites |= mixed.largest >= 2
         for sentence in self.pace.news():
             print_notice(sentence)
         is_needed = mixed.share.num_machines > 1 and not (self.pace.is_undivided or self._has_own_batches)
