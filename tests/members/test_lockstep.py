@@ -43,7 +43,7 @@ def test_the_shortest_length_needs_all_sites_and_stays() -> None:
 
 
 def test_only_a_site_that_has_trained_ends_the_others() -> None:
-    ended = AT_TEN._replace(num_ended=1)
+    ended = AT_TEN._replace(num_left=1)
     assert last_step(1, {1: ended, 2: LoopProgress(steps=9)}) == 10
     assert last_step(2, {1: ended}) is last_step(1, {1: ended._replace(is_skipping=True)}) is None
 

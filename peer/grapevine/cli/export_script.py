@@ -65,7 +65,8 @@ def write_mean(mean: Snapshot, num_peers: int, path: Path, reporter: Reporter) -
             weights[name] = (values.view(torch.complex64) if dtype.is_complex else values).view(shape).to(dtype)
     except (ValueError, LookupError, TypeError, AttributeError, RuntimeError):
         raise ConfigError("export: the state of the script is damaged") from None
-    _write(weights, len(places), mean.position, num_peers, f". They are the mean of {num_peers} peers", path, reporter)
+    remark = f". They are the mean of {num_peers} peers" if num_peers > 1 and "sums" not in mean.optimizer else ""
+    _write(weights, len(places), mean.position, num_peers, remark, path, reporter)
 
 
 def _write(

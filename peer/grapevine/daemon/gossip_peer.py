@@ -83,6 +83,11 @@ class GossipPeer(Peer):
         self.frozen = FrozenCopy(script, self.control, model, config.round_timeout)
         self.phase_end, self.left = PhaseEnd(self.control), channel.Left()
         self._joining.copy_frozen, script.on_ended = self.frozen.copy, self.phase_end.see
+        self.control.on_membership = self._see_records
+
+    def _see_records(self) -> None:
+        self.runner.update_view()
+        self._link_to_script.see_records()
 
     def _make_parts(
         self, model: channel.Model, vector: Tensor, config: Config, peer: int, notify: Callable[[ChunkEvent], None]

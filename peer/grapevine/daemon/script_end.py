@@ -95,7 +95,7 @@ class ScriptEnd:
         ended = {j: each.steps for j, each in loops.items() if each.num_ended >= number and not each.is_skipping}
         if self.of_script is None or not ended:
             return min(loops)
-        least = max(ended.values()) - LEAD * self._has_own_data
+        least = max(ended.values()) - (LEAD + 1) * self._has_own_data  # the end of a site releases a waiting step
         return min((steps, j) for j, steps in ended.items() if steps >= least)[1]
 
     async def _follow(self, others: Mapping[int, LoopProgress], round: int) -> None:

@@ -38,6 +38,8 @@ STATE_SECONDS, WAITING_STATE_SECONDS = 1.0, 60.0
 IDLE_SECONDS: Final = 0.1
 #: The step of a site counts as so long until it is measured. A round may take so many seconds more, because the processor is busy.
 FIRST_STEP_SECONDS, JITTER_SECONDS = 1.0, 0.05
+#: A site with shorter steps leaves out no samples, because noise decides which one is slower.
+SHORT_SECONDS: Final = 0.02
 
 
 def as_file(packed: Tensor | None) -> str:
@@ -240,7 +242,7 @@ class ScriptLink:
             self._publish()
         speeds, peer = self._pacing.speeds(others), self._host.peer
         sizes = {j: max(others.get(j, self.progress).accumulation, 1.0) for j in speeds}
-        largest, is_whole = max(sizes.values()), self._is_site and self._host.config.closing == "barrier"
+        largest, is_whole = max(sizes.values()), self._is_site and self._takes_whole(sizes[peer] / speeds[peer])
         batch_size = 0 if is_whole else moved.batch_size
         part = self._pacing.part(speeds, moved.steps, batch_size, moved.min_samples, largest / sizes[peer])
         if not (moved.batch_size or self._is_site):  # where it begins to read whole batches
@@ -250,6 +252,16 @@ class ScriptLink:
         self.share = Share(part, 0, speeds[peer] / fastest, len(speeds), (), lacking)
         work = sizes if is_whole else {j: min(sizes[j], largest * speeds[j] / fastest) for j in speeds}
         return work[peer] / sum(work.values())
+
+    def _takes_whole(self, seconds: float) -> bool:
+        """Return whether a site takes whole batches, however slow it is. seconds: of a step with them."""
+        config = self._host.config
+        return seconds < SHORT_SECONDS or (config.closing == "barrier" and config.local_steps == 1)
+
+    def see_records(self) -> None:
+        """Call this when the record of another peer has changed."""
+        if self._is_site and not self.last.keeps_training:
+            self._trainer.last_step = last_step(self.progress.mean + 1, other_loops(self._host.control))
 
     # the rounds
 
@@ -296,6 +308,7 @@ class ScriptLink:
         now = before._replace(
             round=control.round if self._host.parts.algorithm.has_rounds else 0,
             steps=trainer.steps,
+            num_left=self._num_left,
             rounds=self._is_site * trainer.steps // self._host.config.local_steps,
             speed=self._pacing.speed,
             is_skipping=self.is_skipping,
@@ -304,6 +317,7 @@ class ScriptLink:
         )
         if now != before:
             control.coordination.publish_loop(now, asyncio.get_running_loop().time())
+        self.see_records()
         self._changed.set()
 
     # the state of the optimizers

@@ -79,13 +79,15 @@ class ScriptTrainer:
 
     opened: how many rounds have opened. steps: the script has made or skipped so many. position: how many of them are in closed rounds.
     wants_model: whether the script waits for the next round. `open` then gives it the model, and clears this.
-    is_idle: returns whether the round need not wait for the script. on_change: called from any thread when a round opens or drains."""
+    is_idle: returns whether the round need not wait for the script. on_change: called from any thread when a round opens or drains.
+    last_step: later steps must not count, because another site has ended there."""
 
     def __init__(self, vector: Tensor, names: str, quota_chunks: int, notify: Callable[[ChunkEvent], None]) -> None:
         self.quota_chunks = quota_chunks
         self.local_optimizer = ScriptOptimizer(names)
         self.opened = self.steps = self._position = 0
         self.is_open = self.wants_model = self.in_flight = self.is_computing = False
+        self.last_step: int | None = None
         self.is_idle: Callable[[], bool] = lambda: False
         self.on_change: Callable[[], object] = lambda: None
         self._vector, self._notify = vector, notify
@@ -165,6 +167,8 @@ class ScriptTrainer:
         self.on_change()
 
     def close(self, round: int, reason: str) -> Accumulated:
+        if (last := self.last_step) is not None and self.steps > max(last, self._position):
+            self._front.mul_(max(last - self._position, 0) / (self.steps - self._position))
         self.is_open, self._position = False, self.steps
         done, self._pending = self._pending, _Pending()
         self.local_optimizer.reached = max(self.local_optimizer.reached, done.reached)

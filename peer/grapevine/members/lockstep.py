@@ -56,6 +56,4 @@ class Lockstep:
 
 def last_step(loop: int, others: Loops) -> int | None:
     """Return after how many steps the first other site has ended this loop. One that has only skipped steps counts as lost."""
-    return min(
-        (each.steps for each in others.values() if each.num_ended >= loop and not each.is_skipping), default=None
-    )
+    return min((each.steps for each in others.values() if each.num_left >= loop and not each.is_skipping), default=None)

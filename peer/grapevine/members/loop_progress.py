@@ -26,6 +26,7 @@ class LoopProgress(NamedTuple):
     epoch: int = 0
     accumulation: float = 0.0
     rates: tuple[float, ...] = ()
+    num_left: int = 0
     frozen: int = 0
     private: int = 0
     has_finished: bool = False

@@ -49,6 +49,7 @@ _urgent_fields = attrgetter(
         "loop.rounds",
         "loop.measured",
         "loop.accumulation",
+        "loop.num_left",
     ),
 )
 

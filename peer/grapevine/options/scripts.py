@@ -247,6 +247,9 @@ def _implied(given: Mapping[str, Any]) -> dict[str, Any]:
         implied["weighting"] = "peers" if has_own_data or implied["algorithm"] == "relay" else "samples"
         is_needed = has_own_data or ("min_peers" in given and implied["algorithm"] not in OPEN_SIZE)
         implied["start_timeout"] = PATIENT_SECONDS if is_needed else START_SECONDS
+    has_local_steps = str(given.get("local_steps", 1)) != "1" or implied["algorithm"] in ("slowmo", "diloco", "noloco")
+    if has_own_data and has_local_steps:  # in a single round without a site, the model can forget it
+        implied["closing"] = "barrier"
     return implied
 
 

@@ -383,6 +383,7 @@ class Moved(NamedTuple):
     num_stepped: int = 0
     rates: tuple[float, ...] = ()
     offer: Offer | None = None
+    keeps_training: bool = False
 
 
 class Averaged(NamedTuple):

@@ -887,6 +887,7 @@ class LoopProgress(_message.Message):
     EPOCH_FIELD_NUMBER: _builtins.int
     ACCUMULATION_FIELD_NUMBER: _builtins.int
     RATES_FIELD_NUMBER: _builtins.int
+    NUM_LEFT_FIELD_NUMBER: _builtins.int
     FROZEN_FIELD_NUMBER: _builtins.int
     PRIVATE_FIELD_NUMBER: _builtins.int
     HAS_FINISHED_FIELD_NUMBER: _builtins.int
@@ -918,6 +919,8 @@ class LoopProgress(_message.Message):
     epoch: _builtins.int
     accumulation: _builtins.float
     """How many gradients the script accumulates for a step; 0: it waits for the lengths of other sites."""
+    num_left: _builtins.int
+    """How many training loops the script has left. Unlike with `num_ended`, their last steps may be in no round yet."""
     frozen: _builtins.int
     """Identifies the frozen weights with which the phase has begun. A member that has copied them takes the number of their source."""
     private: _builtins.int
@@ -951,6 +954,7 @@ class LoopProgress(_message.Message):
         epoch: _builtins.int = ...,
         accumulation: _builtins.float = ...,
         rates: _abc.Iterable[_builtins.float] | None = ...,
+        num_left: _builtins.int = ...,
         frozen: _builtins.int = ...,
         private: _builtins.int = ...,
         has_finished: _builtins.bool = ...,
@@ -960,7 +964,7 @@ class LoopProgress(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accumulation", b"accumulation", "began", b"began", "checksum", b"checksum", "epoch", b"epoch", "frozen", b"frozen", "goes_on", b"goes_on", "has_finished", b"has_finished", "is_skipping", b"is_skipping", "mean", b"mean", "measured", b"measured", "num_ended", b"num_ended", "planned", b"planned", "private", b"private", "rates", b"rates", "round", b"round", "rounds", b"rounds", "speed", b"speed", "steps", b"steps", "trained", b"trained", "untrained", b"untrained"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accumulation", b"accumulation", "began", b"began", "checksum", b"checksum", "epoch", b"epoch", "frozen", b"frozen", "goes_on", b"goes_on", "has_finished", b"has_finished", "is_skipping", b"is_skipping", "mean", b"mean", "measured", b"measured", "num_ended", b"num_ended", "num_left", b"num_left", "planned", b"planned", "private", b"private", "rates", b"rates", "round", b"round", "rounds", b"rounds", "speed", b"speed", "steps", b"steps", "trained", b"trained", "untrained", b"untrained"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -73,7 +73,7 @@ def test_no_site_gets_far_ahead(algorithm: str, machine: Start, tmp_path: Path) 
 @pytest.mark.parametrize(
     ("options", "arguments"),
     [
-        ("", "stop=9"),
+        ("", "stop=9 pause=9"),
         pytest.param("--algorithm dpsgd", "stop=9", marks=RARE),
         pytest.param("--algorithm relay", "stop=9", marks=RARE),
         pytest.param("", "stop=9 loops=2", marks=RARE),
@@ -91,6 +91,19 @@ def test_the_others_do_not_train_on_after_a_site_has_ended(
         assert lines("step", one)[23] == lines("step", other)[8]
         assert lines("step", one)[25:] == lines("step", other)[10:]  # it copies the moments, perhaps two steps later
         assert "other weights" not in one + other
+
+
+def test_a_round_of_local_steps_after_the_end_of_a_site_does_not_count(machine: Start, tmp_path: Path) -> None:
+    _, other = run(machine, tmp_path, "--local-steps 4", "stop=8 pause=8 lead=4")
+    assert lines("final", other) == lines("step", other)[-1:]
+
+
+@RARE
+def test_a_loop_over_epochs_that_counts_steps_is_an_error(machine: Start, tmp_path: Path) -> None:
+    words = f"--local 2 --partition own {SITE} site={{peer}} sites=2 larger=13 limit=24".split()
+    output = machine("run", *QUIET, *words).finish(ExitCode.INCOMPLETE)
+    assert "--site-steps 24" in output
+    assert "14 times fewer" in output
 
 
 @RARE

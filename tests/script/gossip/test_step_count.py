@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
+from typing import Any
 
 import pytest
 import torch
 from torch.optim import Optimizer
 from torch.optim import lr_scheduler as schedules
+from torch.utils.data import DataLoader, TensorDataset
 
 from grapevine.script.gossip.step_count import StepCount
 from grapevine.script.gossip.training_length import planned_steps
+from grapevine.script.split.batches import Batches
 from grapevine.sharing.channel import Lengths
 
 
@@ -54,3 +57,19 @@ def test_a_schedule_has_the_length_only_if_it_counts_steps(
     assert planned_steps([optimizer]) == 0
     schedule.step()
     assert planned_steps([optimizer]) == length
+
+
+def test_only_a_for_statement_makes_an_epoch() -> None:
+    def endless(loader: DataLoader[Any]) -> Iterator[Any]:
+        while True:
+            yield from loader
+
+    loader, batches = DataLoader(TensorDataset(torch.zeros(10)), 2), Batches(0, lambda: None)
+    with batches.active(has_seed=True):
+        for _ in enumerate(each for each in loader):
+            batches.samples_of_step()
+            assert batches.epoch == 5
+        next(stream := endless(loader))
+        next(stream)
+        batches.samples_of_step()
+        assert batches.epoch == 0

@@ -1,8 +1,8 @@
 """The script of a site, with AdamW. Without `site`, one machine trains on the joined batches of all. Its arguments are NAME=NUMBER.
 
 larger: site k has 1 + k * larger times the data of site 0. limit: the steps of each site. every: of the second optimizer.
-After so many steps, site 1 does the following. pause: it waits for site 0. stop: it leaves its first loop. lower: it lowers its learning
-rate. change: it changes its weights. overflow: its loss is infinite."""
+After so many steps, site 1 does the following. pause: it waits until site 0 has a `lead`. stop: it leaves its first loop.
+lower: it lowers its learning rate. change: it changes its weights. overflow: its loss is infinite."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def train(stop: int) -> None:
         assert all(each.grad is not None for each in model.parameters())
         print("step", zlib.crc32(weights().numpy()), flush=True)
         if "pause" in now:
-            while lead(step) < 2:
+            while lead(step) < (given["lead"] or 2):
                 time.sleep(0.05)
             time.sleep(0.7)
             print("lead", lead(step))

@@ -134,7 +134,7 @@ class GossipLoop:
 
     @property
     def failure(self) -> ClusterError | None:
-        return None if self._script is None else self._outcome.failure(self._script)
+        return None if self._script is None else self._outcome.failure(self._script) or self._sites.failure
 
     def summary(self) -> list[str]:
         if (script := self._script) is None:
@@ -144,7 +144,7 @@ class GossipLoop:
             *(pace.summary() if pace.num_steps else ()),
             *self._outcome.sentences(script, is_common=pace.num_machines > 1 and not self._phases.difference),
             *self._phases.missing,
-            *(each.sentence(has_ended=True) for each in script.mixed.averaged.missing),
+            *("warning: " * bool(each.cause) + each.sentence(has_ended=True) for each in script.mixed.averaged.missing),
         ]
 
     def end_loop(self) -> None:
@@ -173,8 +173,8 @@ class GossipLoop:
         if is_complete and self._script is not None:
             self._finish(self._script)
         # At the very end, so that no output of the script hides them.
-        if self._phases.difference:
-            print_warning(self._phases.difference)
+        for sentence in filter(None, (self._sites.warning, self._phases.difference)):
+            print_warning(sentence)
         if self._sites.num_left_out:
             print_warning(LEFT_OUT.format(self._sites.num_left_out))
         self._patches.close()

@@ -210,7 +210,10 @@ class Participant(ABC):
 
     def _report(self, since: float | None = None, **fields: Any) -> None:
         """Send the steps since the last report to the daemon. fields: further ones of `Moved`."""
-        moved, loss = self._times.take()._replace(**fields), self._times.loss
+        moved, loss = (
+            self._times.take()._replace(keeps_training=self._request.keeps_training, **fields),
+            self._times.loss,
+        )
         losses = self._gradients.whole_loss if loss is None else [loss]
         if losses and (moved.has_moved or moved.num_steps) and not self._request.has_own_data:
             moved = moved._replace(loss=sum(map(float, losses)))

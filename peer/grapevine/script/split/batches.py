@@ -32,6 +32,7 @@ from grapevine.script.split.passes import (
     Sources,
     attach,
     digest_of,
+    is_in_for_statement,
     pass_of,
     place_in_script,
     read_batch,
@@ -145,8 +146,8 @@ class Batches:
 
     @property
     def epoch(self) -> int:
-        """How many batches the loader of the last step has; 0: unknown. Of several, the longest one counts."""
-        return max((each.length or 0 for each in self._steps.latest), default=0)
+        """How many batches the loop of the last step reads; 0: unknown. Of several loaders, the longest one counts."""
+        return max((each.length or 0 for each in self._steps.latest if each.is_looped), default=0)
 
     @property
     def has_loader(self) -> bool:
@@ -408,6 +409,8 @@ class Batches:
                 raise StopIteration
             if self._has_begun and self._trains_with(current) and current.num_received != current.length:
                 self.random.enter(self._own_seed)
+            if not current.num_received:
+                current.is_looped = is_in_for_statement()
             with self._read_samples():
                 batch, data = read_batch(current, partial(read, iterator))
             if torch.is_grad_enabled():

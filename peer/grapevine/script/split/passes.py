@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import dis
 import os
+import sys
 import traceback
 import weakref
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from inspect import CO_GENERATOR
 from pathlib import Path
 from typing import Any, Final
 from zlib import crc32
@@ -102,14 +105,15 @@ class Progress:
     receives before the loop uses them. length: the number of batches; None: unknown. num_new: how many batches came since the last step.
     steps: how many batches came before each step of this pass. place: identifies the loop of the script that reads it; None: the training
     loop. Scripts also read their training data to evaluate the model, often without `no_grad` and `eval`.
-    step_at: the index of a batch with which a step begins. The next steps follow at equal distances."""
+    step_at: the index of a batch with which a step begins. The next steps follow at equal distances.
+    is_looped: whether a `for` statement reads it. With `next`, the script usually counts steps instead of epochs."""
 
     def __init__(self, source: Source, number: int, first: int) -> None:
         self.source, self.number, self.first = source, number, first
         self.num_requested = self.num_received = self.num_ahead = self.num_new = 0
         self.length: int | None = None
         self.steps: list[int] = []
-        self.has_ended = False
+        self.has_ended = self.is_looped = False
         self.place: int | None = None
         self.step_at = 0
 
@@ -171,6 +175,15 @@ class Pass(Progress):
             return draw()
         with self.random:
             return draw()
+
+
+def is_in_for_statement() -> bool:
+    """Return whether a `for` statement reads the present batch, perhaps through generators such as that of tqdm."""
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        code = frame.f_code
+        if not (code.co_filename.startswith(OWN_FOLDER) or code.co_flags & CO_GENERATOR or code.co_name == "__next__"):
+            return dis.opname[code.co_code[frame.f_lasti]] == "FOR_ITER"
+    return False
 
 
 def place_in_script() -> int:
