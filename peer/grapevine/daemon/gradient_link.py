@@ -48,7 +48,7 @@ class GradientLink(ScriptLink):
 
     async def _answer(self, moved: Moved) -> Mixed:
         trainer, offer, off_loop = self._trainer, moved.offer, self._host.runner.off_loop
-        self._pacing.measure(moved.fraction, moved.seconds / max(moved.num_steps, 1))
+        self._pacing.measure(moved.fraction, moved.step_seconds)
         slots = [] if offer is None else await off_loop(partial(trainer.hand_over, moved, offer))
         if offer is None and moved.num_steps:
             await off_loop(partial(trainer.count, moved, is_valid=True, is_last=False))

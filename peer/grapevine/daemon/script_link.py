@@ -179,7 +179,7 @@ class ScriptLink:
 
     async def _add(self, moved: Moved) -> bool:
         config, trainer = self._host.config, self._trainer
-        self._pacing.measure(moved.fraction, moved.seconds / max(moved.num_steps, 1))
+        self._pacing.measure(moved.fraction, moved.step_seconds)
         weight = 1.0
         if config.weighting == "samples":
             weight = moved.fraction

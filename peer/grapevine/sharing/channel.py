@@ -365,7 +365,8 @@ class Moved(NamedTuple):
     steps: all that it has made or skipped. opened: as in the last `Mixed`. has_moved: whether it has written its changed model to the
     vector. is_full: it makes no more steps with this model. leaves: it has left its training loop, and needs the mean of all models.
     fraction: its samples divided by those of the whole batches. batch_size, min_samples: as in `divide`.
-    num_stepped: how many optimizers have made their part of the last step. rates: as in `LoopProgress`."""
+    num_stepped: how many optimizers have made their part of the last step. rates: as in `LoopProgress`.
+    step_seconds: of a typical one of these steps, without the longest, which can contain a validation."""
 
     steps: int = 0
     opened: int = 0
@@ -384,6 +385,7 @@ class Moved(NamedTuple):
     rates: tuple[float, ...] = ()
     offer: Offer | None = None
     keeps_training: bool = False
+    step_seconds: float = 0.0
 
 
 class Averaged(NamedTuple):

@@ -14,6 +14,8 @@ from grapevine.sharing.parts import WHOLE, Part, divide
 
 #: The speed is the median of so many steps, so that an evaluation does not change it.
 RECENT: Final = 15
+#: The first steps are slow, so a site leaves out no samples before it has measured so many.
+FIRST_STEPS: Final = 5
 #: A new speed is published if it differs by more than this fraction.
 TOLERANCE: Final = 0.12
 #: A machine that is behind the others tries to catch up within so many seconds. For that, it at most halves its part.
@@ -53,7 +55,7 @@ class Pacing:
 
     def update_speed(self, steps: int, others: Mapping[int, LoopProgress]) -> None:
         """Calculate `speed`. It is lower than the measured one while this machine is behind."""
-        if not self._recent:
+        if len(self._recent) < (FIRST_STEPS if self._has_own_data else 1):
             return
         speed = median(fraction / seconds for fraction, seconds in self._recent)
         step_seconds = median(seconds for _, seconds in self._recent)

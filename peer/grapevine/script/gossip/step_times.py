@@ -27,6 +27,7 @@ class _Unreported:
     samples: float = 0.0
     whole: float = 0.0
     seconds: float = 0.0
+    longest: float = 0.0
 
 
 class StepTimes:
@@ -45,7 +46,8 @@ class StepTimes:
         now, new, whole = time.monotonic(), self._new, max(self._batches.num_whole, samples)
         if samples:
             new.num_steps, new.samples, new.whole = new.num_steps + 1, new.samples + samples, new.whole + whole
-            new.seconds += now - self._stepped_at if self.pace.num_steps else 0.0
+            seconds = now - self._stepped_at if self.pace.num_steps else 0.0
+            new.seconds, new.longest = new.seconds + seconds, max(new.longest, seconds)
             total = samples / mixed.work if self._has_own_batches else whole
             self.pace.use(mixed.share._replace(part=Part(0.0, min(samples / total, 1.0))))
             self.pace.add(0.0, samples, total)
@@ -65,6 +67,7 @@ class StepTimes:
             samples=max(round(new.samples), 1),
             fraction=new.samples / new.whole if new.whole else 1.0,
             seconds=new.seconds,
+            step_seconds=(new.seconds - new.longest) / (new.num_steps - 1) if new.num_steps > 1 else new.seconds,
             batch_size=self._batches.batch_size,
             min_samples=self._batches.min_samples,
             gain=self._gain,
