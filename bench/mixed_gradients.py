@@ -71,7 +71,8 @@ PARTS = {
         "4 machines with random delays",
         [
             ALONE,
-            *(gossip(name + more) for name in ("dpsgd", "matcha") for more in ("", OFF, BARRIER)),
+            *(gossip(f"dpsgd{more}") for more in ("", OFF, BARRIER, BARRIER + OFF)),
+            *(gossip(f"matcha{more}") for more in ("", " --mix-gradients")),
             gossip("ring-all-reduce"),
             Run("the default method, 200 steps", EXACT, machines=4),
         ],

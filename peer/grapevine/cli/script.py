@@ -111,8 +111,8 @@ MixGradients = Annotated[
     bool | None,
     switch(
         "--mix-gradients/--no-mix-gradients",
-        "With dpsgd and matcha, neighbours also average their gradients, which doubles the traffic; --no-mix-gradients turns it off "
-        "(default: on, except with SGD or slow links)",
+        "With dpsgd and matcha, neighbours also average their gradients, which doubles the traffic "
+        "(default: depends on optimizer, data and link)",
         rich_help_panel=GOSSIP,
         hidden=True,
     ),

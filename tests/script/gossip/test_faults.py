@@ -76,7 +76,7 @@ def test_the_first_machine_is_killed_and_comes_back(options: str, machine: Start
 
 
 @RARE
-@pytest.mark.parametrize("options", ["--algorithm dpsgd", "--partition own"])
+@pytest.mark.parametrize("options", ["--algorithm dpsgd", "--partition own", "--partition own --algorithm dpsgd"])
 def test_the_others_continue_while_a_machine_is_paused(options: str, machine: Start, tmp_path: Path) -> None:
     _, sites = start_three(machine, tmp_path, options)
     os.killpg(sites[1].pid, signal.SIGSTOP)

@@ -59,7 +59,7 @@ if __name__ == "__main__":
     ("algorithm", "options"),
     [
         ("dpsgd", "--partition own"),
-        pytest.param("matcha", "--weighting peers", marks=pytest.mark.scripts),
+        pytest.param("matcha", "--weighting peers --mix-gradients", marks=pytest.mark.scripts),
         pytest.param("dpsgd", "--partition own --no-mix-gradients", marks=pytest.mark.scripts),
     ],
 )
@@ -163,6 +163,7 @@ def test_the_default_depends_on_optimizer_data_and_link() -> None:
     assert decision(AdamW, algorithm="matcha", wire_dtype="int8", partition="own")
     assert decision(SGD, mix_gradients=True)
     assert not any(map(decision, (SGD, LBFGS)))
+    assert not decision(AdamW, algorithm="matcha")
     off = {"wire_dtype": "int8", "preset": "wan", "local_steps": 2, "algorithm": "al-dsgd", "mix_gradients": False}
     for name, value in off.items():
         assert not decision(AdamW, **{name: value})

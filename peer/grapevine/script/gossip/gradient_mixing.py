@@ -30,4 +30,5 @@ def mixes_gradients(request: ClusterRequest, optimizers: Sequence[Optimizer]) ->
     # The steps of SGD are linear in the gradients, so mixing the models averages them already.
     if all(isinstance(each, SGD | ASGD) for each in optimizers) or wire.startswith("top-k"):
         return False
-    return request.has_own_data or (wire == "fp32" and request.preset != "wan")
+    saves_traffic = wire != "fp32" or request.preset == "wan" or request.options["algorithm"] == "matcha"
+    return request.has_own_data or not saves_traffic
