@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import socket
 from collections.abc import Sequence
 
@@ -10,11 +11,13 @@ import pytest
 from grapevine.launch import start
 from grapevine.launch.session import Session, options_of
 from grapevine.launch.start import InvitationAnswer, Slot
+from grapevine.options.config import SCRIPT
 from grapevine.options.request import ClusterRequest
 from grapevine.security.keyring import Keyring
 from grapevine.security.secret import new_secret
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.transport.client import NotAdmitted, PeerUnreachable
+from grapevine.wire.gossip_pb2 import Invitation, StatusReply
 from tests.ports import free_address
 
 Asked = list[str]
@@ -108,3 +111,12 @@ async def test_a_wrong_secret_ends_the_search(asked: Asked, monkeypatch: pytest.
     monkeypatch.setattr(start, "can_listen", lambda _: False)
     with pytest.raises(Fatal, match="another secret"):
         await find(ClusterRequest(["127.0.0.1:7000"]))
+
+
+@pytest.mark.parametrize(("lost", "slot"), [([], 2), ([0], 0)])
+def test_the_first_slot_is_only_free_if_its_peer_is_known_to_be_lost(lost: list[int], slot: int) -> None:
+    """Peer 1 answers. At its start, it has no record of peer 0."""
+    options, address = json.dumps({"task": SCRIPT, "peers": 3, "algorithm": "dpsgd"}), free_address()
+    invitation = Invitation(options=options, addresses=["", address, ""], empty_slots=[0, 2], lost_slots=lost)
+    answer = InvitationAnswer(Keyring((new_secret(),)), StatusReply(task=SCRIPT), invitation)
+    assert start.take_slot(address, answer, set(), {}, start.Place(free_address())).number == slot

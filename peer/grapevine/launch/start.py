@@ -329,7 +329,9 @@ def take_slot(
     saved = [
         slot for slot in answer.invitation.empty_slots if folder and any(Path(str(folder), f"peer-{slot}").glob("*"))
     ]
-    number = _next_slot(address, answer, tried, [*former, *saved])
+    # A peer that has just started has no record of the first one yet. A second process with that slot would begin a run of its own.
+    is_taken = is_script and 0 not in (*former, *answer.invitation.lost_slots)
+    number = _next_slot(address, answer, tried | {0} if is_taken else tried, [*former, *saved])
     tried.add(number)
     others = {i: each for i, each in enumerate(addresses) if each and i != number}
     host, _, port = str(own.get("listen", ":0")).rpartition(":")
