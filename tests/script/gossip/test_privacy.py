@@ -81,7 +81,13 @@ def record(machine: Start, tmp_path: Path, script: str, partition: str, algorith
         (folder / "train.py").write_text(script)
         sites.append(
             machine(
-                str(tmp_path / "recording.py"), *words, "--algorithm", algorithm, "train.py", folder=folder, **variables
+                str(tmp_path / "recording.py"),
+                *words,
+                "--algorithm",
+                *algorithm.split(),
+                "train.py",
+                folder=folder,
+                **variables,
             )
         )
         sites[-1].wait_for("^step", count=5)
@@ -98,11 +104,13 @@ def record(machine: Start, tmp_path: Path, script: str, partition: str, algorith
 
 
 @pytest.mark.processes
-def test_only_gradients_and_their_common_moments_leave_a_site(machine: Start, tmp_path: Path) -> None:
+@pytest.mark.parametrize("algorithm", ["ring-all-reduce", "dpsgd --mix-gradients"])
+def test_only_gradients_and_their_common_moments_leave_a_site(algorithm: str, machine: Start, tmp_path: Path) -> None:
     """The gradient is 3 here. Samples, results, loss and buffer are still the secret."""
     script = SCRIPT.replace("model(batch).mean()", "(model(batch).detach() + 3 * (model.weight - 1)).mean()")
-    sent = record(machine, tmp_path, script, "own", "ring-all-reduce")
-    assert all(any(struct.pack("<f", 3.0) in each for each in sent[kind]) for kind in ("vector", "snapshot"))
+    sent = record(machine, tmp_path, script, "own", algorithm)
+    found = [any(struct.pack("<f", 3.0) in each for each in sent[kind]) for kind in ("vector", "snapshot")]
+    assert found == [True, algorithm == "ring-all-reduce"]
     secrets = struct.pack("<f", SECRET), struct.pack("<d", SECRET), str(SECRET).encode()
     assert not any(secret in each for messages in sent.values() for each in messages for secret in secrets)
 
