@@ -119,7 +119,9 @@ def test_every_option_in_the_documentation_exists() -> None:
     from grapevine.cli.app import app
 
     commands = get_command(app).commands.values()  # type: ignore[attr-defined]
-    known = {"--help"} | {option for command in commands for each in command.params for option in each.opts}
+    known = {"--help"} | {
+        option for command in commands for each in command.params for option in (*each.opts, *each.secondary_opts)
+    }
     for source in ("bench/race.py", "bench/agreement.py", "bench/soak.py", "bench/scripts.py", "examples/sites.py"):
         known |= set(re.findall(r'"(--[a-z-]+)"', (ROOT / source).read_text()))
     for document in ("README.md", *(f"docs/{page}" for page in PAGES)):

@@ -122,7 +122,7 @@ class ScriptLink:
             found = self._lockstep.shortest(self.progress, others, time.monotonic())
             if found is not None and not (self.is_skipping and any(each.mean >= loop for each in others.values())):
                 shortest = Lengths(*found)
-                self._publish(accumulation=float(own.over(shortest)), **shortest._asdict())
+                self._publish(accumulation=own.over(shortest), **shortest._asdict())
                 return shortest if self._trainer.local_optimizer.format > 1 else channel.OLD_RUN
             await control.state_changed.next()
         return own

@@ -17,7 +17,6 @@ import shutil
 import socket
 import tempfile
 from collections.abc import Sequence
-from fractions import Fraction
 from multiprocessing.connection import Client, Connection
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
@@ -309,10 +308,10 @@ class Lengths(NamedTuple):
     planned: int = 0
     epoch: int = 0
 
-    def over(self, shortest: Lengths) -> Fraction:
+    def over(self, shortest: Lengths) -> float:
         """Return how many gradients this site accumulates for a step."""
-        ratios = (Fraction(max(own, least), least) for own, least in zip(self, shortest, strict=True) if least)
-        return next(ratios, Fraction(1))
+        ratios = (max(own / least, 1.0) for own, least in zip(self, shortest, strict=True) if least)
+        return next(ratios, 1.0)
 
 
 #: The reply in a run whose checkpoints have the format 1 of `ScriptOptimizer`.

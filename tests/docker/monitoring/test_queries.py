@@ -50,7 +50,7 @@ CHOSEN = {
 }
 #: The dashboards and the rules that have data for tasks. test_script.py tests the others.
 BOARDS = {name: board for name, board in boards().items() if name in CHOSEN}
-FOR_SCRIPTS = {"GrapevineScriptLeftOut"}
+FOR_SCRIPTS = {"GrapevineScriptLeftOut", "GrapevineSiteMissing"}
 #: The alerts that the killed peer, the straggler and the NaN losses cause.
 EXPECTED_ALERTS = {
     ("GrapevinePeerDown", str(VICTIM)),

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from fractions import Fraction
+from typing import Final
 
 from grapevine.sharing.channel import SumKey
+
+#: A rounding error must not move the common step at the end of an epoch.
+ROUNDING: Final = 1e-8
 
 
 class StepCount:
@@ -20,7 +23,7 @@ class StepCount:
         self.begin_loop()
 
     def begin_loop(self) -> None:
-        self.in_loop, self.applies, self.accumulation = 0, True, Fraction(1)
+        self.in_loop, self.applies, self.accumulation = 0, True, 1.0
         self._trained: set[int] = set()  # the ids of the parameters that have had their step
         self._num_sums = self.num_changes = 0
         self._num_optimizers = [0, 0]  # in the last step and in the present one
@@ -35,7 +38,9 @@ class StepCount:
             self.num_changes, self._num_optimizers = self.num_changes + (0 < earlier != last), [last, 0]
             self.in_loop, self._trained, self._num_sums = self.in_loop + 1, set(), 0
             # The first step comes before the lengths are known, so it is a common one at all sites.
-            before, after = (max(count // self.accumulation, 1) for count in (self.in_loop - 1, self.in_loop))
+            before, after = (
+                max(int(count / self.accumulation + ROUNDING), 1) for count in (self.in_loop - 1, self.in_loop)
+            )
             self.applies = after > before or self.in_loop == 1
         self._num_sums += 1
 

@@ -55,4 +55,4 @@ def describe(own: Lengths, shortest: Lengths) -> str:
         lengths = f"this site plans {own.planned} steps, and the smallest one {shortest.planned}"
     else:
         lengths = f"an epoch has {own.epoch} batches here, and {shortest.epoch} at the smallest site"
-    return f"{lengths}; so this one accumulates {float(ratio):.3g} gradients for a step. For more steps, give that site smaller batches"
+    return f"{lengths}; so this one accumulates {ratio:.3g} gradients for a step. For more steps, give that site smaller batches"
