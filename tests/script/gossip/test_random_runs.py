@@ -10,7 +10,16 @@ import pytest
 from tests.script.gossip.runs import check_same_model, run_local
 from tests.script.machines import Start
 
-WITH_ROUNDS = ("dpsgd", "matcha", "ring-all-reduce", "choco-sgd", "sync-sgd", "noloco", "diloco --outer-momentum 0.3")
+#: The usual outer momentum overshoots in so few rounds.
+WITH_ROUNDS = (
+    "dpsgd",
+    "matcha",
+    "ring-all-reduce",
+    "choco-sgd",
+    "sync-sgd",
+    "noloco --outer-momentum 0.3",
+    "diloco --outer-momentum 0.3",
+)
 
 
 @pytest.mark.processes
