@@ -157,8 +157,9 @@ def execute(run: Run, is_quick: bool, max_seconds: float = MAX_SECONDS, host: Se
     network: AbstractContextManager[list[list[str]]] = nullcontext([list(host)] * run.machines)
     if run.has_slow_links:
         network = slow_links.hosts(run.machines, run.mbit)
-    with tempfile.TemporaryDirectory() as name, network as hosts:
-        folder = Path(name)
+    # Further processes of --local must write their ids where Grapevine expects no results.
+    with tempfile.TemporaryDirectory(dir="/dev/shm" if run.fault == "pause" else None) as name, network as hosts:
+        (folder := Path(name, "work")).mkdir()
         (folder / "secret").touch(0o600)
         (folder / "secret").write_text(secrets.token_hex(16))
         if run.fault:
@@ -206,15 +207,15 @@ def cause_fault(run: Run, folder: Path, machines: list[subprocess.Popen[bytes]],
     if not run.fault:
         return
     if run.fault == "join":
-        wait_for_pid(folder / "half", machines[0])
+        wait_for_pid(folder.parent / "half", machines[0])
         machines.append(start([*joining, "--machine", str(len(machines))], run, folder, len(machines)))
         return
     if run.fault == "kill":
-        wait_for_pid(folder / "half", machines[0])
+        wait_for_pid(folder.parent / "half", machines[0])
         kill(machines.pop())
         return
-    wait_for_pid(folder / "trains", machines[0])
-    last = wait_for_pid(folder / str(run.machines - 1), machines[0])
+    wait_for_pid(folder.parent / "trains", machines[0])
+    last = wait_for_pid(folder.parent / str(run.machines - 1), machines[0])
     time.sleep(PAUSED_AFTER)
     os.kill(last, signal.SIGSTOP)
     time.sleep(PAUSE_SECONDS)
