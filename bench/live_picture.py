@@ -12,14 +12,14 @@ from pathlib import Path
 
 from rich.console import Console
 
-from grapevine.launch.forkserver import start_early
-from grapevine.launch.results import Results
-from grapevine.launch.up import LocalRun
+from grapevine.launch.tasks.forkserver import start_early
+from grapevine.launch.tasks.results import Results
+from grapevine.launch.tasks.up import LocalRun
+from grapevine.monitoring.report.observation import Observation
+from grapevine.monitoring.terminal.live import ProgressView, headline
+from grapevine.monitoring.terminal.table import Row, Screen, update_rows
 from grapevine.options.config import Config, validated
-from grapevine.report.observation import Observation
 from grapevine.system.event_loop import run_loop
-from grapevine.terminal.live import ProgressView, headline
-from grapevine.terminal.table import Row, Screen, update_rows
 from grapevine.wire.gossip_pb2 import State, StatusReply
 
 

@@ -1,5 +1,5 @@
-"""Write docs/reference/metrics.md from peer/grapevine/daemon/metrics.py, and the fields of a peer in docs/reference/report.md from
-peer/grapevine/report/figures.py.
+"""Write docs/reference/metrics.md from peer/grapevine/monitoring/metrics.py, and the fields of a peer in docs/reference/report.md from
+peer/grapevine/monitoring/report/figures.py.
 
     python bench/metrics_page.py [--check]
 
@@ -13,8 +13,8 @@ import sys
 from dataclasses import fields
 from pathlib import Path
 
-from grapevine.daemon.metrics import SECTIONS, Metric
-from grapevine.report.figures import PeerSummary
+from grapevine.monitoring.metrics import SECTIONS, Metric
+from grapevine.monitoring.report.figures import PeerSummary
 
 FOLDER = Path(__file__).parents[1] / "docs" / "reference"
 #: The list of a peer's fields in the report is between these lines.
@@ -22,8 +22,8 @@ BEGIN, END = "<!-- `python bench/metrics_page.py` writes this list. -->\n\n", "\
 
 HEAD = """# Metrics
 
-<!-- Written by `python bench/metrics_page.py` from peer/grapevine/daemon/metrics.py and
-peer/grapevine/report/figures.py. Change the descriptions there. -->
+<!-- Written by `python bench/metrics_page.py` from peer/grapevine/monitoring/metrics.py and
+peer/grapevine/monitoring/report/figures.py. Change the descriptions there. -->
 
 Each peer exports these metrics for Prometheus at `/metrics` on its `--metrics-port`. All of them have the labels `run` (`--run`) and
 `peer` (number of the peer). The label `neighbor` is the id of a neighbour.

@@ -2,7 +2,7 @@
 
     python bench/outliers.py      # print a table; 4 minutes of processor time
 
-A peer refuses the model of a neighbour if it differs from its own much more than usual (peer/grapevine/gossip/outliers.py). This benchmark
+A peer refuses the model of a neighbour if it differs from its own much more than usual (protocols/gossip/outliers.py). This benchmark
 shows how large the limit must be, so that no correct model is refused. The table shows the largest difference of each run, as a multiple of
 the usual difference: the median of the last ones on the same connection.
 
@@ -19,8 +19,8 @@ from unittest.mock import patch
 
 from laboratory import BATCH_SECONDS, CHUNKS, FIRST_LR, PARTITIONS, PEERS
 
-from grapevine.gossip.outliers import Outliers
 from grapevine.options.config import validated
+from grapevine.protocols.gossip.outliers import Outliers
 from grapevine.sim.simulate import simulate
 
 PARTITION = "Dirichlet(0.1)"

@@ -38,7 +38,7 @@ from baselines import KINDS, baseline_config, simulate_baseline
 from result_file import ResultFile
 from results_page import insert
 
-from grapevine.launch.forkserver import context
+from grapevine.launch.tasks.forkserver import context
 from grapevine.options.config import validated
 from grapevine.sim.simulate import simulate
 from grapevine.system.exit_codes import Fatal

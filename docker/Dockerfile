@@ -55,7 +55,7 @@ COPY --from=build /opt/grapevine /opt/grapevine
 RUN install -d -o 10001 -g 10001 /models /checkpoints /secret /token && ln -s docker /opt/grapevine/grapevine_docker
 # Compile what `grapevine run` and the optimizer of a script import.
 RUN python -c "import sys; sys.dont_write_bytecode = False; \
-import grapevine.launch.loop_daemon, grapevine.script.script_process, torch._dynamo"
+import grapevine.launch.sessions.loop_daemon, grapevine.script.script_process, torch._dynamo"
 # Further packages for the user's script, separated by spaces. They must fit the installed PyTorch.
 ARG PACKAGES
 ARG TORCH_INDEX=https://download.pytorch.org/whl/cpu

@@ -17,7 +17,7 @@ from pathlib import Path
 import hypothesis
 import pytest
 
-from grapevine.launch.workplaces import temporary_name
+from grapevine.launch.folders.workplaces import temporary_name
 from tests import forks, ports
 from tests.script.scripts.open_end import OpenEnd
 

@@ -11,14 +11,14 @@ from importlib import import_module
 from multiprocessing import forkserver
 from typing import Any, Final
 
-from grapevine.launch.forkserver import OPTIMIZER_MODULE, PRELOAD
+from grapevine.launch.tasks.forkserver import OPTIMIZER_MODULE, PRELOAD
 
 #: What the fork server imports for users.
 USUAL: Final = tuple(PRELOAD)
 FOR_TESTS: Final = (
     OPTIMIZER_MODULE,
-    "grapevine.launch.loop_daemon",
-    "grapevine.launch.gossip_session",
+    "grapevine.launch.sessions.loop_daemon",
+    "grapevine.launch.sessions.gossip_session",
     "grapevine.script.cluster",
     "pytest",
 )

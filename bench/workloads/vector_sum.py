@@ -20,8 +20,8 @@ import grpc.aio
 import torch
 import torch.distributed as dist
 
-from grapevine.daemon.vector_sum import VectorSum
-from grapevine.sharing.messages import Close
+from grapevine.allreduce.decision import Close
+from grapevine.allreduce.vector_sum import VectorSum
 from grapevine.system.event_loop import run_loop
 from grapevine.transport import grpc_channel
 from grapevine.transport.codec import FRAME_BYTES

@@ -11,8 +11,8 @@ from rich.console import Console
 from safetensors import safe_open
 from safetensors.torch import load_file
 
+from grapevine.checkpoints.checkpoints import files_of
 from grapevine.cli.export import export_checkpoints, export_running
-from grapevine.state.checkpoints import files_of
 from grapevine.system.exit_codes import ConfigError
 from tests.daemon.rig import Rig, config
 from tests.daemon.tasks import Normalized

@@ -8,7 +8,7 @@ import time
 import pytest
 from rich.console import Console
 
-from grapevine.terminal.console import ProgressLine
+from grapevine.monitoring.terminal.console import ProgressLine
 
 
 @pytest.mark.parametrize(("is_terminal", "end"), [(False, "\n"), (True, "\r")])

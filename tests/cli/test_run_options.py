@@ -11,7 +11,7 @@ import torch
 
 from grapevine.assembly.parts import check_method
 from grapevine.cli.template import template
-from grapevine.launch.loop_daemon import request_of_join
+from grapevine.launch.sessions.loop_daemon import request_of_join
 from grapevine.options.config import validated
 from grapevine.options.methods import METHODS
 from grapevine.options.request import ClusterRequest

@@ -18,12 +18,12 @@ from rich.console import Console
 from torch import nn
 
 from grapevine.cli import standalone
-from grapevine.launch.results import Results
-from grapevine.launch.start import Slot
+from grapevine.launch.slots.start import Slot
+from grapevine.launch.tasks.results import Results
+from grapevine.monitoring.terminal.console import Reporter
 from grapevine.options.config import validated
 from grapevine.security.keyring import new_keyring
 from grapevine.system.exit_codes import ConfigError, ExitCode
-from grapevine.terminal.console import Reporter
 from tests.daemon.tasks import Linear
 
 REPORT = {

@@ -29,11 +29,11 @@ from grapevine.compare.run import (
     run_processes,
 )
 from grapevine.compare.watch import CellWatch
+from grapevine.monitoring.report.observation import Observation
+from grapevine.monitoring.terminal.live import progress_text
 from grapevine.options.config import Config, validated
-from grapevine.report.observation import Observation
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.system.logs import line
-from grapevine.terminal.live import progress_text
 from tests.compare.partial_report import send_partial_report
 from tests.conftest import Grapevine
 from tests.launch.forked_command import fork_instead_of_popen
@@ -79,7 +79,7 @@ def test_the_command_line_of_a_config_results_in_the_same_config(monkeypatch: py
         raise Fatal(ExitCode.CONFIG, "end of the test")
 
     monkeypatch.delenv("GRAPEVINE_SAVE")
-    monkeypatch.setattr("grapevine.launch.up.check", check)
+    monkeypatch.setattr("grapevine.launch.tasks.up.check", check)
     CliRunner().invoke(app, ["up", *words])
     assert seen == [config]
 

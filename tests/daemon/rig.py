@@ -10,8 +10,8 @@ import torch
 
 from grapevine.daemon.base_peer import BasePeer
 from grapevine.daemon.peer import BoundPorts, Peer
+from grapevine.monitoring.report.figures import PeerSummary
 from grapevine.options.config import Config, validated
-from grapevine.report.figures import PeerSummary
 from grapevine.transport.base import Transport
 from grapevine.transport.grpc import GrpcTransport
 from tests.transport.memory import MemoryNetwork

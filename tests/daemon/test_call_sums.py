@@ -12,11 +12,11 @@ import pytest
 import torch
 from torch import Tensor
 
-from grapevine.calls.fingerprints import Fingerprint
-from grapevine.calls.messages import FAILED, Progress, Route, Shards, Status
-from grapevine.calls.routes import is_valid, make_route, role_of
-from grapevine.daemon.call_sums import CallSums
-from grapevine.sharing.messages import Close, WireName
+from grapevine.allreduce.decision import Close, WireName
+from grapevine.daemon.shared_calls.sums import CallSums
+from grapevine.protocols.shared_calls.fingerprints import Fingerprint
+from grapevine.protocols.shared_calls.messages import FAILED, Progress, Route, Shards, Status
+from grapevine.protocols.shared_calls.routes import is_valid, make_route, role_of
 from tests.transport.rig import Rig
 
 SIZE: Final = 40_000
@@ -72,7 +72,7 @@ async def scripts(*hosts: int) -> AsyncIterator[Scripts]:
     try:
         await rig.cluster(len(hosts))
         with ThreadPoolExecutor(1) as writer, pytest.MonkeyPatch.context() as patch:
-            patch.setattr("grapevine.daemon.vector_sum.SEGMENT_ELEMENTS", SIZE // 7)
+            patch.setattr("grapevine.allreduce.vector_sum.SEGMENT_ELEMENTS", SIZE // 7)
             yield Scripts(hosts, rig, writer)
     finally:
         await rig.stop()
@@ -147,7 +147,7 @@ async def test_a_sum_fails_for_all_if_a_script_does_not_complete_its_vector(host
 
 async def test_a_receiver_does_not_wait_for_a_sum_that_the_others_never_made(monkeypatch: pytest.MonkeyPatch) -> None:
     """A machine that was paused still gets the old decisions."""
-    monkeypatch.setattr("grapevine.daemon.call_sums.OVERTAKEN_SECONDS", 0.0)
+    monkeypatch.setattr("grapevine.daemon.shared_calls.sums.OVERTAKEN_SECONDS", 0.0)
     async with scripts(0, 1) as cluster, asyncio.timeout(20):
         late, old = cluster.sums[1], decide((0, 1), (0,))
         host = late.join(*old)

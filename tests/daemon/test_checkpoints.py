@@ -19,10 +19,10 @@ import pytest
 import torch
 from torch import Tensor
 
+from grapevine.checkpoints.checkpoints import KEPT, CheckpointFile, CheckpointFolder, files_of, has_ended, record_end
+from grapevine.checkpoints.snapshot import read
 from grapevine.daemon.checkpointing import Checkpointing, check_checkpoints, is_due
 from grapevine.members.records import Member, invalid_member_field
-from grapevine.state.checkpoints import KEPT, CheckpointFile, CheckpointFolder, files_of, has_ended, record_end
-from grapevine.state.snapshot import read
 from grapevine.system.exit_codes import ConfigError
 from tests.daemon.rig import Rig, config
 from tests.virtual.loop import VirtualLoop
@@ -82,7 +82,7 @@ def first_rounds(rig: Rig) -> list[int]:
 def test_a_run_that_is_killed_and_resumed_ends_with_the_same_bits(
     algorithm: str, more: Mapping[str, object], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("grapevine.state.checkpoints.KEPT", ROUNDS)
+    monkeypatch.setattr("grapevine.checkpoints.checkpoints.KEPT", ROUNDS)
     values = settings(tmp_path, algorithm=algorithm, lr=0.01, **more)
     _, whole = train(**values)
     for peer in range(3):  # now the folder looks as if all peers had been killed in round 5 or 6

@@ -14,8 +14,8 @@ import pytest
 from grapevine.daemon import round_runner
 from grapevine.daemon.peer import Peer
 from grapevine.members import digest as digests
-from grapevine.web import cluster_monitor
-from grapevine.web.cluster_monitor import full_state
+from grapevine.monitoring.web import cluster_monitor
+from grapevine.monitoring.web.cluster_monitor import full_state
 from tests.daemon.rig import Rig, config
 from tests.daemon.test_metrics import scrape
 from tests.transport.faulty import FaultyWiring

@@ -11,10 +11,10 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
-from grapevine.daemon.factor_sum import FactorSum
+from grapevine.allreduce.decision import Close
+from grapevine.allreduce.factor_sum import FactorSum
 from grapevine.daemon.peer import Peer
 from grapevine.options.scripts import read_options
-from grapevine.sharing.messages import Close
 from grapevine.sim.simulate import simulate
 from grapevine.system.exit_codes import ConfigError, Fatal
 from grapevine.training.task import Task

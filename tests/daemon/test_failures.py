@@ -10,9 +10,9 @@ import pytest
 import torch
 
 from grapevine.daemon.peer import Peer
-from grapevine.gossip.round import RoundReport
 from grapevine.members.deadlines import PRESETS, DeadlineBounds
 from grapevine.options.config import validated
+from grapevine.protocols.gossip.round import RoundReport
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.training.task import TaskError
 from tests.daemon.rig import Rig, config, grpc_transport

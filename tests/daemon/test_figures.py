@@ -9,8 +9,8 @@ import pytest
 
 from grapevine.cli.status import to_json
 from grapevine.members import digest
-from grapevine.report.figures import PeerSummary, figure
-from grapevine.web import page
+from grapevine.monitoring.report.figures import PeerSummary, figure
+from grapevine.monitoring.web import page
 from tests.daemon.rig import Rig, config
 from tests.daemon.test_cluster_monitor import page_of, running, until
 from tests.daemon.test_metrics import scrape

@@ -8,15 +8,15 @@ from typing import Any
 import pytest
 import torch
 
-from grapevine.daemon.gradient_log import AFTER, MAX_SUMS, Pending, SumLog
-from grapevine.daemon.gradient_ring import GradientRing
-from grapevine.daemon.gradient_trainer import CommonOptimizer
-from grapevine.daemon.script_trainer import ScriptOptimizer
-from grapevine.gossip.algorithm import PeerState, Update
-from grapevine.gossip.effects import Accumulate, Accumulated, GetView, Inbox, View
-from grapevine.gossip.round import advance
-from grapevine.sharing.channel import NUM_MARKS, Offer
-from grapevine.state.snapshot import pack_tree, unpack_tree
+from grapevine.channel.messages import NUM_MARKS, Offer
+from grapevine.checkpoints.script_optimizer import ScriptOptimizer
+from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
+from grapevine.daemon.gossip.gradient_log import AFTER, MAX_SUMS, Pending, SumLog
+from grapevine.daemon.gossip.gradient_ring import GradientRing
+from grapevine.daemon.gossip.gradient_trainer import CommonOptimizer
+from grapevine.protocols.gossip.algorithm import PeerState, Update
+from grapevine.protocols.gossip.effects import Accumulate, Accumulated, GetView, Inbox, View
+from grapevine.protocols.gossip.round import advance
 
 SHAPES = (200, 130), (7,), (5,), (3,)
 SIZES = [*map(math.prod, SHAPES)]

@@ -15,9 +15,9 @@ import pytest
 import torch
 
 from grapevine.daemon.peer import BoundPorts, Peer
-from grapevine.gossip.coordination import Status
-from grapevine.gossip.round import RoundReport
-from grapevine.report.figures import PeerSummary
+from grapevine.monitoring.report.figures import PeerSummary
+from grapevine.protocols.gossip.coordination import Status
+from grapevine.protocols.gossip.round import RoundReport
 from grapevine.system.exit_codes import ExitCode, Fatal
 from tests.daemon.rig import config
 from tests.transport.memory import MemoryNetwork, MemoryTransport

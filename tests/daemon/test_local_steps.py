@@ -15,10 +15,10 @@ from torch import Tensor
 
 from grapevine.assembly.parts import make_accumulator, make_optimizer, make_schedule, make_shares
 from grapevine.daemon.peer_parts import identity
-from grapevine.gossip.algorithm import Optimizer
-from grapevine.gossip.algorithms import ALGORITHMS
 from grapevine.options import methods
 from grapevine.options.config import Config
+from grapevine.protocols.gossip.algorithm import Optimizer
+from grapevine.protocols.gossip.algorithms import ALGORITHMS
 from grapevine.sim.simulator import Simulation
 from grapevine.training.accumulator import Accumulator, InFlight, LocalSteps
 from grapevine.training.data import SampleStream

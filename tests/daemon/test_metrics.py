@@ -16,11 +16,11 @@ import pytest
 import torch
 from prometheus_client import generate_latest
 
-from grapevine.daemon.evaluation import Evaluation
-from grapevine.daemon.metrics import METRICS, SECTIONS
 from grapevine.daemon.peer import Peer
-from grapevine.daemon.prometheus_metrics import EVERY_SECONDS, LoopLag, PeerMetrics
-from grapevine.gossip.round import RoundReport
+from grapevine.monitoring.evaluation import Evaluation
+from grapevine.monitoring.metrics import METRICS, SECTIONS
+from grapevine.monitoring.prometheus_metrics import EVERY_SECONDS, LoopLag, PeerMetrics
+from grapevine.protocols.gossip.round import RoundReport
 from grapevine.training.evaluate import Cancelled, Evaluator
 from grapevine.training.task import Task, load_task
 from grapevine.training.trainer import Trainer
@@ -328,7 +328,7 @@ async def test_an_evaluation_takes_at_most_a_tenth_of_a_core() -> None:
 
 
 async def test_a_model_that_is_not_available_in_time_is_evaluated_later(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("grapevine.daemon.evaluation.SNAPSHOT_SECONDS", 0.02)
+    monkeypatch.setattr("grapevine.monitoring.evaluation.SNAPSHOT_SECONDS", 0.02)
     task, given_up = load_task("tests.daemon.tasks:Graded"), asyncio.Event()
     size = Evaluator(task, seed=0)._model.vector.numel()
     num_requests = 0

@@ -10,10 +10,10 @@ import pytest
 import torch
 
 from grapevine.assembly.parts import BAD_INPUT, make_model, make_optimizer, make_schedule, make_wire
-from grapevine.gossip.host import Action
-from grapevine.gossip.round import RoundReport
 from grapevine.members.deadlines import PRESETS
-from grapevine.report.figures import PeerSummary
+from grapevine.monitoring.report.figures import PeerSummary
+from grapevine.protocols.gossip.host import Action
+from grapevine.protocols.gossip.round import RoundReport
 from grapevine.sim.simulator import Simulation
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.training.task import load_task
@@ -196,7 +196,7 @@ async def test_ad_psgd_continues_without_a_dead_peer() -> None:
 
 
 def test_an_sgd_optimizer_of_the_task_supports_the_staleness_aware_learning_rate() -> None:
-    options = config(algorithm="async-sgd", task="tests.gossip.tasks:OwnOptimizer", staleness_aware_lr=True)
+    options = config(algorithm="async-sgd", task="tests.protocols.gossip.tasks:OwnOptimizer", staleness_aware_lr=True)
     task = load_task(options.task)
     model = make_model(options, task)
     assert make_optimizer(options, task, model, model.vector).scales_with_gradient
@@ -248,8 +248,8 @@ async def test_ad_psgd_averages_again_with_a_peer_that_was_suspended(monkeypatch
             "the steps of adam do not depend on their scale",
         ),
         (
-            {"algorithm": "async-sgd", "task": "tests.gossip.tasks:OwnRMSprop", "staleness_aware_lr": True},
-            "the steps of the optimizer of task tests.gossip.tasks:OwnRMSprop do not depend on their scale",
+            {"algorithm": "async-sgd", "task": "tests.protocols.gossip.tasks:OwnRMSprop", "staleness_aware_lr": True},
+            "the steps of the optimizer of task tests.protocols.gossip.tasks:OwnRMSprop do not depend on their scale",
         ),
     ],
 )

@@ -9,9 +9,9 @@ import pytest
 import torch
 
 from grapevine.daemon.peer import Peer
-from grapevine.gossip.algorithms.relay import RelaySGD
-from grapevine.gossip.broadcast import Data, encode
 from grapevine.members.digest import ALONE_ROUNDS
+from grapevine.protocols.gossip.algorithms.relay import RelaySGD
+from grapevine.protocols.gossip.broadcast import Data, encode
 from grapevine.system.exit_codes import Fatal
 from tests.daemon.rig import Rig, config
 from tests.daemon.test_joining import Machines, run_in_virtual_time

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 import torch
 
+from grapevine.checkpoints.checkpoints import files_of
+from grapevine.checkpoints.snapshot import Snapshot, unpack
 from grapevine.daemon.peer import Peer
 from grapevine.daemon.snapshots import Snapshots
-from grapevine.state.checkpoints import files_of
-from grapevine.state.snapshot import Snapshot, unpack
 from grapevine.training.trainer import Trainer
 from tests.daemon.rig import Rig, config, grpc_transport
 from tests.virtual.trainer import SwitchableTask

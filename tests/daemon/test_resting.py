@@ -13,13 +13,13 @@ from rich.console import Console
 from safetensors import safe_open
 from torch import Tensor
 
+from grapevine.checkpoints.snapshot import unpack
 from grapevine.cli.export import Mean, export_checkpoints
 from grapevine.daemon.peer import OLD_MODEL_SECONDS, Peer
-from grapevine.daemon.stepping import Stepping
-from grapevine.launch.observer import Observer
-from grapevine.launch.up import LocalRun
-from grapevine.sharing.events import Copy
-from grapevine.state.snapshot import unpack
+from grapevine.daemon.shared_batches.driver import StepDriver
+from grapevine.launch.tasks.observer import Observer
+from grapevine.launch.tasks.up import LocalRun
+from grapevine.protocols.shared_batches.events import Copy
 from grapevine.transport.message_stream import MessageStream, SlowNetwork, SlowStream
 from tests.daemon.rig import TASK
 from tests.daemon.test_joining import Machines, run_in_virtual_time
@@ -81,9 +81,9 @@ def test_at_a_limit_a_resting_peer_gets_the_newest_model(limit: dict[str, object
 
 @pytest.mark.slow
 def test_the_time_limit_does_not_cancel_a_slow_copy_of_the_final_model(monkeypatch: pytest.MonkeyPatch) -> None:
-    copy = Stepping._copy
+    copy = StepDriver._copy
 
-    async def slow_copy(stepping: Stepping, event: Copy) -> None:
+    async def slow_copy(stepping: StepDriver, event: Copy) -> None:
         await asyncio.sleep(2 * OLD_MODEL_SECONDS * (event.origin is None))
         await copy(stepping, event)
 
@@ -92,7 +92,7 @@ def test_the_time_limit_does_not_cancel_a_slow_copy_of_the_final_model(monkeypat
         await asyncio.gather(*machines.running)
         assert resting.runner.master.rounds == active.runner.master.rounds
 
-    monkeypatch.setattr(Stepping, "_copy", slow_copy)
+    monkeypatch.setattr(StepDriver, "_copy", slow_copy)
     run_in_virtual_time(scene())
 
 

@@ -9,8 +9,8 @@ from contextlib import nullcontext
 import pytest
 import torch
 
-from grapevine.daemon.script_trainer import ScriptTrainer
-from grapevine.sharing.channel import Moved
+from grapevine.channel.messages import Moved
+from grapevine.daemon.gossip.script_trainer import ScriptTrainer
 
 STEP = Moved(has_moved=True, num_steps=1, samples=1)
 

@@ -10,14 +10,14 @@ import pytest
 import torch
 from torch import Tensor
 
-from grapevine.daemon import stepping
-from grapevine.daemon.stepping import Stepping
-from grapevine.sharing.messages import Close
-from grapevine.sharing.steps import Steps
+from grapevine.allreduce.decision import Close
+from grapevine.daemon.shared_batches import driver as stepping
+from grapevine.daemon.shared_batches.driver import StepDriver
+from grapevine.protocols.shared_batches.steps import Steps
 
 
 async def test_a_process_that_leaves_does_not_stop_the_sum_of_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    compute, neighbors, sums = stepping._mean, dict[int, Stepping](), dict[int, Tensor]()
+    compute, neighbors, sums = stepping._mean, dict[int, StepDriver](), dict[int, Tensor]()
 
     def slow_mean(*args: Any) -> Tensor:
         time.sleep(0.1)
@@ -26,7 +26,7 @@ async def test_a_process_that_leaves_does_not_stop_the_sum_of_the_others(monkeyp
     monkeypatch.setattr(stepping, "_mean", slow_mean)
     close = Close(0, 0, {0: 1.0, 1: 3.0}, (2,), (4, 0), "fp32")
     for slot in range(3):
-        one = Stepping(Steps(slot), cast(Any, None), cast(Any, None), neighbors)
+        one = StepDriver(Steps(slot), cast(Any, None), cast(Any, None), neighbors)
         one._vector = torch.full((4,), float(slot))
         monkeypatch.setattr(one.steps, "transferred", lambda _, total, *__, slot=slot: sums.update({slot: total}))
     tasks = [asyncio.create_task(one._sum(close)) for one in neighbors.values()]

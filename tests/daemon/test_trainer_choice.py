@@ -25,9 +25,9 @@ from grapevine.daemon import trainer_choice
 from grapevine.daemon.peer import Peer
 from grapevine.daemon.peer_parts import assemble, warm_up
 from grapevine.daemon.trainer_choice import PROCESS_FROM, make_gradient_worker, num_cores, trainer_kind, why_no_process
-from grapevine.launch.forkserver import context
-from grapevine.launch.process import open_peer
-from grapevine.launch.start import Slot
+from grapevine.launch.slots.process import open_peer
+from grapevine.launch.slots.start import Slot
+from grapevine.launch.tasks.forkserver import context
 from grapevine.options.config import Config
 from grapevine.security.keyring import new_keyring
 from grapevine.system.event_loop import run_loop

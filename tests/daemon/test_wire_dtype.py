@@ -10,8 +10,8 @@ import torch
 
 from grapevine.assembly.parts import handshake_options, make_schedule, make_wire
 from grapevine.daemon.peer_parts import identity
-from grapevine.gossip.gossip_round import payload_bytes
 from grapevine.options.config import flag, validated
+from grapevine.protocols.gossip.gossip_round import payload_bytes
 from grapevine.sim.simulator import Simulation
 from grapevine.system.exit_codes import ConfigError
 from grapevine.training.flat import FlatModel

@@ -22,8 +22,8 @@ import torch
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
-from grapevine.script.calls.buckets import Buckets
-from grapevine.script.calls.group import Group
+from grapevine.script.shared_calls.reduction.buckets import Buckets
+from grapevine.script.shared_calls.reduction.group import Group
 from tests.devices import fake
 from tests.devices.device import IS_FAKE, open_device, work
 

@@ -16,10 +16,10 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from grapevine.script.calls.trees import take_apart
-from grapevine.script.calls.trial import Trial
+from grapevine.script.shared_calls.tensors.trees import take_apart
+from grapevine.script.shared_calls.trials.trial import Trial
 from tests.devices.device import open_device
-from tests.script.calls.imagined import imagined
+from tests.script.shared_calls.imagined import imagined
 
 LANGUAGE_MODEL: Final = "HuggingFaceTB/SmolLM2-135M-Instruct"
 TEXT: Final = (

@@ -17,7 +17,7 @@ import torch
 from torch.utils._device import DeviceContext
 
 from tests.devices.device import open_device
-from tests.script.calls.imagined import habits, imagined
+from tests.script.shared_calls.imagined import habits, imagined
 
 
 class DeviceOfScript(DeviceContext):

@@ -5,10 +5,10 @@ from __future__ import annotations
 import torch
 from torch import nn
 
-from grapevine.script.calls.state import Training, read_state, restore_state
-from grapevine.script.split import transfers
-from grapevine.script.split.random_order import StepRandom
-from grapevine.state.snapshot import pack_tree, unpack_tree
+from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
+from grapevine.script.loader.random_order import StepRandom
+from grapevine.script.shared_calls.recovery.state import Training, read_state, restore_state
+from grapevine.script.step_gradients import transfers
 from grapevine.training.task import seeded
 from tests.devices import fake
 from tests.devices.device import IS_FAKE, open_device

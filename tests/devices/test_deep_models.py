@@ -7,7 +7,7 @@ from typing import Final
 
 import pytest
 
-from grapevine.script.calls.recipe import MIXES
+from grapevine.script.shared_calls.profile.recipe import MIXES
 from tests.devices.test_processes import printed
 from tests.script.machines import Start
 

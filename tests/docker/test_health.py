@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 from docker.health import check
-from tests.web.rig import running_server
+from tests.monitoring.web.rig import running_server
 
 SCRIPT = Path(__file__).parents[2] / "docker" / "health.py"
 

@@ -8,7 +8,7 @@ import re
 from docker.join import page_options
 from docker.pages import forward, ports
 from tests.docker.test_files import COMPOSE, SERVICES
-from tests.web.rig import running_server
+from tests.monitoring.web.rig import running_server
 
 
 async def test_a_browser_reaches_the_page_of_a_peer() -> None:

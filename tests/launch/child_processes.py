@@ -9,7 +9,7 @@ import time
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from grapevine.launch.start import Slot
+    from grapevine.launch.slots.start import Slot
     from grapevine_topology import Solutions
 
 
@@ -40,7 +40,7 @@ def sends_summary_in_parts(channel: socket.socket) -> None:
 
 def cannot_solve_matcha(slot: Slot, end: socket.socket, solved: Solutions) -> None:
     """Run a peer that can't compute the schedule of MATCHA itself. So it fails unless the launcher sends the schedule."""
-    from grapevine.launch.child import child_main  # fast, because the fork server has already imported it
+    from grapevine.launch.tasks.child import child_main  # fast, because the fork server has already imported it
     from grapevine_topology import matcha
 
     matcha.solve.cache_clear()  # the fork server may have computed and stored a schedule

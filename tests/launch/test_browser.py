@@ -7,7 +7,7 @@ import webbrowser
 import pytest
 
 from grapevine.launch.addresses import page_address
-from grapevine.launch.up import open_in_browser
+from grapevine.launch.tasks.up import open_in_browser
 from grapevine.security.keyring import new_keyring
 
 

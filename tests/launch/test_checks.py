@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from torch import nn
 
-from grapevine.launch.up import check
+from grapevine.launch.tasks.up import check
 from grapevine.options.config import validated
 from grapevine.training.tasks.digits import DigitsMLP
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from grapevine.launch.copies import LAST_BYTES, ScriptCopy, _open_logs
+from grapevine.launch.local.processes import LAST_BYTES, ScriptCopy, _open_logs
 from grapevine.system.exit_codes import ConfigError
 
 

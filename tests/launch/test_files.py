@@ -15,9 +15,9 @@ import pytest
 import torch
 from safetensors import safe_open
 
+from grapevine.monitoring.report.model_file import NotSaved, open_model_file
+from grapevine.monitoring.report.report import open_report
 from grapevine.options.config import validated
-from grapevine.report.model_file import NotSaved, open_model_file
-from grapevine.report.report import open_report
 from grapevine.system.exit_codes import ConfigError, Fatal
 from grapevine.system.output import FileInUse, OutputFile
 from grapevine.training.evaluate import Evaluator

@@ -8,9 +8,9 @@ from collections.abc import Sequence
 
 import pytest
 
-from grapevine.launch import start
-from grapevine.launch.session import Session, options_of
-from grapevine.launch.start import InvitationAnswer, Slot
+from grapevine.launch.sessions.session import Session, options_of
+from grapevine.launch.slots import start
+from grapevine.launch.slots.start import InvitationAnswer, Slot
 from grapevine.options.config import SCRIPT
 from grapevine.options.request import ClusterRequest
 from grapevine.security.keyring import Keyring
@@ -87,7 +87,7 @@ async def test_a_machine_that_waits_says_what_may_be_wrong(asked: Asked, monkeyp
             notices.append(sentence)
             taken.close()
 
-        monkeypatch.setattr("grapevine.launch.session.print_notice", read)
+        monkeypatch.setattr("grapevine.launch.sessions.session.print_notice", read)
         slot = await find(ClusterRequest([address]))
     assert slot.config.listen == address
     (notice,) = notices

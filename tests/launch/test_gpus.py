@@ -9,8 +9,9 @@ import pytest
 import torch
 from pydantic import ValidationError
 
-from grapevine.launch import copies, gpus
-from grapevine.launch.gpus import Gpus, find_gpus, torch_build
+from grapevine.launch.local import gpus
+from grapevine.launch.local import processes as copies
+from grapevine.launch.local.gpus import Gpus, find_gpus, torch_build
 from grapevine.options.config import Config
 from grapevine.options.request import ClusterRequest
 from grapevine.system.exit_codes import ConfigError

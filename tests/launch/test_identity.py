@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from grapevine.launch import known_peers, start
-from grapevine.launch.former_slots import former_slots
-from grapevine.launch.known_peers import KnownPeers, recall, remember
-from grapevine.launch.session import Session
-from grapevine.launch.start import InvitationAnswer
+from grapevine.launch.sessions.session import Session
+from grapevine.launch.slots import known_peers, start
+from grapevine.launch.slots.former_slots import former_slots
+from grapevine.launch.slots.known_peers import KnownPeers, recall, remember
+from grapevine.launch.slots.start import InvitationAnswer
 from grapevine.options.config import SCRIPT
 from grapevine.options.request import ClusterRequest
 from grapevine.security.keyring import Keyring, is_loopback, new_keyring
@@ -52,7 +52,7 @@ def network(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Network:
 
 @pytest.fixture(autouse=True)
 def only_loopback_is_here(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("grapevine.launch.former_slots.is_here", is_loopback)
+    monkeypatch.setattr("grapevine.launch.slots.former_slots.is_here", is_loopback)
 
 
 @pytest.fixture
@@ -124,7 +124,7 @@ async def test_no_second_run_begins_while_a_peer_is_paused_or_joins(network: Net
 async def test_a_caller_stops_a_new_run_once_and_is_then_named(monkeypatch: pytest.MonkeyPatch) -> None:
     """The first machine may be unable to reach the caller, which can be behind a router."""
     events: list[str] = []
-    monkeypatch.setattr("grapevine.launch.session.print_notice", events.append)
+    monkeypatch.setattr("grapevine.launch.sessions.session.print_notice", events.append)
     request = ClusterRequest([free_address()])
     session, slot = Session(request), await find(request)
     for state in ("starting", "starting", "training", "training"):

@@ -13,8 +13,8 @@ import pytest
 from rich.console import Console
 
 from grapevine.cli import join
-from grapevine.launch import start
-from grapevine.launch.start import InvitationAnswer, Slot, take_slot
+from grapevine.launch.slots import start
+from grapevine.launch.slots.start import InvitationAnswer, Slot, take_slot
 from grapevine.options.config import SCRIPT, options_of_run, validated
 from grapevine.security.keyring import Keyring, new_keyring
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal, SlotTaken

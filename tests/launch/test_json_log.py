@@ -12,8 +12,8 @@ from typing import Any, TextIO
 
 import pytest
 
+from grapevine.monitoring.terminal.crawl import Crawl
 from grapevine.security.keyring import keyrings_for
-from grapevine.terminal.crawl import Crawl
 from tests.launch.test_up import DONE_WITHIN, assert_no_orphans, start_command, wait_for
 
 pytestmark = pytest.mark.processes

@@ -14,10 +14,10 @@ import pytest
 import uvloop
 
 from grapevine.daemon.peer import GOODBYE_SECONDS, TRAINER_SECONDS
-from grapevine.launch.child import Channel, child_main
-from grapevine.launch.forkserver import context
-from grapevine.launch.launcher import STOP_SECONDS, Child, Launcher
-from grapevine.launch.start import Slot
+from grapevine.launch.slots.start import Slot
+from grapevine.launch.tasks.child import Channel, child_main
+from grapevine.launch.tasks.forkserver import context
+from grapevine.launch.tasks.launcher import STOP_SECONDS, Child, Launcher
 from grapevine.options.config import validated
 from grapevine.security.keyring import new_keyring
 from grapevine.system.exit_codes import ExitCode, Fatal
@@ -74,7 +74,7 @@ async def test_a_child_that_survives_is_released_too(monkeypatch: pytest.MonkeyP
     end, sentinel = child.end.fileno(), child.process.sentinel
     with monkeypatch.context() as patched:
         patched.setattr(Launcher, "kill", lambda self: None)
-        patched.setattr("grapevine.launch.launcher.KILL_SECONDS", 0.1)
+        patched.setattr("grapevine.launch.tasks.launcher.KILL_SECONDS", 0.1)
         await launcher.stop("enough", seconds=0.1)
     assert not child.ended
     assert_released(child, end, sentinel)
@@ -133,7 +133,7 @@ def test_a_long_summary_is_received_completely_with_uvloop() -> None:
 
 @pytest.mark.processes
 async def test_peers_use_the_schedule_that_the_launcher_has_computed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("grapevine.launch.launcher.child_main", cannot_solve_matcha)
+    monkeypatch.setattr("grapevine.launch.tasks.launcher.child_main", cannot_solve_matcha)
     launcher = Launcher(validated({"peers": 3, "algorithm": "matcha", "metrics_port": -1, "chunk_seconds": 0.01}))
     for child in launcher.spawn():
         launcher.add(child)
@@ -180,7 +180,7 @@ def test_a_child_with_an_unexpected_error_exits_with_the_code_for_bugs(monkeypat
     codes: list[int] = []
     monkeypatch.setattr(signal, "signal", lambda *_: None)
     monkeypatch.setattr(os, "_exit", codes.append)
-    monkeypatch.setattr("grapevine.launch.child.reuse_solutions", lambda solved: 1 / 0)
+    monkeypatch.setattr("grapevine.launch.tasks.child.reuse_solutions", lambda solved: 1 / 0)
     child_main(Slot(0, validated({}), new_keyring(), {}), theirs, {})
     assert codes == [ExitCode.BUG]
     assert theirs.fileno() < 0

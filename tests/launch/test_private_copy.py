@@ -14,14 +14,14 @@ from pathlib import Path
 import pytest
 import torch
 
-from grapevine.launch import private_copy, shared_folder
-from grapevine.launch.private_copy import PrivateCopy, save_start
-from grapevine.launch.programs import check_program
-from grapevine.launch.workplaces import Workplaces
+from grapevine.channel.messages import CLUSTER, Reached
+from grapevine.launch.folders import private_copy, shared_folder
+from grapevine.launch.folders.private_copy import PrivateCopy, save_start
+from grapevine.launch.folders.workplaces import Workplaces
+from grapevine.launch.local.programs import check_program
 from grapevine.options.request import ClusterRequest
-from grapevine.script.files import own_files
-from grapevine.script.folders import original_order
-from grapevine.sharing.channel import CLUSTER, Reached
+from grapevine.script.file_access.listing_order import original_order
+from grapevine.script.file_access.redirection import own_files
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.mirror import OUTSIDE, PREFIX
 

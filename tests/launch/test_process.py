@@ -6,7 +6,7 @@ import resource
 
 import pytest
 
-from grapevine.launch.process import OPEN_FILES, raise_file_limit
+from grapevine.launch.slots.process import OPEN_FILES, raise_file_limit
 
 
 def raised_limit() -> int:

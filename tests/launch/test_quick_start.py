@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from grapevine.launch import copies
 from grapevine.launch.addresses import free_address
+from grapevine.launch.local import processes as copies
 
 #: Runs the command until it starts its first script, and prints the modules that it has imported.
 UNTIL_FIRST_SCRIPT = """
@@ -36,7 +36,7 @@ def test_the_scripts_start_before_the_slow_imports(tmp_path: Path, options: str)
     (tmp_path / "train.py").touch()
     words = [sys.executable, "-c", UNTIL_FIRST_SCRIPT, "run", *options.format(free_address()).split(), "train.py"]
     modules = set(subprocess.check_output(words, cwd=tmp_path, text=True, timeout=120).split())
-    assert "grapevine.launch.copies" in modules
+    assert "grapevine.launch.local.processes" in modules
     assert not modules & SLOW
 
 

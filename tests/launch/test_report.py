@@ -16,17 +16,17 @@ import torch
 from rich.console import Console
 from torch import Tensor
 
-from grapevine.launch.launcher import Launcher
-from grapevine.launch.observer import Observer
-from grapevine.launch.results import Results
-from grapevine.launch.up import LocalRun, _final_error
+from grapevine.launch.tasks.launcher import Launcher
+from grapevine.launch.tasks.observer import Observer
+from grapevine.launch.tasks.results import Results
+from grapevine.launch.tasks.up import LocalRun, _final_error
+from grapevine.monitoring.report.observation import Observation
+from grapevine.monitoring.report.report import SIZES, Run, make_report, write_report
+from grapevine.monitoring.terminal.live import ProgressView, summary
 from grapevine.options.config import validated
-from grapevine.report.observation import Observation
-from grapevine.report.report import SIZES, Run, make_report, write_report
 from grapevine.system.event_loop import Background
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.output import OutputFile
-from grapevine.terminal.live import ProgressView, summary
 from grapevine.transport.client import PeerUnreachable
 
 DOCUMENTED = (Path(__file__).parents[2] / "docs" / "reference" / "report.md").read_text()

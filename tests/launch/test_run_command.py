@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from grapevine.launch import copies as launcher
+from grapevine.channel.messages import CORES, FILES
+from grapevine.launch.local import processes as launcher
 from grapevine.options.request import ClusterRequest
-from grapevine.sharing.channel import CORES, FILES
 from tests.ports import free_address
 
 #: The first copy fails when the other one has written a file. The other one never ends.

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from grapevine.launch.single_machine import SingleMachine
+from grapevine.launch.tasks.single_machine import SingleMachine
+from grapevine.monitoring.report.observation import Observation, compare
+from grapevine.monitoring.terminal.live import gain_of, gain_text, progress_text, reason_of
 from grapevine.options.config import validated
-from grapevine.report.observation import Observation, compare
-from grapevine.terminal.live import gain_of, gain_text, progress_text, reason_of
 from grapevine.training.evaluate import Evaluator
 from grapevine.training.task import load_task
 from grapevine.wire.gossip_pb2 import StatusReply

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from grapevine.channel.messages import CLUSTER
 from grapevine.launch import slurm
-from grapevine.launch.copies import number_in_cluster
-from grapevine.launch.gpus import Gpus
+from grapevine.launch.local.gpus import Gpus
+from grapevine.launch.local.processes import number_in_cluster
 from grapevine.options.request import ClusterRequest
-from grapevine.sharing.channel import CLUSTER
 from grapevine.system.exit_codes import ConfigError
 from tests.conftest import Grapevine
 

@@ -10,7 +10,7 @@ import sys
 import pytest
 from rich.console import Console
 
-from grapevine.terminal.console import MAX_LINE_BYTES, lines_above
+from grapevine.monitoring.terminal.console import MAX_LINE_BYTES, lines_above
 
 
 def write_and_fail() -> None:

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from grapevine.launch.process import check_open_files
+from grapevine.launch.slots.process import check_open_files
 from grapevine.system.event_loop import Background, Interrupted, Signals, unless_stopped
 from grapevine.system.exit_codes import ConfigError
 from tests.conftest import Grapevine
@@ -179,7 +179,7 @@ async def test_background_work_is_not_busy_when_its_result_arrives(
 def test_a_limit_of_open_files_that_is_too_low_is_reported_in_one_sentence(
     grapevine: Grapevine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("grapevine.launch.process.resource.getrlimit", lambda which: (60, 60))
+    monkeypatch.setattr("grapevine.launch.slots.process.resource.getrlimit", lambda which: (60, 60))
     check_open_files(4)
     with pytest.raises(ConfigError, match="may open 60 files, but needs about 70; raise the limit"):
         check_open_files(10)

@@ -15,10 +15,10 @@ import pytest
 from grapevine.assembly.parts import make_schedule
 from grapevine.cli.options import PANELS
 from grapevine.cli.template import template, write_template
-from grapevine.gossip.algorithms import ALGORITHMS
 from grapevine.options.config import OPTIONS, Config, alike, declared, validated
 from grapevine.options.methods import DiLoCoOptions
 from grapevine.options.sources import load
+from grapevine.protocols.gossip.algorithms import ALGORITHMS
 from grapevine.system.exit_codes import ConfigError
 from grapevine_topology.suggestion import suggest
 from tests.conftest import Grapevine

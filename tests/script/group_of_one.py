@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 import torch.distributed as dist
 
-from grapevine.launch.torchrun import torchrun_variables
+from grapevine.launch.local.torchrun import torchrun_variables
 
 
 @contextmanager

@@ -1,6 +1,6 @@
 """Starts the machines of a test as forks of a process that has already imported torch. A normal start takes seconds for each process.
 
-A machine has the same child processes as usual. tests/script/split/test_run.py tests the normal start."""
+A machine has the same child processes as usual. tests/script/shared_batches/test_run.py tests the normal start."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
-from grapevine.calls.log import NEAR_ENTRIES, NEAR_SECONDS
-from grapevine.launch.forkserver import context
+from grapevine.launch.tasks.forkserver import context
+from grapevine.protocols.shared_calls.log import NEAR_ENTRIES, NEAR_SECONDS
 from grapevine.system.own_process import exit_at_once
 
 PATIENCE_SECONDS: Final = 100.0
@@ -132,7 +132,7 @@ def _run(main: Callable[[], object], words: Sequence[str], variables: Mapping[st
         sys.stdout, sys.stderr = (open(number, "w", buffering=1, closefd=False) for number in (1, 2))  # noqa: SIM115
         for name in ("torch", "random", "numpy.random"):
             import_module(name).seed()
-        for name in sys.modules.keys() & {"grapevine.system.own_process", "grapevine.launch.copies"}:
+        for name in sys.modules.keys() & {"grapevine.system.own_process", "grapevine.launch.local.processes"}:
             vars(sys.modules[name])["LAUNCHED_AT"] = time.time()  # the server has imported them long ago
         main()
         code = 0

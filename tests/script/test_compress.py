@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from tests.ports import free_address
-from tests.script.calls.imagined import SCRIPTS
 from tests.script.machines import Machine, Start
 from tests.script.scripts.open_end import OpenEnd
+from tests.script.shared_calls.imagined import SCRIPTS
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 

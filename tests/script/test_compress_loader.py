@@ -10,11 +10,11 @@ from unittest.mock import Mock
 import pytest
 import torch
 
-from grapevine.script.split.shared_loop import SplitLoop
-from grapevine.sharing.channel import Ready
+from grapevine.channel.messages import Ready
+from grapevine.script.shared_batches.shared_loop import SplitLoop
 from tests.ports import free_address
-from tests.script.calls.imagined import SCRIPTS
 from tests.script.machines import Start
+from tests.script.shared_calls.imagined import SCRIPTS
 from tests.script.test_compress import COMPRESSED, RUN, result
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]

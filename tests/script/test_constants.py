@@ -12,15 +12,15 @@ import torch
 from torch import Tensor, nn
 from torch.optim import AdamW
 
-from grapevine.script.calls import state as of_calls
-from grapevine.script.constants import ROW, checksum, forget_constants, record_constants
-from grapevine.script.optimizer_state import StateError, read_optimizer, restore_optimizer
-from grapevine.script.split import training_state as of_loader
-from grapevine.script.split.gradients import Gradients
-from grapevine.script.split.mean_buffers import MIN_ELEMENTS
-from grapevine.script.split.model_buffers import ModelBuffers
-from grapevine.sharing.contribution import Contribution, Sum
-from grapevine.state.snapshot import pack_tree, unpack_tree
+from grapevine.allreduce.contribution import Contribution, Sum
+from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
+from grapevine.script.shared_calls.recovery import state as of_calls
+from grapevine.script.state import training_state as of_loader
+from grapevine.script.state.constants import ROW, checksum, forget_constants, record_constants
+from grapevine.script.state.model_buffers import ModelBuffers
+from grapevine.script.state.optimizer_state import StateError, read_optimizer, restore_optimizer
+from grapevine.script.step_gradients.hooks import Gradients
+from grapevine.script.step_gradients.mean_buffers import MIN_ELEMENTS
 
 SIZE = 1 << 16
 NUM_TABLES = 6

@@ -12,7 +12,7 @@ from urllib.request import urlopen
 import pytest
 
 from tests.ports import free_address
-from tests.script.split.commands import JOIN, RUN
+from tests.script.shared_batches.commands import JOIN, RUN
 
 #: A loop that makes some steps, and then runs the statement in its standard input. With arguments, it joins the cluster itself.
 SCRIPT = """

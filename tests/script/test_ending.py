@@ -11,9 +11,9 @@ from typing import Final
 
 import pytest
 
-from grapevine.sharing.channel import STEPS
-from grapevine.state import script_checkpoints as files
-from grapevine.state.snapshot import pack_tree, unpack_tree
+from grapevine.channel.messages import STEPS
+from grapevine.checkpoints import script_checkpoints as files
+from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
 from grapevine.system.exit_codes import ExitCode
 from tests.ports import free_address
 from tests.script.machines import Start

@@ -15,8 +15,8 @@ import pytest
 import safetensors.torch
 import torch
 
-from grapevine.script import files
-from grapevine.script.files import OwnFiles, common_folders, own_files, place_of_model, recorded_files
+from grapevine.script.file_access import redirection as files
+from grapevine.script.file_access.redirection import OwnFiles, common_folders, own_files, place_of_model, recorded_files
 
 
 class Training:

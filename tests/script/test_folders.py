@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from grapevine.script.folders import common_order
+from grapevine.script.file_access.listing_order import common_order
 
 
 def test_the_first_order_of_the_same_names_counts(monkeypatch: pytest.MonkeyPatch) -> None:

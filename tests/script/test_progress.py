@@ -15,10 +15,10 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from tqdm import tqdm  # type: ignore[import-untyped]
 
+from grapevine.channel.messages import Advanced
 from grapevine.daemon.script_watch import TimeLeft
 from grapevine.script import progress
 from grapevine.script.patching import outside_compiler
-from grapevine.sharing.channel import Advanced
 from tests.script.machines import Start
 
 

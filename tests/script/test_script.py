@@ -11,14 +11,14 @@ from unittest.mock import Mock
 
 import pytest
 
+from grapevine.channel import messages as channel
+from grapevine.channel.messages import FILES, VARIABLE, Joined
 from grapevine.options.request import ClusterRequest
 from grapevine.script import script_process as script
 from grapevine.script.cluster import Cluster
 from grapevine.script.daemon_connection import ClusterError, DaemonConnection
-from grapevine.script.split.own_batches import num_samples
-from grapevine.script.split.shared_loop import SplitLoop
-from grapevine.sharing import channel
-from grapevine.sharing.channel import FILES, VARIABLE, Joined
+from grapevine.script.loader.own_batches import num_samples
+from grapevine.script.shared_batches.shared_loop import SplitLoop
 
 SCRIPT = """
 import sys

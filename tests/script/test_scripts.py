@@ -16,10 +16,10 @@ import pytest
 
 from tests import forks
 from tests.ports import free_address
-from tests.script.calls.imagined import SCRIPTS, habits
 from tests.script.group_of_one import torchrun_agent
 from tests.script.machines import Machine, Start
 from tests.script.scripts.open_end import OpenEnd
+from tests.script.shared_calls.imagined import SCRIPTS, habits
 
 pytestmark = [pytest.mark.scripts, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(600)]
 

@@ -9,14 +9,14 @@ from pathlib import Path
 import pytest
 
 from grapevine.cli.places import passed_on
-from grapevine.launch.loop_daemon import request_of_join
+from grapevine.launch.sessions.loop_daemon import request_of_join
 from grapevine.options.scripts import read_options
 from grapevine.script.torchrun_hint import TORCHRUN_HINT, needs_torchrun
 from grapevine.system.exit_codes import ConfigError, ExitCode
 from tests.ports import free_address
-from tests.script.calls.imagined import SCRIPTS
 from tests.script.group_of_one import torchrun_agent
 from tests.script.machines import Start
+from tests.script.shared_calls.imagined import SCRIPTS
 from tests.script.test_scripts import RUN, Results, assert_same, results
 
 SCRIPT = str(SCRIPTS / "for_torchrun.py")

@@ -18,7 +18,7 @@ import safetensors.torch
 import torch
 from safetensors.torch import load_file, save_file
 
-from grapevine.script.withheld import WithheldFiles
+from grapevine.script.file_access.stale_weights import StaleWeightGuard
 
 Weights = dict[str, torch.Tensor]
 OLDER, WRONG, NEWER = ({"weight": torch.full((4,), value)} for value in (1.0, 2.0, 3.0))
@@ -30,7 +30,7 @@ class Script(ExitStack):
     def __init__(self) -> None:
         super().__init__()
         self.is_wrong, self.num_reads, self.calls = False, 0, 0
-        self.files = WithheldFiles(lambda: self.is_wrong, self._count, lambda: self.calls)
+        self.files = StaleWeightGuard(lambda: self.is_wrong, self._count, lambda: self.calls)
         self.enter_context(self.files.active())
 
     def _count(self) -> None:

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from grapevine.gossip.round import RoundReport
 from grapevine.options.config import Config
+from grapevine.protocols.gossip.round import RoundReport
 from grapevine.sim.driver import SimPeer
 from grapevine.sim.simulator import Simulation
 from tests.daemon.rig import config

@@ -12,11 +12,11 @@ import pytest
 import torch
 from torch import Tensor
 
-from grapevine.gossip.algorithm import Algorithm, RoundGenerator
-from grapevine.gossip.algorithms import ALGORITHMS
-from grapevine.gossip.algorithms.dpsgd import DPSGD
+from grapevine.monitoring.report.figures import PeerSummary
 from grapevine.options.config import Config
-from grapevine.report.figures import PeerSummary
+from grapevine.protocols.gossip.algorithm import Algorithm, RoundGenerator
+from grapevine.protocols.gossip.algorithms import ALGORITHMS
+from grapevine.protocols.gossip.algorithms.dpsgd import DPSGD
 from grapevine.sim.simulator import Simulation
 from grapevine_topology import RoundPlan
 from tests.daemon.rig import PATIENT, Rig, config

@@ -2,7 +2,8 @@
 
 New algorithms are tested automatically.
 
-The tests run each algorithm in the simulator, on its default topology. tests/gossip/test_contract.py tests the algorithms with rounds.
+The tests run each algorithm in the simulator, on its default topology. tests/protocols/gossip/test_contract.py tests the
+algorithms with rounds.
 """
 
 from __future__ import annotations
@@ -13,9 +14,9 @@ import pytest
 import torch
 from torch import Tensor
 
-from grapevine.gossip.algorithm import Algorithm
-from grapevine.gossip.algorithms import ALGORITHMS
-from grapevine.gossip.coordination import Status
+from grapevine.protocols.gossip.algorithm import Algorithm
+from grapevine.protocols.gossip.algorithms import ALGORITHMS
+from grapevine.protocols.gossip.coordination import Status
 from grapevine.sim.simulator import Simulation
 from grapevine.system.exit_codes import ExitCode
 from tests.daemon.rig import TASK, config

@@ -13,15 +13,15 @@ from typing import Any, cast
 import pytest
 import torch
 
-from grapevine.gossip.algorithms import ALGORITHMS
-from grapevine.gossip.coordination import Status
-from grapevine.gossip.ring import RingAlgorithm
+from grapevine.protocols.gossip.algorithms import ALGORITHMS
+from grapevine.protocols.gossip.coordination import Status
+from grapevine.protocols.gossip.ring import RingAlgorithm
 from grapevine.sim.simulate import simulate
 from grapevine.sim.simulator import Simulation
 from grapevine.system.exit_codes import ExitCode
 from grapevine.training.stragglers import TraceEnded
 from tests.daemon.rig import TASK, config
-from tests.gossip import CLOSINGS
+from tests.protocols.gossip import CLOSINGS
 
 
 def play(tmp_path: Path, scenario: str, **options: object) -> Simulation:

@@ -6,10 +6,10 @@ from collections import defaultdict
 
 import pytest
 
-from grapevine.gossip.algorithms import ALGORITHMS
-from grapevine.gossip.round import RoundReport
 from grapevine.options.config import Config
 from grapevine.options.methods import METHODS
+from grapevine.protocols.gossip.algorithms import ALGORITHMS
+from grapevine.protocols.gossip.round import RoundReport
 from grapevine.sim.driver import SimPeer
 from grapevine.sim.simulator import Simulation
 from tests.daemon.rig import Rig, config

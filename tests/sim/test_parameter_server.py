@@ -13,16 +13,16 @@ from rich.console import Console
 from torch import Tensor
 
 from grapevine.assembly.parts import make_model, make_optimizer, make_shares
+from grapevine.monitoring.terminal import live
 from grapevine.options.methods import AsyncSGDOptions
 from grapevine.sim.simulate import simulate
 from grapevine.sim.simulator import Simulation
 from grapevine.system.exit_codes import ExitCode
-from grapevine.terminal import live
 from grapevine.training.chunk import LocalGradientWorker
 from grapevine.training.data import SampleStream
 from grapevine.training.task import load_task
 from tests.daemon.rig import config
-from tests.gossip import CLOSINGS
+from tests.protocols.gossip import CLOSINGS
 
 
 def one_machine(settings: dict[str, object], rounds: int) -> Tensor:

@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 
-from grapevine.launch.forkserver import context
+from grapevine.launch.tasks.forkserver import context
 from grapevine.system.logs import LINE_BYTES, JsonLines, configure_logs, event, line, plain
 
 LINES = 200
@@ -150,7 +150,7 @@ def named_events(path: Path) -> Iterator[str]:
     """Yield the names of all log events in the source file at this path. They are arguments of `event(...)`, or of the methods with which a
     `Reporter` logs events."""
     if not re.search(
-        r"grapevine\.(system\.logs|terminal\.console) import|^def event\(", path.read_text(), re.MULTILINE
+        r"grapevine\.(system\.logs|monitoring\.terminal\.console) import|^def event\(", path.read_text(), re.MULTILINE
     ):
         return
     for node in ast.walk(ast.parse(path.read_text())):

@@ -12,7 +12,8 @@ from pathlib import Path
 import pytest
 
 from grapevine.system import own_process
-from grapevine.system.former_names import MOVED, present_name
+from grapevine.system.former_names import present_name
+from grapevine.system.moved_modules import MOVED
 from grapevine.system.user_modules import put_first
 from grapevine.training.task import load_task
 
@@ -74,7 +75,7 @@ def test_a_joined_program_imports_no_other_modules_of_python_than_torch_and_nump
     soon as the program makes an optimizer."""
     program = (
         "import json, numpy.random, sys, torch; before = set(sys.modules)\n"
-        "import grapevine.script.own_loop, grapevine.script.split.batches\n"
+        "import grapevine.script.own_loop, grapevine.script.loader.batches\n"
         "print(json.dumps(sorted((sys.modules.keys() - before) & sys.stdlib_module_names)))"
     )
     assert json.loads(python(Path.cwd(), "-c", program)) == []

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from grapevine.launch.forkserver import context
+from grapevine.launch.tasks.forkserver import context
 from tests.training import gradient_process_checks as checks
 
 

@@ -17,7 +17,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from grapevine.gossip.effects import Accumulated
+from grapevine.protocols.gossip.effects import Accumulated
 from grapevine.training.accumulator import Accumulator, InFlight, Verdict
 from grapevine.training.data import SampleStream
 from grapevine.training.stragglers import Draw, Pause, Slowness

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
-from grapevine.gossip.coordination import Closed
+from grapevine.members.records import Closed
 from grapevine.members.records import Member as Record
 from grapevine.security.keyring import Keyring
 from grapevine.transport.base import ExchangeHandle, ExchangeKey, Identity, LossReason, Outcome, Transport

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 import torch
 
-from grapevine.gossip.coordination import Closed
+from grapevine.members.records import Closed
 from grapevine.transport import base
 from grapevine.transport.base import FLUSH_SECONDS, ExchangeHandle, ExchangeKey, LossReason
 

@@ -11,11 +11,10 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from grapevine.gossip.closing import CloseReason
-from grapevine.gossip.coordination import Closed
 from grapevine.members.digest import Digest
-from grapevine.members.records import MAX_IN_MESSAGE, State
+from grapevine.members.records import MAX_IN_MESSAGE, Closed, State
 from grapevine.members.records import Member as Record
+from grapevine.protocols.gossip.closing import CloseReason
 from grapevine.transport.link import MAX_MALFORMED, Link
 from grapevine.transport.records import from_wire, to_wire
 from grapevine.wire import gossip_pb2 as wire

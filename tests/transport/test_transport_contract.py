@@ -14,7 +14,7 @@ import pytest
 import torch
 from grpc.aio import StreamStreamCall
 
-from grapevine.gossip.coordination import Closed
+from grapevine.members.records import Closed
 from grapevine.transport.base import ExchangeKey, LossReason
 from grapevine.transport.grpc import GrpcStream
 from grapevine.wire import gossip_pb2 as wire

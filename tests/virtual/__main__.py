@@ -7,7 +7,7 @@ import itertools
 import sys
 import time
 
-from tests.calls import schedule as calls
+from tests.protocols.shared_calls import schedule as calls
 from tests.virtual.cluster import simulate
 from tests.virtual.schedule import ALGORITHMS, draw
 

@@ -14,11 +14,11 @@ from pathlib import Path
 
 import pytest
 
+from grapevine.checkpoints.checkpoints import files_of
+from grapevine.checkpoints.snapshot import read
 from grapevine.daemon.peer import BoundPorts, Peer
 from grapevine.members.records import Checkpoint, choose_start
 from grapevine.options.config import Config
-from grapevine.state.checkpoints import files_of
-from grapevine.state.snapshot import read
 from tests.daemon.rig import config
 from tests.daemon.test_checkpoints import settings, train
 from tests.transport.memory import MemoryNetwork

@@ -31,6 +31,6 @@ def test_a_ring_recovers_from_faults() -> None:
 def test_peers_that_all_reduce_large_gradients_keep_the_model_of_one_machine(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("grapevine.daemon.stepping.SMALL_BYTES", 0)
+    monkeypatch.setattr("grapevine.daemon.shared_batches.driver.SMALL_BYTES", 0)
     monkeypatch.setattr("grapevine.daemon.task_steps.LOCAL_BYTES", 0)
     simulate(draw(seed, "shared-batch"))

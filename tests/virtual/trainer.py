@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from grapevine.daemon import round_runner
-from grapevine.gossip.effects import Accumulated
+from grapevine.protocols.gossip.effects import Accumulated
 from grapevine.training.trainer import Trainer, _Work
 from tests.daemon.tasks import Linear
 from tests.virtual import loop as virtual
@@ -104,7 +104,7 @@ def run_peers(main: Callable[[VirtualLoop], Coroutine[Any, Any, T]], seed: int =
         mock.patch("grapevine.daemon.peer_parts.Trainer", LoopTrainer),
         mock.patch.object(round_runner, "INLINE", inline),
         # The random numbers must be the same if a run is repeated.
-        mock.patch("grapevine.gossip.algorithms.relay.token_bytes", random.Random(seed).randbytes),
+        mock.patch("grapevine.protocols.gossip.algorithms.relay.token_bytes", random.Random(seed).randbytes),
     ):
         return virtual.run(main, seed)
 

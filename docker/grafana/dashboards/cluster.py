@@ -24,7 +24,7 @@ from dashboards.panels import (
     value_table,
 )
 from dashboards.promql import applied_samples, copy_label, idle, mean, quantile, rate, share
-from grapevine.report.figures import CLOSE_REASONS
+from grapevine.monitoring.report.figures import CLOSE_REASONS
 
 #: The selected peers of the selected run.
 SELECTOR = 'run="$run",peer=~"$peers"'

@@ -25,7 +25,7 @@ from dashboards.panels import (
     value_table,
 )
 from dashboards.promql import applied_samples, mean, rate, share
-from grapevine.report.figures import CLOSE_REASONS
+from grapevine.monitoring.report.figures import CLOSE_REASONS
 
 SELECTOR = 'run="$run",peer="$peer"'
 #: The selected neighbours of the selected peer.

@@ -11,14 +11,14 @@ from typing import Any
 from torch import Tensor
 from torch.utils.data import Dataset
 
-from grapevine.gossip.algorithm import MAX_FLOAT32_INTEGER, Algorithm, Optimizer, PeerState, ScheduleOptions
-from grapevine.gossip.algorithms import ALGORITHMS
-from grapevine.gossip.closing import Backups, ClosingPolicy, make_closing
-from grapevine.gossip.host import RoundSettings
 from grapevine.members.deadlines import PRESETS
 from grapevine.options.config import SCRIPT, TIMING, Config, alike, flag, joined
 from grapevine.options.methods import AsyncSGDOptions, HasParameterServer, MixingOptions, RandomGraphs, SyncSGDOptions
 from grapevine.options.scenario import Scenario, load_scenario, spec_error
+from grapevine.protocols.gossip.algorithm import MAX_FLOAT32_INTEGER, Algorithm, Optimizer, PeerState, ScheduleOptions
+from grapevine.protocols.gossip.algorithms import ALGORITHMS
+from grapevine.protocols.gossip.closing import Backups, ClosingPolicy, make_closing
+from grapevine.protocols.gossip.host import RoundSettings
 from grapevine.system.exit_codes import ConfigError
 from grapevine.training.accumulator import Accumulator, InFlight, LocalSteps
 from grapevine.training.data import DataShare, EveryNth, PartitionError, SampleStream, partition_dataset

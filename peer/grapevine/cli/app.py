@@ -19,6 +19,7 @@ import typer
 from grapevine.cli import script
 from grapevine.cli.options import JOIN_OPTIONS, Certificates, JoinCommand, SecretFile, all_but, switch, with_options
 from grapevine.launch.addresses import check_address
+from grapevine.monitoring.terminal.console import Reporter, lines_above, make_console
 from grapevine.options.config import DAEMON_OPTIONS, Config
 from grapevine.security.keyring import Keyring, find_keyring, keyrings_for
 from grapevine.security.secret import create_secret, new_secret
@@ -27,7 +28,6 @@ from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.system.logs import as_json, configure_logs, event
 from grapevine.system.own_process import exit_at_once, print_notice
 from grapevine.system.version import __version__
-from grapevine.terminal.console import Reporter, lines_above, make_console
 from grapevine_topology import TopologyError
 
 app = typer.Typer(
@@ -128,15 +128,15 @@ def up(
 
 def _run_cluster(config: Config, *, open_page: bool, alone: bool) -> None:
     """Run the cluster of `grapevine up`, and print its results. Raise Interrupted or KeyboardInterrupt before training, and Fatal."""
-    from grapevine.launch.forkserver import started_early
+    from grapevine.launch.tasks.forkserver import started_early
 
     is_live = console.is_interactive and config.log_format == "text"
     with lines_above(console) if is_live and sys.stderr.isatty() else nullcontext(), started_early(config):
         with console.status("loading torch ...") if is_live else nullcontext():
-            from grapevine.launch.process import check_open_files
-            from grapevine.launch.results import Results
-            from grapevine.launch.up import LocalRun
-            from grapevine.terminal.live import LiveView, ProgressView
+            from grapevine.launch.slots.process import check_open_files
+            from grapevine.launch.tasks.results import Results
+            from grapevine.launch.tasks.up import LocalRun
+            from grapevine.monitoring.terminal.live import LiveView, ProgressView
 
         check_open_files(0, config.peers)  # before the event loop, which also opens files
         keyring = find_keyring(config.certificates, config.secret_file, os.environ)
@@ -195,7 +195,7 @@ def compare(
     if config.log_format == "json":
         configure_logs(config.log_format, config.log_level, config.peer)
     if simulated:
-        from grapevine.launch.forkserver import start_early
+        from grapevine.launch.tasks.forkserver import start_early
 
         start_early(config)
     from grapevine.cli.compare import run_comparison

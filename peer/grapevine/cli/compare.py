@@ -19,11 +19,11 @@ from grapevine.compare.report_page import write_comparison
 from grapevine.compare.run import check_cells, config_of, open_folder, run_cells
 from grapevine.compare.tables import failures, remarks, results_table, summarise, time_table
 from grapevine.compare.watch import CellWatch
+from grapevine.monitoring.terminal.console import Reporter
+from grapevine.monitoring.terminal.live import headline
+from grapevine.monitoring.terminal.table import Screen
 from grapevine.options.config import Config, choices
 from grapevine.system.exit_codes import ConfigError
-from grapevine.terminal.console import Reporter
-from grapevine.terminal.live import headline
-from grapevine.terminal.table import Screen
 from grapevine_topology.suggestion import suggest
 
 

@@ -9,20 +9,20 @@ from pathlib import Path
 
 from rich.console import Console
 
+from grapevine.checkpoints.checkpoints import CheckpointFile, files_of
+from grapevine.checkpoints.phases import folder_of, last_phase
+from grapevine.checkpoints.snapshot import BadSnapshot, Snapshot, read, unpack
 from grapevine.cli.export_script import checkpoints_in, newest_state, write_mean, write_weights
 from grapevine.cli.options import check_allowed
 from grapevine.members.records import Checkpoint, choose_start
+from grapevine.monitoring.report.model_file import ModelFile, NotSaved
+from grapevine.monitoring.terminal.console import Reporter
+from grapevine.monitoring.terminal.crawl import Crawl
 from grapevine.options.config import SCRIPT, validated
 from grapevine.options.request import SHARED_BATCH
-from grapevine.report.model_file import ModelFile, NotSaved
 from grapevine.security.keyring import Keyring
-from grapevine.state.checkpoints import CheckpointFile, files_of
-from grapevine.state.phases import folder_of, last_phase
-from grapevine.state.snapshot import BadSnapshot, Snapshot, read, unpack
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.system.output import OutputFile
-from grapevine.terminal.console import Reporter
-from grapevine.terminal.crawl import Crawl
 from grapevine.training.flat import FlatModel
 from grapevine.training.task import TaskError, build_model, load_task
 

@@ -10,14 +10,14 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from grapevine.script.weights import weights_in
-from grapevine.state import script_checkpoints as files
-from grapevine.state.packing import pack
-from grapevine.state.snapshot import BadSnapshot, Snapshot, unpack_tree
+from grapevine.checkpoints import script_checkpoints as files
+from grapevine.checkpoints.packing import pack
+from grapevine.checkpoints.snapshot import BadSnapshot, Snapshot, unpack_tree
+from grapevine.monitoring.terminal.console import Reporter
+from grapevine.script.state.weights import weights_in
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.output import OutputFile
 from grapevine.system.version import __version__
-from grapevine.terminal.console import Reporter
 
 
 def checkpoints_in(folders: Sequence[Path]) -> list[Path]:

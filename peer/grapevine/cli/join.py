@@ -14,13 +14,13 @@ from rich.console import Console
 
 from grapevine.cli.options import check_allowed
 from grapevine.launch.addresses import check_address
-from grapevine.launch.start import Slot, SlotSearch, no_slot, request_invitation
+from grapevine.launch.slots.start import Slot, SlotSearch, no_slot, request_invitation
+from grapevine.monitoring.terminal.console import Reporter
 from grapevine.options.config import SCRIPT, Config
 from grapevine.security.keyring import Keyring, find_keyring, is_local, keyrings_for
 from grapevine.security.secret import VARIABLE
 from grapevine.system.event_loop import run_loop
 from grapevine.system.exit_codes import ExitCode, Fatal
-from grapevine.terminal.console import Reporter
 
 
 def join(address: str, own: Config, console: Console, task: str | None = None) -> None:

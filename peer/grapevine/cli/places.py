@@ -9,11 +9,12 @@ from typing import Annotated, Any, Final
 
 import typer
 
+from grapevine.channel.messages import CLUSTER, FIRST
 from grapevine.cli.script_help import MACHINES
 from grapevine.launch import slurm
-from grapevine.launch.door import MIN_SHARED_SECONDS
-from grapevine.launch.gpus import find_gpus
-from grapevine.launch.resuming import with_checkpoints
+from grapevine.launch.local.gpus import find_gpus
+from grapevine.launch.local.resuming import with_checkpoints
+from grapevine.launch.sessions.listener import MIN_SHARED_SECONDS
 from grapevine.launch.ssh.folder import MAX_MEGABYTES
 from grapevine.launch.ssh.hosts import parse_hosts, read_hostfile
 from grapevine.launch.ssh.job import PORT, Job
@@ -22,7 +23,6 @@ from grapevine.options.config import flag
 from grapevine.options.request import SLOTS
 from grapevine.options.scripts import ScriptOptions
 from grapevine.security.keyring import find_keyring, new_keyring
-from grapevine.sharing.channel import CLUSTER, FIRST
 from grapevine.system.event_loop import run_loop
 from grapevine.system.exit_codes import ConfigError
 

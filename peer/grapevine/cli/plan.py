@@ -10,10 +10,10 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from grapevine.monitoring.terminal.console import ProgressLine
 from grapevine.options.config import CHOICE_OPTIONS, Config
 from grapevine.options.methods import MatchaOptions
 from grapevine.system.exit_codes import ConfigError
-from grapevine.terminal.console import ProgressLine
 from grapevine_topology import (
     TOPOLOGIES,
     VARYING,

@@ -18,9 +18,9 @@ from grapevine.cli.options import switch, with_typed_options
 from grapevine.cli.script_help import GOSSIP, HELP, MACHINES, SHARING
 from grapevine.launch import slurm
 from grapevine.launch.addresses import check_address, check_page_ports, free_address
-from grapevine.launch.copies import launch
-from grapevine.launch.programs import check_program
-from grapevine.launch.resuming import with_checkpoints
+from grapevine.launch.local.processes import launch
+from grapevine.launch.local.programs import check_program
+from grapevine.launch.local.resuming import with_checkpoints
 from grapevine.options.config import OPTIONS, flag
 from grapevine.options.request import MIN_BATCH_NORM, SLOTS
 from grapevine.options.scripts import SCRIPT_OPTIONS, ScriptOptions, read_options, why_not

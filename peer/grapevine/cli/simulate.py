@@ -7,13 +7,13 @@ from typing import Any
 
 from rich.console import Console
 
-from grapevine.launch.results import Results
+from grapevine.launch.tasks.results import Results
+from grapevine.monitoring.terminal.console import ProgressLine, Reporter, mention_default
+from grapevine.monitoring.terminal.live import describe, summary
 from grapevine.options.config import TIMING, Config
 from grapevine.sim.simulate import simulate
 from grapevine.sim.simulator import Simulation
 from grapevine.system.exit_codes import ExitCode, Fatal
-from grapevine.terminal.console import ProgressLine, Reporter, mention_default
-from grapevine.terminal.live import describe, summary
 
 #: With more peers that share their batches, a simulation takes minutes.
 MANY_PEERS = 100

@@ -14,21 +14,21 @@ from typing import Any, Final
 from rich.console import Console
 
 from grapevine.assembly.parts import parameter_server_of
-from grapevine.daemon.evaluation import pause_after
+from grapevine.checkpoints.checkpoints import has_ended, record_end
 from grapevine.daemon.peer import BoundPorts, Peer
-from grapevine.daemon.tracing import check_tracing
 from grapevine.launch.addresses import page_address
-from grapevine.launch.process import open_peer
-from grapevine.launch.results import Results, loss_of, make_evaluator
-from grapevine.launch.start import Slot, configured_slot
+from grapevine.launch.slots.process import open_peer
+from grapevine.launch.slots.start import Slot, configured_slot
+from grapevine.launch.tasks.results import Results, loss_of, make_evaluator
+from grapevine.monitoring.evaluation import pause_after
+from grapevine.monitoring.report.trackers import check_tracker
+from grapevine.monitoring.terminal.console import Reporter, mention_default
+from grapevine.monitoring.tracing import check_tracing
 from grapevine.options.config import Config
-from grapevine.report.trackers import check_tracker
-from grapevine.state.checkpoints import has_ended, record_end
 from grapevine.system.event_loop import Background, Signals, run_loop
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.logs import configure_logs
 from grapevine.system.own_process import exit_at_once
-from grapevine.terminal.console import Reporter, mention_default
 
 #: How many seconds the peer waits before it sends its next values to an experiment tracker.
 TRACK_SECONDS: Final = 1.0

@@ -13,9 +13,7 @@ from rich.text import Text
 
 from grapevine.members.digest import ALONE_ROUNDS
 from grapevine.members.script_status import MAX_TEXT, ScriptStatus
-from grapevine.options.config import SCRIPT
-from grapevine.security.keyring import Keyring
-from grapevine.terminal.table import (
+from grapevine.monitoring.terminal.table import (
     by_reason,
     format_bytes,
     format_gain,
@@ -25,6 +23,8 @@ from grapevine.terminal.table import (
     shares_batches,
     what_trains,
 )
+from grapevine.options.config import SCRIPT
+from grapevine.security.keyring import Keyring
 from grapevine.transport.client import connect
 from grapevine.transport.records import decode_script, state_name
 from grapevine.wire.gossip_pb2 import StatusReply

@@ -14,11 +14,8 @@ from rich.live import Live
 from rich.text import Text
 
 from grapevine.members.script_status import MAX_TEXT
-from grapevine.options.config import MAX_PEERS, SCRIPT
-from grapevine.security.keyring import Keyring
-from grapevine.system.event_loop import Interrupted, add_signal_handler, unless_stopped
-from grapevine.terminal.crawl import Crawl
-from grapevine.terminal.table import (
+from grapevine.monitoring.terminal.crawl import Crawl
+from grapevine.monitoring.terminal.table import (
     RECENT,
     Screen,
     format_gain,
@@ -30,6 +27,9 @@ from grapevine.terminal.table import (
     shares_batches,
     what_trains,
 )
+from grapevine.options.config import MAX_PEERS, SCRIPT
+from grapevine.security.keyring import Keyring
+from grapevine.system.event_loop import Interrupted, add_signal_handler, unless_stopped
 
 #: The command ends when no peer has answered for so many seconds.
 SILENT_SECONDS = 10.0

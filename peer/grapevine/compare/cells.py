@@ -9,7 +9,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from grapevine.gossip.algorithms import ALGORITHMS
+from grapevine.protocols.gossip.algorithms import ALGORITHMS
 from grapevine.system.output import write_whole
 
 

@@ -34,7 +34,7 @@ from grapevine.compare.drawing import (
     Method,
 )
 from grapevine.compare.tables import format_number, grouped, median_run, seconds_text, seconds_to_target
-from grapevine.terminal.table import format_bytes
+from grapevine.monitoring.terminal.table import format_bytes
 
 # Sizes are in points. ROW: the height of a label. LEFT, RIGHT: the margins of a figure. GUTTER: the width of the column with the names of
 # the methods. WIDTH: the width of the axes beside this column, if there is another column with numbers.

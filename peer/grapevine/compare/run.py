@@ -20,11 +20,11 @@ from typing import Any
 from grapevine.assembly.parts import check_method, make_scenario, make_stragglers, make_wire
 from grapevine.compare.cells import Cell, CellResult, load, save
 from grapevine.compare.theory import theory
-from grapevine.gossip.algorithms import ALGORITHMS
-from grapevine.launch.forkserver import context
+from grapevine.launch.tasks.forkserver import context
 from grapevine.options.config import Config, flag, validated
 from grapevine.options.scenario import files_of
 from grapevine.options.sources import ENV_ALIASES, ENV_PREFIX
+from grapevine.protocols.gossip.algorithms import ALGORITHMS
 from grapevine.sim.simulate import simulate
 from grapevine.sim.simulator import CHUNK_SECONDS
 from grapevine.system import own_process

@@ -15,7 +15,7 @@ from rich.table import Table
 from rich.text import Text
 
 from grapevine.compare.cells import CellResult
-from grapevine.gossip.algorithms import ALGORITHMS
+from grapevine.protocols.gossip.algorithms import ALGORITHMS
 from grapevine.system.logs import plain
 
 REFERENCE = "barrier"

@@ -10,10 +10,10 @@ from contextlib import suppress
 from dataclasses import fields
 from typing import Any, Final
 
-from grapevine.report.observation import Observation
+from grapevine.monitoring.report.observation import Observation
+from grapevine.monitoring.terminal.crawl import Crawl
+from grapevine.monitoring.terminal.table import Row
 from grapevine.security.keyring import keyrings_for
-from grapevine.terminal.crawl import Crawl
-from grapevine.terminal.table import Row
 from grapevine.transport.client import PeerUnreachable
 
 EVERY_SECONDS: Final = 0.5

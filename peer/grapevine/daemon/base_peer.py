@@ -16,32 +16,32 @@ from torch import Tensor
 
 from grapevine.assembly.parts import parameter_server_of
 from grapevine.daemon.control_links import Change, ControlLinks
-from grapevine.daemon.evaluation import Evaluation
 from grapevine.daemon.joining import Joining
-from grapevine.daemon.metrics import MeteredPeer
 from grapevine.daemon.peer_parts import Parts
-from grapevine.daemon.prometheus_metrics import LoopLag, PeerMetrics
-from grapevine.gossip.broadcast import Broadcast
-from grapevine.gossip.coordination import Status
 from grapevine.members.deadlines import PRESETS
 from grapevine.members.digest import Digest
 from grapevine.members.records import Checkpoint, Member, State
 from grapevine.members.script_status import ScriptStatus
+from grapevine.monitoring.evaluation import Evaluation
+from grapevine.monitoring.metrics import MeteredPeer
+from grapevine.monitoring.prometheus_metrics import LoopLag, PeerMetrics
+from grapevine.monitoring.report.figures import Measured, PeerSummary, with_further
+from grapevine.monitoring.report.totals import Exchanges, Totals
+from grapevine.monitoring.web.cluster_monitor import ClusterMonitor, PeerEnd
 from grapevine.options.config import SCRIPT, Config, options_of_run
-from grapevine.report.figures import Measured, PeerSummary, with_further
-from grapevine.report.totals import Exchanges, Totals
+from grapevine.protocols.gossip.broadcast import Broadcast
+from grapevine.protocols.gossip.coordination import Status
 from grapevine.system.event_loop import Interrupted, unless_stopped
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.training.accumulator import Samples
 from grapevine.transport.base import Identity, Traffic, Transport
 from grapevine.transport.records import encode_script
-from grapevine.web.cluster_monitor import ClusterMonitor, PeerEnd
 from grapevine.wire.gossip_pb2 import Invitation, Neighbor, StatusReply
 from grapevine.wire.gossip_pb2 import State as StateInReply
 from grapevine_topology import Schedule
 
 if TYPE_CHECKING:
-    from grapevine.daemon.spans import PeerSpans
+    from grapevine.monitoring.spans import PeerSpans
 
 #: A machine that has got an invitation takes its slot within so many seconds.
 OFFER_SECONDS: Final = 30.0

@@ -14,10 +14,10 @@ from typing import Final
 
 from torch import Tensor
 
+from grapevine.checkpoints.checkpoints import CheckpointFolder, check_any_usable, files_of, find_checkpoints
+from grapevine.checkpoints.snapshot import Snapshot, read
 from grapevine.members.records import MAX_CHECKPOINTS, Checkpoint
 from grapevine.options.config import Config
-from grapevine.state.checkpoints import CheckpointFolder, check_any_usable, files_of, find_checkpoints
-from grapevine.state.snapshot import Snapshot, read
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.logs import event
 

@@ -11,25 +11,25 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from grapevine.calls.messages import PREFIX
 from grapevine.daemon.mean_model import PREFIX as OF_MEAN
 from grapevine.daemon.mean_model import MeanModel
 from grapevine.daemon.peer_parts import Parts
-from grapevine.daemon.prometheus_metrics import PeerMetrics
-from grapevine.gossip.broadcast import BroadcastLinks, decode, encode
-from grapevine.gossip.closing import make_closing
-from grapevine.gossip.coordination import MAY_END_ROUND, Closed, Coordination
-from grapevine.members.records import Member, NewRecord, State
+from grapevine.members.records import Closed, Member, NewRecord, State
+from grapevine.monitoring.prometheus_metrics import PeerMetrics
+from grapevine.monitoring.web.cluster_monitor import ClusterMonitor
 from grapevine.options.config import Config
+from grapevine.protocols.gossip.broadcast import BroadcastLinks, decode, encode
+from grapevine.protocols.gossip.closing import make_closing
+from grapevine.protocols.gossip.coordination import MAY_END_ROUND, Coordination
+from grapevine.protocols.shared_calls.messages import PREFIX
 from grapevine.system.logs import event
 from grapevine.transport.base import ExchangeKey, Identity, LossReason, Transport
-from grapevine.web.cluster_monitor import ClusterMonitor
 from grapevine_topology import Schedule
 
 if TYPE_CHECKING:
-    from grapevine.daemon.calling import Calling
-    from grapevine.daemon.spans import PeerSpans
-    from grapevine.daemon.stepping import Stepping
+    from grapevine.daemon.shared_batches.driver import StepDriver
+    from grapevine.daemon.shared_calls.driver import CallDriver
+    from grapevine.monitoring.spans import PeerSpans
 
 log = logging.getLogger("grapevine.conversation")
 
@@ -151,8 +151,8 @@ class ControlLinks:
             self.broadcast_links = BroadcastLinks(
                 algorithm.broadcast, lambda peer, frame: transport.send(peer, encode(frame)), loop.time, loop.call_at
             )
-        self.stepping: Stepping | None = None
-        self.calling: Calling | None = None
+        self.stepping: StepDriver | None = None
+        self.calling: CallDriver | None = None
         self.means: MeanModel | None = None
         self.coordination = Coordination(
             self.peer,

@@ -13,6 +13,7 @@ from contextlib import suppress
 from typing import Final
 
 from grapevine.assembly.parts import parameter_server_of
+from grapevine.checkpoints.snapshot import BadSnapshot, Snapshot
 from grapevine.daemon.checkpointing import Checkpointing
 from grapevine.daemon.control_links import ControlLinks
 from grapevine.daemon.peer_parts import Parts
@@ -20,7 +21,6 @@ from grapevine.daemon.snapshots import Snapshots
 from grapevine.members.records import MAX_CHECKPOINTS, Checkpoint, Member, State, choose_start
 from grapevine.options.config import SCRIPT, Config
 from grapevine.options.scripts import has_open_size
-from grapevine.state.snapshot import BadSnapshot, Snapshot
 from grapevine.system.exit_codes import ExitCode, Fatal, SlotTaken
 from grapevine.system.logs import event
 from grapevine.transport.client import PeerUnreachable

@@ -16,9 +16,9 @@ from typing import Final, Literal, NamedTuple, TypeAlias
 import torch
 from torch import Tensor
 
-from grapevine.gossip.algorithm import is_finite, zeros
-from grapevine.sharing.encoding import Encoding, Number
+from grapevine.protocols.gossip.algorithm import is_finite, zeros
 from grapevine.transport.base import Transport
+from grapevine.wire.encoding import Encoding, Number
 
 #: Begins each message, and distinguishes it from those of a broadcast.
 PREFIX: Final = b"\xfe"

@@ -16,22 +16,22 @@ from torch import Tensor
 from grapevine.assembly.parts import make_round_settings, max_rounds
 from grapevine.daemon.base_peer import AddressBook, BasePeer, BoundPorts
 from grapevine.daemon.checkpointing import Checkpointing
-from grapevine.daemon.evaluation import Evaluation
 from grapevine.daemon.joining import JoiningWithState
 from grapevine.daemon.peer_parts import Parts, assemble
 from grapevine.daemon.round_runner import RoundRunner
 from grapevine.daemon.script_watch import is_cut_off
 from grapevine.daemon.snapshots import Snapshots
 from grapevine.daemon.task_steps import TaskSteps
-from grapevine.daemon.tracing import open_tracing
-from grapevine.gossip.algorithm import RoundBroken
-from grapevine.gossip.host import Stopped
-from grapevine.gossip.outliers import CORRUPT, OUTLIER
-from grapevine.gossip.round import RoundReport
 from grapevine.members.digest import Digest
 from grapevine.members.records import State
+from grapevine.monitoring.evaluation import Evaluation
+from grapevine.monitoring.report.figures import Measured, PeerSummary
+from grapevine.monitoring.tracing import open_tracing
 from grapevine.options.config import Config
-from grapevine.report.figures import Measured, PeerSummary
+from grapevine.protocols.gossip.algorithm import RoundBroken
+from grapevine.protocols.gossip.host import Stopped
+from grapevine.protocols.gossip.outliers import CORRUPT, OUTLIER
+from grapevine.protocols.gossip.round import RoundReport
 from grapevine.security.keyring import is_local
 from grapevine.system.event_loop import Interrupted, unless_stopped
 from grapevine.system.exit_codes import ExitCode, Fatal

@@ -27,11 +27,11 @@ from grapevine.assembly.parts import (
     nominal_chunk_seconds,
 )
 from grapevine.daemon.trainer_choice import TrainerKind, first_chunk, make_gradient_worker
-from grapevine.gossip.algorithm import Algorithm, Optimizer
-from grapevine.gossip.closing import ClosingPolicy
-from grapevine.gossip.effects import Accumulated
 from grapevine.options.config import Config, flag
 from grapevine.options.scenario import Scenario
+from grapevine.protocols.gossip.algorithm import Algorithm, Optimizer
+from grapevine.protocols.gossip.closing import ClosingPolicy
+from grapevine.protocols.gossip.effects import Accumulated
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.torch_internals import BatchNorm
 from grapevine.training.accumulator import Samples

@@ -1,4 +1,4 @@
-"""Runs the rounds of a real peer. It carries out the actions of the `Host` (grapevine/gossip/host.py) with the trainer and the transport.
+"""Runs the rounds of a real peer. It carries out the actions of the `Host` (protocols/gossip/host.py) with the trainer and the transport.
 
 The clock of the rounds is `time.monotonic`. That of uvloop does not advance during a callback, and its unit is a millisecond."""
 
@@ -19,9 +19,11 @@ from torch import Tensor
 from grapevine.daemon.control_links import Change, ControlLinks
 from grapevine.daemon.exchanging import LinkCarrier, LinkExchange
 from grapevine.daemon.peer_parts import Parts
-from grapevine.gossip.algorithm import RoundBroken, Update, zeros
-from grapevine.gossip.closing import CloseReason
-from grapevine.gossip.effects import (
+from grapevine.members.digest import MAX_SHARES
+from grapevine.monitoring.report.totals import Totals
+from grapevine.protocols.gossip.algorithm import RoundBroken, Update, zeros
+from grapevine.protocols.gossip.closing import CloseReason
+from grapevine.protocols.gossip.effects import (
     Accumulated,
     AddUp,
     BatchGradient,
@@ -31,7 +33,7 @@ from grapevine.gossip.effects import (
     MoreRows,
     Publish,
 )
-from grapevine.gossip.host import (
+from grapevine.protocols.gossip.host import (
     Action,
     Advance,
     CatchUp,
@@ -45,9 +47,7 @@ from grapevine.gossip.host import (
     WaitForChange,
     WaitForExchanges,
 )
-from grapevine.gossip.round import RoundReport, advance
-from grapevine.members.digest import MAX_SHARES
-from grapevine.report.totals import Totals
+from grapevine.protocols.gossip.round import RoundReport, advance
 from grapevine.system.logs import event
 from grapevine.training.trainer import Trainer
 from grapevine.transport.base import ExchangeKey

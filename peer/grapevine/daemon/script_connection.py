@@ -1,4 +1,4 @@
-"""The daemon's end of the connection to a script that is the trainer of a gossip algorithm (grapevine/sharing/channel.py)."""
+"""The daemon's end of the connection to a script that is the trainer of a gossip algorithm (grapevine/channel/messages.py)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from grapevine.sharing import channel
+from grapevine.channel import messages as channel
 
 #: At the end, the daemon waits so many seconds until the script closes the connection, so that it can read the last message.
 CLOSE_SECONDS: Final = 1.0

@@ -8,11 +8,11 @@ import time
 from collections import deque
 from typing import Final
 
-from grapevine.calls.messages import START
+from grapevine.channel.messages import Advanced
 from grapevine.daemon.control_links import ControlLinks
-from grapevine.gossip.coordination import Status
 from grapevine.members.script_status import MAX_TEXT, TIME_PARTS, ScriptStatus
-from grapevine.sharing.channel import Advanced
+from grapevine.protocols.gossip.coordination import Status
+from grapevine.protocols.shared_calls.messages import START
 
 #: The time left follows from so many last changes of the progress. A script reports at most one in a second.
 NUM_CHANGES: Final = 120

@@ -12,20 +12,20 @@ from torch import Tensor
 from grapevine.assembly.parts import make_schedule
 from grapevine.daemon.base_peer import AddressBook, BasePeer
 from grapevine.daemon.joining import Joining
-from grapevine.daemon.loop_link import LoopLink, Work
 from grapevine.daemon.peer_parts import identity
 from grapevine.daemon.script_watch import ScriptWatch, is_cut_off
-from grapevine.gossip.closing import CloseReason
-from grapevine.gossip.round import RoundReport, Timing
+from grapevine.daemon.shared_batches.loop_link import LoopLink, Work
 from grapevine.members.deadlines import PRESETS
+from grapevine.monitoring.report.figures import PeerSummary
+from grapevine.monitoring.report.totals import Exchanges, Totals
 from grapevine.options.config import SCRIPT, Config
-from grapevine.report.figures import PeerSummary
-from grapevine.report.totals import Exchanges, Totals
+from grapevine.protocols.gossip.closing import CloseReason
+from grapevine.protocols.gossip.round import RoundReport, Timing
 from grapevine.training.accumulator import Samples
 from grapevine.transport.base import Transport
 
 if TYPE_CHECKING:
-    from grapevine.daemon.spans import PeerSpans
+    from grapevine.monitoring.spans import PeerSpans
 
 #: The steps of so many seconds are reported together, so that short steps cost no time.
 REPORT_SECONDS: Final = 0.1

@@ -19,16 +19,16 @@ from typing import Any, Final, cast
 
 from torch import Tensor
 
+from grapevine.checkpoints.script_optimizer import ScriptOptimizer
+from grapevine.checkpoints.snapshot import BadSnapshot, Snapshot, unpack
 from grapevine.daemon.checkpointing import Checkpointing
 from grapevine.daemon.control_links import ControlLinks
 from grapevine.daemon.peer_parts import Parts
 from grapevine.daemon.round_runner import RoundRunner
-from grapevine.daemon.script_trainer import ScriptOptimizer
-from grapevine.gossip.algorithm import is_finite
-from grapevine.gossip.host import CatchUp
 from grapevine.members.records import State
 from grapevine.options.config import Config
-from grapevine.state.snapshot import BadSnapshot, Snapshot, unpack
+from grapevine.protocols.gossip.algorithm import is_finite
+from grapevine.protocols.gossip.host import CatchUp
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.logs import event
 from grapevine.transport.client import PeerUnreachable

@@ -1,4 +1,4 @@
-"""Makes the steps of a task together with the other peers. Each of them computes a part of every batch (grapevine/sharing).
+"""Makes the steps of a task together with the other peers. Each of them computes a part of every batch (protocols/shared_batches).
 
 `TaskSteps` connects the round of the algorithm `shared-batch` with the protocol. It does for a task what `LoopLink` does for a
 script.
@@ -13,18 +13,18 @@ from typing import Final
 import torch
 from torch import Tensor
 
+from grapevine.allreduce.contribution import Shapes
+from grapevine.checkpoints.snapshot import BadSnapshot, unpack
 from grapevine.daemon.control_links import ControlLinks
 from grapevine.daemon.round_runner import RoundRunner
+from grapevine.daemon.shared_batches.driver import StepDriver
 from grapevine.daemon.snapshots import Snapshots
-from grapevine.daemon.stepping import Stepping
-from grapevine.gossip.effects import Accumulated, AddUp, BatchGradient, MoreRows
-from grapevine.gossip.host import Stopped, Superseded
-from grapevine.sharing.contribution import Shapes
-from grapevine.sharing.events import Begin, Donate, Ended, Failed, Load, More, Result, StepEvent
-from grapevine.sharing.lead import LOCAL_BYTES
-from grapevine.sharing.messages import Done, Origin
-from grapevine.sharing.steps import Steps
-from grapevine.state.snapshot import BadSnapshot, unpack
+from grapevine.protocols.gossip.effects import Accumulated, AddUp, BatchGradient, MoreRows
+from grapevine.protocols.gossip.host import Stopped, Superseded
+from grapevine.protocols.shared_batches.events import Begin, Donate, Ended, Failed, Load, More, Result, StepEvent
+from grapevine.protocols.shared_batches.leader import LOCAL_BYTES
+from grapevine.protocols.shared_batches.messages import Done, Origin
+from grapevine.protocols.shared_batches.steps import Steps
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.transport.base import Transport
 
@@ -33,7 +33,7 @@ START: Final = Origin()
 
 
 class TaskSteps:
-    """The training loop of a task, from the view of `Stepping`. All methods run on the event loop.
+    """The training loop of a task, from the view of `StepDriver`. All methods run on the event loop.
 
     has_common_data: whether all peers have the same data. Only then can a peer rest, or compute the rows of a straggler.
     min_samples: as in `Parts`. ratio: of `--compress`, or 0. shapes: of the parameters.
@@ -61,7 +61,7 @@ class TaskSteps:
             control.peer, stragglers="redo" if has_common_data else "drop", can_rest=has_common_data, ratio=ratio
         )
         self._shapes = shapes if ratio else ()
-        self._stepping = control.stepping = Stepping(self._steps, transport, self, {}, control.state_changed.set)
+        self._stepping = control.stepping = StepDriver(self._steps, transport, self, {}, control.state_changed.set)
         if is_local:
             self._stepping.small_bytes = LOCAL_BYTES
         self._steps.min_samples = min_samples

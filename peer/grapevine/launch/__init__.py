@@ -1,2 +1,1 @@
-"""Starts processes, as torchrun does for DDP: a peer in its slot (start.py, process.py), the local cluster of `grapevine up` (up.py), and
-the processes and the daemon of `grapevine run` (copies.py, loop_daemon.py)."""
+"""Starts processes, as torchrun does for DDP: on this machine (local/, tasks/), through ssh (ssh/), and in Slurm (slurm.py)."""

@@ -19,8 +19,8 @@ from tempfile import TemporaryDirectory
 from typing import Final, NamedTuple
 
 from grapevine.launch.addresses import address_to_listen_at, own_host
-from grapevine.launch.copies import launch
-from grapevine.launch.gpus import Gpus
+from grapevine.launch.local.gpus import Gpus
+from grapevine.launch.local.processes import launch
 from grapevine.launch.ssh.attempt import JOINED
 from grapevine.options.request import ClusterRequest
 from grapevine.security.secret import create_secret, state_folder

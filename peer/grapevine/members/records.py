@@ -83,6 +83,13 @@ class Proposal(NamedTuple):
     finished_in: int = 0
 
 
+class Closed(NamedTuple):
+    """The CLOSED message: this peer has finished its batch of this round, or has closed the round."""
+
+    peer: int
+    round: int
+
+
 class Member(NamedTuple):
     """The record of a peer. proto/grapevine/v1/gossip.proto explains all fields. The protocol makes no decision with the last two."""
 

@@ -23,7 +23,7 @@ STATES: Final = {
 }
 #: In these states, a script trains without the others, and somebody should look at it.
 PROBLEMS: Final = ("cut_off", "differs", "left_out")
-#: What can limit the gain, each with a short text. grapevine/script/calls/advice.py has the sentences with the cures.
+#: What can limit the gain, each with a short text. grapevine/script/shared_calls/profile/advice.py has the sentences with the cures.
 LIMITS: Final = {
     "loading": "loading of data",
     "short": "short calls",

@@ -207,7 +207,8 @@ class NoLoCoOptions(OuterStep):
     )
 
     def max_consensus_step(self, num_peers: int) -> float:
-        """Return the --consensus-step from which on the models diverge without any gradients. gossip/algorithms/noloco.py derives it."""
+        """Return the --consensus-step from which on the models diverge without any gradients.
+        protocols/gossip/algorithms/noloco.py derives it."""
         if num_peers < 2:
             return float("inf")
         pulled = (num_peers // 2) / (num_peers - 1)  # q

@@ -21,11 +21,11 @@ from typing import Any, Final
 
 import torch
 
-from grapevine.script.calls.exchanges import Needless
+from grapevine.channel.messages import UNUSED, VARIABLE
 from grapevine.script.cluster import Cluster
-from grapevine.script.files import is_path
+from grapevine.script.file_access.redirection import is_path
 from grapevine.script.patching import Method, patched
-from grapevine.sharing.channel import UNUSED, VARIABLE
+from grapevine.script.shared_calls.exchanges import Needless
 from grapevine.system.own_process import command, print_notice
 
 #: These modules wait for the child that they start.

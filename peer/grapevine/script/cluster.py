@@ -12,28 +12,28 @@ from typing import Final, TypeVar
 import torch
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
-from grapevine.calls.messages import START, Fact
+from grapevine.channel import messages as channel
+from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
 from grapevine.options.request import NO_CHECKPOINTS, ClusterRequest
+from grapevine.protocols.shared_calls.messages import START, Fact
 from grapevine.script import stop_signals
-from grapevine.script.calls.exchanges import Exchanges, Needless
-from grapevine.script.calls.group import Group
-from grapevine.script.calls.hooks import Hooks
-from grapevine.script.calls.sources import Sources
-from grapevine.script.calls.state import random_state, restore_random, trained_parameters
-from grapevine.script.constants import forget_constants, record_constants
 from grapevine.script.daemon_connection import ClusterError, DaemonConnection, connect
-from grapevine.script.folders import common_order, sorted_order
+from grapevine.script.file_access.listing_order import common_order, sorted_order
+from grapevine.script.file_access.stale_weights import StaleWeightGuard
 from grapevine.script.gossip.gossip_loop import GossipLoop
 from grapevine.script.group_of_one import group_of_one
-from grapevine.script.optimizer_state import parameters_of
+from grapevine.script.loader import batches
 from grapevine.script.patching import outside_compiler
 from grapevine.script.progress import ProgressReporter
 from grapevine.script.seeds import common_entropy, seed_generators, seeded_numpy
-from grapevine.script.split import batches
-from grapevine.script.split.shared_loop import SplitLoop
-from grapevine.script.withheld import WithheldFiles
-from grapevine.sharing import channel
-from grapevine.state.snapshot import pack_tree, unpack_tree
+from grapevine.script.shared_batches.shared_loop import SplitLoop
+from grapevine.script.shared_calls.exchanges import Exchanges, Needless
+from grapevine.script.shared_calls.hooks import Hooks
+from grapevine.script.shared_calls.recovery.sources import Sources
+from grapevine.script.shared_calls.recovery.state import random_state, restore_random, trained_parameters
+from grapevine.script.shared_calls.reduction.group import Group
+from grapevine.script.state.constants import forget_constants, record_constants
+from grapevine.script.state.optimizer_state import parameters_of
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice
 from grapevine.training.devices import accelerators_of
@@ -82,7 +82,7 @@ class Cluster:
         self._hooks = Hooks(self._connect, Group(folder, number, request.num_loops))
         self._exchanges: Exchanges | None = None
         self._split: SplitLoop | GossipLoop | None = None
-        self._files = WithheldFiles(
+        self._files = StaleWeightGuard(
             self._is_wrong, lambda: self._connect().fall_behind(), lambda: self._connect().position[0]
         )
         self._sources = Sources(request.words) if request.words and not number else None

@@ -11,11 +11,11 @@ from typing import Final
 
 from torch import Tensor
 
-from grapevine.script.weights import exported
-from grapevine.sharing import channel
-from grapevine.sharing.channel import DaemonFailed, Joined, Message, Others, Resting, Start, Summed
-from grapevine.sharing.pace import FOR_LARGE, too_slow
-from grapevine.state.snapshot import pack_tree
+from grapevine.balancing.pace import FOR_LARGE, too_slow
+from grapevine.channel import messages as channel
+from grapevine.channel.messages import DaemonFailed, Joined, Message, Others, Resting, Start, Summed
+from grapevine.checkpoints.snapshot import pack_tree
+from grapevine.script.state.weights import exported
 from grapevine.system.own_process import print_notice
 
 #: If no machine has answered after this many seconds, a line informs the user.
@@ -225,7 +225,7 @@ def _peers(num_others: int) -> str:
 
 
 def connect(variable: str, number: int) -> Connection:
-    """Connect to the daemon of this loop. variable: `Door.variable`, or from `DaemonConnection.lend`. number: the number of the loop.
+    """Connect to the daemon of this loop. variable: of its listener, or from `DaemonConnection.lend`. number: the number of the loop.
     Raises ClusterError."""
     if variable.startswith(LENT):
         descriptor = json.loads(variable.removeprefix(LENT))[0][number >= channel.FOR_CALLS]

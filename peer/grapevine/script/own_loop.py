@@ -67,7 +67,7 @@ def _read_answer(line: str) -> tuple[str, ClusterRequest]:
     answer = json.loads(line)
     if "error" in answer:
         raise ClusterError(answer["error"], ExitCode.CONFIG)
-    return answer["door"], ClusterRequest(**answer["request"])
+    return answer["listener"], ClusterRequest(**answer["request"])
 
 
 def join(
@@ -101,7 +101,7 @@ def join(
     if not any(p.requires_grad for one in optimizers for group in one.param_groups for p in group["params"]):
         raise ClusterError("the optimizer has no parameter that requires a gradient, so there is nothing to train")
     daemon = subprocess.Popen(
-        command("grapevine.launch.loop_daemon", json.dumps(arguments, default=str)),
+        command("grapevine.launch.sessions.loop_daemon", json.dumps(arguments, default=str)),
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL if sys.stderr is None else None,  # None: it was closed at the start
@@ -113,8 +113,8 @@ def join(
     cluster = None
     try:
         with daemon.stdout:
-            door, request = _read_answer(daemon.stdout.readline())
-        cluster = JoinedCluster(door, 0, request, optimizers)
+            listener, request = _read_answer(daemon.stdout.readline())
+        cluster = JoinedCluster(listener, 0, request, optimizers)
         cluster.daemon = daemon
         cluster.activate()
     except BaseException:

@@ -20,9 +20,9 @@ from typing import Any, Final
 import torch
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
-from grapevine.script.optimizer_state import parameters_of
+from grapevine.channel.messages import Advanced
 from grapevine.script.patching import outside_compiler
-from grapevine.sharing.channel import Advanced
+from grapevine.script.state.optimizer_state import parameters_of
 from grapevine.training.devices import accelerators_of
 
 REPORT_SECONDS: Final = 1.0

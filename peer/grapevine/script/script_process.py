@@ -39,19 +39,19 @@ try:
 except UntestedTorch as untested:
     sys.exit(untested.code)  # the daemon has the same error, and prints it once for all scripts
 
+from grapevine.channel.messages import CORES, FILES, FOR_LIFE, PRIVATE, STARTED, STEPS, UNUSED, VARIABLE, WARNINGS
 from grapevine.options.request import ClusterRequest
 from grapevine.script import stop_signals
-from grapevine.script.calls.exchanges import Needless
 from grapevine.script.children import Children
 from grapevine.script.cluster import Cluster
 from grapevine.script.daemon_connection import ClusterError, connect
-from grapevine.script.files import common_folders, own_files, place_of_model, recorded_files
-from grapevine.script.folders import original_order
+from grapevine.script.file_access.listing_order import original_order
+from grapevine.script.file_access.redirection import common_folders, own_files, place_of_model, recorded_files
+from grapevine.script.loader.batches import TrainingComplete
+from grapevine.script.loader.passes import OWN_FOLDER
 from grapevine.script.progress import counted_steps
-from grapevine.script.split.batches import TrainingComplete
-from grapevine.script.split.passes import OWN_FOLDER
+from grapevine.script.shared_calls.exchanges import Needless
 from grapevine.script.torchrun_hint import TORCHRUN_HINT, needs_torchrun
-from grapevine.sharing.channel import CORES, FILES, FOR_LIFE, PRIVATE, STARTED, STEPS, UNUSED, VARIABLE, WARNINGS
 from grapevine.system.mirror import OUTSIDE
 from grapevine.system.own_process import LAUNCHED, LAUNCHED_AT, on_warning, print_notice
 from grapevine.system.user_modules import search_as_script

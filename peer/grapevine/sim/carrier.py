@@ -15,7 +15,7 @@ from typing import Final, Protocol
 
 from torch import Tensor
 
-from grapevine.gossip.effects import Exchange
+from grapevine.protocols.gossip.effects import Exchange
 from grapevine.sim.event_queue import EventQueue
 from grapevine.sim.network import NetworkModel
 

@@ -21,7 +21,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from grapevine.gossip.effects import Accumulated
+from grapevine.protocols.gossip.effects import Accumulated
 from grapevine.sim.prefetching import GradientRequest, Prefetcher
 from grapevine.training.accumulator import Accumulator
 from grapevine.training.chunk import Chunk, LocalGradientWorker

@@ -1,4 +1,4 @@
-"""A simulated peer. It carries out the actions of its `Host` (grapevine/gossip/host.py) in virtual time, and delivers its messages."""
+"""A simulated peer. It carries out the actions of its `Host` (protocols/gossip/host.py) in virtual time, and delivers its messages."""
 
 from __future__ import annotations
 
@@ -7,12 +7,14 @@ from collections.abc import Callable, Sequence
 from copy import deepcopy
 from typing import Any, Protocol, cast
 
-from grapevine.gossip.algorithm import Algorithm, RoundBroken
-from grapevine.gossip.broadcast import BroadcastFrame, BroadcastLinks, encode
-from grapevine.gossip.closing import ClosingPolicy
-from grapevine.gossip.coordination import MAY_END_ROUND, Closed, Coordination
-from grapevine.gossip.effects import AddUp, ComputePart, Inbox, Publish
-from grapevine.gossip.host import (
+from grapevine.members.records import Closed, Member, State
+from grapevine.monitoring.report.totals import Totals
+from grapevine.protocols.gossip.algorithm import Algorithm, RoundBroken
+from grapevine.protocols.gossip.broadcast import BroadcastFrame, BroadcastLinks, encode
+from grapevine.protocols.gossip.closing import ClosingPolicy
+from grapevine.protocols.gossip.coordination import MAY_END_ROUND, Coordination
+from grapevine.protocols.gossip.effects import AddUp, ComputePart, Inbox, Publish
+from grapevine.protocols.gossip.host import (
     Action,
     Advance,
     CatchUp,
@@ -25,10 +27,8 @@ from grapevine.gossip.host import (
     WaitForChange,
     WaitForExchanges,
 )
-from grapevine.gossip.ring import RingAlgorithm
-from grapevine.gossip.round import RoundReport, advance
-from grapevine.members.records import Member, State
-from grapevine.report.totals import Totals
+from grapevine.protocols.gossip.ring import RingAlgorithm
+from grapevine.protocols.gossip.round import RoundReport, advance
 from grapevine.sim.carrier import Fabric, SimCarrier, SimExchange
 from grapevine.sim.device import Device
 from grapevine.system.exit_codes import Fatal

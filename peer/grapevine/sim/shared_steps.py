@@ -1,4 +1,5 @@
-"""Simulated peers that make the same steps, each with a part of every batch. They use the protocol of real peers (grapevine/sharing).
+"""Simulated peers that make the same steps, each with a part of every batch. They use the protocol of real peers
+(protocols/shared_batches).
 
 This module only carries out what the protocol demands, in virtual time.
 """
@@ -13,14 +14,15 @@ from typing import Any, Final, NamedTuple, cast
 import torch
 from torch import Tensor
 
-from grapevine.gossip.algorithms.shared_batch import SharedBatch
-from grapevine.gossip.closing import CloseReason
-from grapevine.gossip.effects import Accumulated, AddUp, BatchGradient, ComputePart, MoreRows
-from grapevine.sharing.events import Begin, Copy, Donate, Ended, Load, More, Result, Transfer
-from grapevine.sharing.lead import SMALL_BYTES, weighted_mean
-from grapevine.sharing.messages import Close, Done, Message, Origin
-from grapevine.sharing.rounding import Rounded, num_bytes_of
-from grapevine.sharing.steps import Steps
+from grapevine.allreduce.decision import Close, weighted_mean
+from grapevine.allreduce.rounding import Rounded, num_bytes_of
+from grapevine.protocols.gossip.algorithms.shared_batch import SharedBatch
+from grapevine.protocols.gossip.closing import CloseReason
+from grapevine.protocols.gossip.effects import Accumulated, AddUp, BatchGradient, ComputePart, MoreRows
+from grapevine.protocols.shared_batches.events import Begin, Copy, Donate, Ended, Load, More, Result, Transfer
+from grapevine.protocols.shared_batches.leader import SMALL_BYTES
+from grapevine.protocols.shared_batches.messages import Done, Message, Origin
+from grapevine.protocols.shared_batches.steps import Steps
 from grapevine.sim.device import Device
 from grapevine.sim.driver import Environment, SimPeer
 
@@ -54,7 +56,7 @@ class PartDevice(Device):
 
 
 class CopiedState(NamedTuple):
-    """The training state that one peer copies from another. The fields are those of `grapevine.state.snapshot.Snapshot`."""
+    """The training state that one peer copies from another. The fields are those of `grapevine.checkpoints.snapshot.Snapshot`."""
 
     round: int
     samples_clock: int

@@ -9,8 +9,8 @@ from typing import Any
 import torch
 
 from grapevine.assembly.parts import BAD_INPUT
+from grapevine.monitoring.report.report import Run, make_report
 from grapevine.options.config import TIMING, Config
-from grapevine.report.report import Run, make_report
 from grapevine.sim.simulator import Simulation
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 

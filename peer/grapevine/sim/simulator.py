@@ -33,14 +33,14 @@ from grapevine.assembly.parts import (
     parameter_server_of,
     steps_locally,
 )
-from grapevine.gossip.algorithm import Optimizer, RoundBroken
-from grapevine.gossip.algorithms import ALGORITHMS
-from grapevine.gossip.gossip_round import payload_bytes
-from grapevine.gossip.round import RoundReport
+from grapevine.monitoring.report.figures import Measured, PeerSummary
+from grapevine.monitoring.report.observation import Observation, consensus_distance, model_of, time_at_loss
 from grapevine.options.config import TIMING, Config
 from grapevine.options.scenario import Network
-from grapevine.report.figures import Measured, PeerSummary
-from grapevine.report.observation import Observation, consensus_distance, model_of, time_at_loss
+from grapevine.protocols.gossip.algorithm import Optimizer, RoundBroken
+from grapevine.protocols.gossip.algorithms import ALGORITHMS
+from grapevine.protocols.gossip.gossip_round import payload_bytes
+from grapevine.protocols.gossip.round import RoundReport
 from grapevine.sim.device import Device, NoGradients, TaskGradients
 from grapevine.sim.driver import SimPeer
 from grapevine.sim.event_queue import EventQueue

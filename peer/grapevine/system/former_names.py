@@ -13,63 +13,7 @@ from importlib.machinery import ModuleSpec
 from types import MappingProxyType, ModuleType
 from typing import Any, Final
 
-#: Former path -> present path. A package stands for all modules in it that have no row of their own.
-MOVED: Final = MappingProxyType(
-    {
-        "peer": "grapevine",
-        "topology": "grapevine_topology",
-        "topology.mixing": "grapevine_topology.schedule",
-        "grapevine.topology": "grapevine_topology",
-        "grapevine.certificates": "grapevine.security.certificates",
-        "grapevine.cluster": "grapevine.launch",
-        "grapevine.cluster.console": "grapevine.terminal.console",
-        "grapevine.cluster.crawl": "grapevine.terminal.crawl",
-        "grapevine.cluster.live": "grapevine.terminal.live",
-        "grapevine.cluster.table": "grapevine.terminal.table",
-        "grapevine.config": "grapevine.options.config",
-        "grapevine.event_loop": "grapevine.system.event_loop",
-        "grapevine.exit_codes": "grapevine.system.exit_codes",
-        "grapevine.former_names": "grapevine.system.former_names",
-        "grapevine.gossip.compression": "grapevine.wire.compression",
-        "grapevine.gossip.deadlines": "grapevine.members.deadlines",
-        "grapevine.gossip.digest": "grapevine.members.digest",
-        "grapevine.gossip.members": "grapevine.members.records",
-        "grapevine.gossip.wire_dtype": "grapevine.wire.wire_dtype",
-        "grapevine.keyring": "grapevine.security.keyring",
-        "grapevine.latency_file": "grapevine.options.latency_file",
-        "grapevine.logs": "grapevine.system.logs",
-        "grapevine.loop": "grapevine.sharing",
-        "grapevine.loop.gradient_process": "grapevine.training.gradient_process",
-        "grapevine.methods": "grapevine.options.methods",
-        "grapevine.output": "grapevine.system.output",
-        "grapevine.own_process": "grapevine.system.own_process",
-        "grapevine.scenario": "grapevine.options.scenario",
-        "grapevine.secret": "grapevine.security.secret",
-        "grapevine.session": "grapevine.script",
-        "grapevine.session.agreement": "grapevine.script.split.agreement",
-        "grapevine.session.batches": "grapevine.script.split.batches",
-        "grapevine.session.copies": "grapevine.launch.copies",
-        "grapevine.session.door": "grapevine.launch.door",
-        "grapevine.session.gradient_vector": "grapevine.script.split.gradient_vector",
-        "grapevine.session.gradients": "grapevine.script.split.gradients",
-        "grapevine.session.local_steps": "grapevine.script.gossip.gossip_loop",
-        "grapevine.session.loop_daemon": "grapevine.launch.loop_daemon",
-        "grapevine.session.losses": "grapevine.script.split.losses",
-        "grapevine.session.model_buffers": "grapevine.script.split.model_buffers",
-        "grapevine.session.own_batches": "grapevine.script.split.own_batches",
-        "grapevine.session.passes": "grapevine.script.split.passes",
-        "grapevine.session.random_order": "grapevine.script.split.random_order",
-        "grapevine.session.shared_loop": "grapevine.script.split.shared_loop",
-        "grapevine.session.step_samples": "grapevine.script.split.step_samples",
-        "grapevine.session.streams": "grapevine.script.split.streams",
-        "grapevine.session.training_state": "grapevine.script.split.training_state",
-        "grapevine.sources": "grapevine.options.sources",
-        "grapevine.statistics": "grapevine.report",
-        "grapevine.text_file": "grapevine.system.text_file",
-        "grapevine.trackers": "grapevine.report.trackers",
-        "grapevine.user_modules": "grapevine.system.user_modules",
-    }
-)
+from grapevine.system.moved_modules import MOVED
 
 
 def _with_present_packages(moved: Mapping[str, str]) -> dict[str, str]:

@@ -1,4 +1,4 @@
-"""The paths of private copies (launch/private_copy.py). A mirror is a folder that has each file at its absolute path."""
+"""The paths of private copies (launch/folders/private_copy.py). A mirror is a folder that has each file at its absolute path."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from urllib.parse import quote, unquote
 
 #: The names of the temporary folders with mirrors begin with this.
 PREFIX: Final = "grapevine-private-"
-#: The two mirrors of a process: the copy in which it runs, and the files that it writes to other places (script/files.py).
+#: The two mirrors of a process: the copy in which it runs, and the files that it writes to other places
+#: (script/file_access/redirection.py).
 TREE, OUTSIDE = "tree", "outside"
 _IN_TREE: Final = re.compile(rf"^.*/{PREFIX}[^/]*/\d+/{TREE}(/|$)")
 

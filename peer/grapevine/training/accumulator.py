@@ -31,8 +31,8 @@ from typing import Final, NamedTuple
 import torch
 from torch import Tensor
 
-from grapevine.gossip.algorithm import Optimizer
-from grapevine.gossip.effects import Accumulated
+from grapevine.protocols.gossip.algorithm import Optimizer
+from grapevine.protocols.gossip.effects import Accumulated
 from grapevine.training.chunk import Chunk
 
 

@@ -29,7 +29,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from grapevine.sharing.channel import Compute, Computed, map_vector, receive, send
+from grapevine.channel.messages import Compute, Computed, map_vector, receive, send
 from grapevine.training.chunk import Chunk, LocalGradientWorker
 from grapevine.training.data import Indices
 from grapevine.training.flat import FlatModel

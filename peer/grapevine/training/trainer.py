@@ -29,8 +29,8 @@ from typing import NamedTuple, Protocol
 
 from torch import Tensor
 
-from grapevine.gossip.algorithm import Optimizer
-from grapevine.gossip.effects import Accumulated
+from grapevine.protocols.gossip.algorithm import Optimizer
+from grapevine.protocols.gossip.effects import Accumulated
 from grapevine.training.accumulator import Accumulator, Samples, Verdict
 from grapevine.training.chunk import Chunk
 from grapevine.training.data import Indices, SampleStream

@@ -13,8 +13,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from grapevine.gossip.coordination import Closed
-from grapevine.members.records import Member
+from grapevine.members.records import Closed, Member
 from grapevine.transport import handshake
 from grapevine.transport.codec import ExchangeKey as ExchangeKey
 from grapevine.transport.control import Traffic as Traffic

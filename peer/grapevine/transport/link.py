@@ -28,8 +28,7 @@ import asyncio
 from collections.abc import Coroutine, Sequence
 from typing import Any, Final, Protocol
 
-from grapevine.gossip.coordination import Closed
-from grapevine.members.records import Member
+from grapevine.members.records import Closed, Member
 from grapevine.transport.codec import HEADER_BYTES, ExchangeKey, Frame, Malformed, decode, encode_header, pieces
 from grapevine.transport.control import ControlSender, Traffic
 from grapevine.transport.exchange import ExchangeHandle, LossReason

@@ -343,7 +343,7 @@ Global___Goodbye: _TypeAlias = Goodbye  # noqa: Y015
 
 @_typing.final
 class ClosedRounds(_message.Message):
-    """The number of closed rounds by the reason for closing (see peer/grapevine/gossip/closing.py)."""
+    """The number of closed rounds by the reason for closing (see peer/grapevine/protocols/gossip/closing.py)."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -676,7 +676,7 @@ class Digest(_message.Message):
 
     @_builtins.property
     def further(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
-        """Figures without a field of their own (peer/grapevine/report/figures.py). At most 32."""
+        """Figures without a field of their own (peer/grapevine/monitoring/report/figures.py). At most 32."""
 
     @_builtins.property
     def script(self) -> Global___ScriptStatus:
@@ -741,7 +741,7 @@ Global___Checkpoint: _TypeAlias = Checkpoint  # noqa: Y015
 
 @_typing.final
 class Proposal(_message.Message):
-    """The view (set of members) over which a peer proposes to sum, and the training state of the peer; see peer/grapevine/gossip/views.py."""
+    """The view (set of members) over which a peer proposes to sum, and the training state of the peer; see peer/grapevine/protocols/gossip/views.py."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1026,7 +1026,7 @@ Global___Trace: _TypeAlias = Trace  # noqa: Y015
 
 @_typing.final
 class Part(_message.Message):
-    """A part of a message that an algorithm sends to one neighbour (peer/grapevine/gossip/broadcast.py). The parts of a message follow each other."""
+    """A part of a message that an algorithm sends to one neighbour (peer/grapevine/protocols/gossip/broadcast.py). The parts of a message follow each other."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1463,7 +1463,7 @@ class StatusReply(_message.Message):
 
     @_builtins.property
     def further(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
-        """Figures without a field of their own (peer/grapevine/report/figures.py)."""
+        """Figures without a field of their own (peer/grapevine/monitoring/report/figures.py)."""
 
     @_builtins.property
     def script(self) -> Global___ScriptStatus:
@@ -1533,7 +1533,7 @@ class SnapshotRequest(_message.Message):
     tag: _builtins.int
     """A random number, which each frame of the answer contains."""
     complete: _builtins.bool
-    """True: the answer is everything that a peer needs to continue after the current round, as bytes (peer/grapevine/state/snapshot.py). False: the
+    """True: the answer is everything that a peer needs to continue after the current round, as bytes (peer/grapevine/checkpoints/snapshot.py). False: the
     answer is the vector, as float32.
     """
     of_script: _builtins.bool
@@ -1541,7 +1541,7 @@ class SnapshotRequest(_message.Message):
     Without: the weights of the script after its next step.
     """
     question: _builtins.bytes
-    """With `of_script`: the answer is the reply to this request (peer/grapevine/daemon/script_requests.py)."""
+    """With `of_script`: the answer is the reply to this request (peer/grapevine/daemon/gossip/script_requests.py)."""
     def __init__(
         self,
         *,

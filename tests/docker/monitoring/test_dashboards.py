@@ -16,8 +16,8 @@ from ruamel.yaml import YAML
 
 from dashboards import FOLDER, WITHOUT_PANEL, rendered
 from dashboards.panels import SOURCE
-from grapevine.daemon.metrics import METRICS, metrics_of
-from grapevine.report.figures import PeerSummary
+from grapevine.monitoring.metrics import METRICS, metrics_of
+from grapevine.monitoring.report.figures import PeerSummary
 from tests.docker.monitoring.panel_queries import OVER_TIME, boards, panels, queries
 from tests.docker.monitoring.prometheus import SHIPPED
 

@@ -15,11 +15,11 @@ import pytest
 from tests.docker.monitoring.panel_queries import boards, queries, with_variables
 from tests.docker.monitoring.prometheus import Prometheus, running, static, wait_until
 from tests.docker.monitoring.test_queries import VALUES, Monitoring, query_problems
+from tests.monitoring.web.rig import running_server
 from tests.ports import free_address, free_block
 from tests.script.gossip.test_faults import STEP, finish, start_site
 from tests.script.machines import Machine, machines
 from tests.script.test_watching import SCRIPT, Watched
-from tests.web.rig import running_server
 
 pytestmark = [
     pytest.mark.scripts,

@@ -217,7 +217,7 @@ def test_checkpoints_survive_on_the_hosts_and_end_in_the_folder_of_the_user(lab:
     lab.start_sshd()
     (lab.project / "train.py").write_text(
         "import json, pathlib, sys, time\n"
-        "from grapevine.state.script_checkpoints import Header, write\n"
+        "from grapevine.checkpoints.script_checkpoints import Header, write\n"
         "request = next(word for word in pathlib.Path('/proc/self/cmdline').read_text().split('\\0') if word[:1] == '{')\n"
         "folder = pathlib.Path(json.loads(request)['options']['checkpoint'])\n"
         "folder.mkdir(parents=True, exist_ok=True)\n"

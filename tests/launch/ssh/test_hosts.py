@@ -11,6 +11,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from grapevine.channel.messages import CLUSTER, FIRST
 from grapevine.launch.ssh.attempt import Attempt
 from grapevine.launch.ssh.connection import search_script
 from grapevine.launch.ssh.hosts import Host, parse_hosts, read_hostfile
@@ -19,7 +20,6 @@ from grapevine.launch.ssh.launcher import Launcher
 from grapevine.launch.ssh.messages import Probe, Ready, Start
 from grapevine.launch.ssh.supervisor import Supervisor
 from grapevine.options.scripts import read_options
-from grapevine.sharing.channel import CLUSTER, FIRST
 from tests.conftest import Grapevine
 
 

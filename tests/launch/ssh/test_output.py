@@ -71,11 +71,11 @@ def test_the_scripts_still_print_the_notices_that_the_launcher_reads() -> None:
     texts = []
     for name in (
         "daemon_connection",
-        "withheld",
+        "file_access/stale_weights",
         "cluster",
         "script_process",
-        "calls/fast_forward",
-        "calls/exchanges",
+        "shared_calls/recovery/fast_forward",
+        "shared_calls/exchanges",
         "gossip/gossip_loop",
     ):
         for node in ast.walk(ast.parse(Path(grapevine.script.__file__).parent.joinpath(f"{name}.py").read_text())):

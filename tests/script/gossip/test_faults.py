@@ -12,7 +12,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from grapevine.state.checkpoints import files_of
+from grapevine.checkpoints.checkpoints import files_of
 from grapevine.system.exit_codes import ExitCode
 from tests.conftest import Grapevine
 from tests.ports import free_address

@@ -13,12 +13,12 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from torch.optim import LBFGS, SGD, AdamW
 
 from grapevine.assembly.parts import make_schedule
-from grapevine.daemon.neighbor_gradients import KEPT_ROUNDS, NeighborGradients
+from grapevine.channel.messages import ABSENT, PRESENT
+from grapevine.daemon.gossip.neighbor_gradients import KEPT_ROUNDS, NeighborGradients
 from grapevine.options.config import validated
 from grapevine.options.scripts import read_options
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.gossip.gradient_mixing import mixes_gradients
-from grapevine.sharing.channel import ABSENT, PRESENT
 from grapevine.system.exit_codes import ConfigError
 from grapevine.wire.compression import FP32
 from tests.script.gossip.runs import run_local

@@ -8,8 +8,8 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from grapevine.daemon.frozen_copy import differing
-from grapevine.sharing.channel import Weight
+from grapevine.channel.messages import Weight
+from grapevine.daemon.gossip.frozen_copy import differing
 from grapevine.system.exit_codes import ExitCode
 from tests.conftest import Grapevine
 from tests.ports import free_address

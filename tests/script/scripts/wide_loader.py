@@ -11,7 +11,7 @@ from emulation import Slow
 from torch import nn
 from torch.utils.data import DataLoader
 
-from grapevine.script.split.factors import Factors
+from grapevine.script.step_gradients.factors import Factors
 
 
 def fail(factors, project=Factors.project):

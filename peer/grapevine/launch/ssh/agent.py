@@ -22,8 +22,9 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Final
 
-from grapevine.launch.gpus import find_gpus
-from grapevine.launch.shared_folder import QUEUE
+from grapevine.channel.messages import STEPS
+from grapevine.launch.folders.shared_folder import QUEUE
+from grapevine.launch.local.gpus import find_gpus
 from grapevine.launch.ssh import messages
 from grapevine.launch.ssh.messages import (
     DropCheckpoints,
@@ -43,7 +44,6 @@ from grapevine.launch.ssh.messages import (
     Stop,
 )
 from grapevine.launch.ssh.transfer import CHECKPOINTS, PART_BYTES, Receiver, parts, stamp
-from grapevine.sharing.channel import STEPS
 from grapevine.system.own_process import command
 from grapevine.system.version import __version__
 

@@ -11,10 +11,10 @@ from itertools import count, dropwhile
 from pathlib import Path
 from typing import Final
 
+from grapevine.checkpoints.script_checkpoints import FINAL
 from grapevine.launch.ssh.connection import Connection, Lost, Unusable
 from grapevine.launch.ssh.messages import Fetch, Listing, Part
 from grapevine.launch.ssh.transfer import CHECKPOINTS, SMALL_BYTES, Receiver, stamp
-from grapevine.state.script_checkpoints import FINAL
 
 #: Results outside the copied folders, such as ../model.pt, arrive in this folder. There they replace nothing.
 OUTSIDE: Final = "grapevine-outside"

@@ -10,13 +10,13 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
+from grapevine.channel.messages import CLUSTER, FIRST
 from grapevine.launch.ssh.attempt import Attempt
 from grapevine.launch.ssh.connection import Connection, Lost, Unusable, connect
 from grapevine.launch.ssh.hosts import Host
 from grapevine.launch.ssh.job import Job
 from grapevine.launch.ssh.messages import Ended, Message, Output, Ping, Probe, Ready, Start
 from grapevine.launch.ssh.terminal import Terminal
-from grapevine.sharing.channel import CLUSTER, FIRST
 from grapevine.system.exit_codes import ExitCode
 
 #: The pause between two connections grows from the first number of seconds to the second.

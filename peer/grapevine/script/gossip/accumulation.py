@@ -6,7 +6,7 @@ from weakref import WeakKeyDictionary
 
 from torch import Tensor
 
-from grapevine.script.split.gradient_vector import GradientVector
+from grapevine.script.step_gradients.gradient_vector import GradientVector
 
 
 class Accumulation:

@@ -1,4 +1,4 @@
-"""A script whose optimizer gets the mean gradient of all machines, from ring all-reduce (grapevine/daemon/gradient_link.py)."""
+"""A script whose optimizer gets the mean gradient of all machines, from ring all-reduce (grapevine/daemon/gossip/gradient_link.py)."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from typing import Any, Final
 from torch import Tensor
 from torch.optim import Optimizer
 
+from grapevine.allreduce.contribution import SKIPPED, Contribution, Sum
+from grapevine.channel.messages import Mixed, Offer
 from grapevine.script.gossip.gradient_slots import GradientSlots
 from grapevine.script.gossip.participant import Participant
 from grapevine.script.gossip.saved_state import packed_apart
-from grapevine.script.split.gradient_vector import GradientVector
-from grapevine.sharing.channel import Mixed, Offer
-from grapevine.sharing.contribution import SKIPPED, Contribution, Sum
+from grapevine.script.step_gradients.gradient_vector import GradientVector
 
 DRIFTED: Final = (
     "this script had other weights than the first machine, and has got those of that one; load or change weights, and call the "

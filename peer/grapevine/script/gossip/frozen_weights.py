@@ -1,6 +1,6 @@
 """The weights of a script outside its `ModelVector`: frozen layers, a separate feature extractor, a moving average.
 
-The daemons compare their checksums at the start of a phase, and copy only those that differ (grapevine/daemon/frozen_copy.py)."""
+The daemons compare their checksums at the start of a phase, and copy only those that differ (grapevine/daemon/gossip/frozen_copy.py)."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from torch import Tensor, nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.utils.hooks import RemovableHandle
 
-from grapevine.script.constants import checksum, has_checksum
+from grapevine.channel import messages as channel
+from grapevine.checkpoints.snapshot import BadSnapshot, pack_tree, unpack_tree
 from grapevine.script.daemon_connection import ClusterError, DaemonConnection
-from grapevine.script.split.model_buffers import models_of
-from grapevine.script.weights import is_plain, outermost_modules
-from grapevine.sharing import channel
-from grapevine.state.snapshot import BadSnapshot, pack_tree, unpack_tree
+from grapevine.script.state.constants import checksum, has_checksum
+from grapevine.script.state.model_buffers import models_of
+from grapevine.script.state.weights import is_plain, outermost_modules
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_warning
 from grapevine.system.torch_internals import (

@@ -13,6 +13,10 @@ import torch
 from torch import Tensor, nn
 from torch.optim import LBFGS, Optimizer
 
+from grapevine.allreduce.contribution import SKIPPED, Contribution, Sum
+from grapevine.balancing.shards import WHOLE
+from grapevine.channel import messages as channel
+from grapevine.channel.messages import Mixed
 from grapevine.options.request import ClusterRequest
 from grapevine.script import stop_signals
 from grapevine.script.daemon_connection import ClusterError, DaemonConnection
@@ -28,13 +32,9 @@ from grapevine.script.gossip.participant import Participant, trained_ids
 from grapevine.script.gossip.phases import Phases
 from grapevine.script.gossip.site_rules import SiteRules, has_line_search
 from grapevine.script.gossip.step_times import StepTimes
+from grapevine.script.loader.batches import Batches
 from grapevine.script.patching import Method, patched
-from grapevine.script.split.batches import Batches
-from grapevine.script.split.gradients import Gradients
-from grapevine.sharing import channel
-from grapevine.sharing.channel import Mixed
-from grapevine.sharing.contribution import SKIPPED, Contribution, Sum
-from grapevine.sharing.parts import WHOLE
+from grapevine.script.step_gradients.hooks import Gradients
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice, print_warning
 

@@ -8,9 +8,9 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
+from grapevine.channel import messages as channel
 from grapevine.script.gossip.model_vector import ModelVector
-from grapevine.script.split.gradient_vector import GradientVector
-from grapevine.sharing import channel
+from grapevine.script.step_gradients.gradient_vector import GradientVector
 
 
 class GradientSlots:

@@ -1,6 +1,6 @@
 """Keeps the checkpoints of an earlier process while a script skips steps. The script would replace all of them by its present model.
 
-Unlike in a fast-forward (withheld.py), that model is a valid one. So the script may write it into new files."""
+Unlike in a fast-forward (stale_weights.py), that model is a valid one. So the script may write it into new files."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from typing import Any
 
 import torch
 
-from grapevine.script.files import SAVING, OwnFiles, by_position
+from grapevine.script.file_access.redirection import SAVING, OwnFiles, by_position
+from grapevine.script.file_access.stale_weights import CLOCK_SECONDS
 from grapevine.script.patching import Method, patched
-from grapevine.script.withheld import CLOCK_SECONDS
 from grapevine.system.own_process import print_notice
 
 

@@ -20,8 +20,8 @@ import torch
 from torch import nn
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from grapevine.script.loader.passes import OWN_FOLDER
 from grapevine.script.patching import Method, outside_compiler, patched
-from grapevine.script.split.passes import OWN_FOLDER
 from grapevine.system.torch_internals import LoaderIterator
 
 #: After these instructions, the next one does not follow.

@@ -12,11 +12,11 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from grapevine.script.optimizer_state import parameters_of
-from grapevine.script.split.model_buffers import Buffer, ModelBuffers, models_of
-from grapevine.script.split.transfers import Pair, copy_from_host, copy_to_host, pairs_of
-from grapevine.script.weights import named_weights
-from grapevine.sharing import channel
+from grapevine.channel import messages as channel
+from grapevine.script.state.model_buffers import Buffer, ModelBuffers, models_of
+from grapevine.script.state.optimizer_state import parameters_of
+from grapevine.script.state.weights import named_weights
+from grapevine.script.step_gradients.transfers import Pair, copy_from_host, copy_to_host, pairs_of
 from grapevine.system.torch_internals import NormBase
 
 #: A buffer with a value of this size stays on its machine.

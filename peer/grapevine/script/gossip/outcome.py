@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from grapevine.channel import messages as channel
 from grapevine.options.request import ClusterRequest
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.gossip.common_steps import CommonSteps
 from grapevine.script.gossip.participant import Participant
-from grapevine.sharing import channel
 from grapevine.system.exit_codes import ExitCode
 
 PREMATURE: Final = (

@@ -1,4 +1,4 @@
-"""A script that makes its own steps, and whose daemon mixes the models (grapevine/daemon/script_link.py).
+"""A script that makes its own steps, and whose daemon mixes the models (grapevine/daemon/gossip/script_link.py).
 
 It reports its model after the steps of a round, when a new round has opened, and otherwise as often as this costs almost no time. So a
 round that closes early has most of its steps."""
@@ -12,13 +12,13 @@ from typing import Any, Final
 from torch import Tensor
 from torch.optim import Optimizer
 
+from grapevine.allreduce.contribution import SKIPPED, Contribution, Sum
+from grapevine.channel.messages import MixGradient
 from grapevine.script.gossip.accumulation import Accumulation
 from grapevine.script.gossip.gradient_slots import GradientSlots
 from grapevine.script.gossip.participant import Participant
 from grapevine.script.gossip.saved_state import own_state, packed
-from grapevine.script.split.gradient_vector import GradientVector
-from grapevine.sharing.channel import MixGradient
-from grapevine.sharing.contribution import SKIPPED, Contribution, Sum
+from grapevine.script.step_gradients.gradient_vector import GradientVector
 
 #: Reports within a round take at most this fraction of the time.
 REPORTING: Final = 0.04

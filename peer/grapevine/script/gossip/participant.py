@@ -12,6 +12,9 @@ from typing import Any, Final
 from torch import Tensor
 from torch.optim import Optimizer
 
+from grapevine.allreduce.contribution import SKIPPED, Contribution, Sum
+from grapevine.channel import messages as channel
+from grapevine.channel.messages import Lengths, Mixed, MixGradient, Moved
 from grapevine.members.loop_progress import MAX_RATES
 from grapevine.options.request import ClusterRequest
 from grapevine.script.daemon_connection import DaemonConnection
@@ -20,13 +23,10 @@ from grapevine.script.gossip.model_vector import ModelVector
 from grapevine.script.gossip.saved_state import Received
 from grapevine.script.gossip.step_count import StepCount
 from grapevine.script.gossip.step_times import StepTimes
-from grapevine.script.optimizer_state import parameters_of
-from grapevine.script.split.gradient_vector import GradientVector
-from grapevine.script.split.gradients import Gradients
-from grapevine.script.step_settings import rate_of, with_rate
-from grapevine.sharing import channel
-from grapevine.sharing.channel import Lengths, Mixed, MixGradient, Moved
-from grapevine.sharing.contribution import SKIPPED, Contribution, Sum
+from grapevine.script.state.optimizer_state import parameters_of
+from grapevine.script.state.step_settings import rate_of, with_rate
+from grapevine.script.step_gradients.gradient_vector import GradientVector
+from grapevine.script.step_gradients.hooks import Gradients
 from grapevine.system.own_process import print_notice
 
 #: A loop that skips steps reports so often, in seconds.

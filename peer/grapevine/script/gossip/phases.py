@@ -1,6 +1,6 @@
 """Begins and ends the phases of a script. A new one begins when an optimizer is about to train parameters outside the `ModelVector`.
 
-The daemon runs a new peer for each phase (grapevine/launch/gossip_session.py)."""
+The daemon runs a new peer for each phase (grapevine/launch/sessions/gossip_session.py)."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from typing import Final
 
 from torch import Tensor, nn
 
+from grapevine.channel import messages as channel
 from grapevine.script.daemon_connection import DaemonConnection
 from grapevine.script.gossip.frozen_weights import FrozenWeights, checksum_of
 from grapevine.script.gossip.model_vector import ModelVector
-from grapevine.sharing import channel
 from grapevine.system.own_process import print_notice, print_warning
 from grapevine.system.torch_internals import BatchNorm
 

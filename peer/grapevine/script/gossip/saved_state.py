@@ -10,11 +10,11 @@ from typing import Any
 from torch import Tensor
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
-from grapevine.script.optimizer_state import StateError, schedulers_of
-from grapevine.script.split.gradients import Gradients
-from grapevine.script.split.training_state import TrainingState
-from grapevine.sharing import channel
-from grapevine.state.snapshot import BadSnapshot, pack_tree, unpack_tree
+from grapevine.channel import messages as channel
+from grapevine.checkpoints.snapshot import BadSnapshot, pack_tree, unpack_tree
+from grapevine.script.state.optimizer_state import StateError, schedulers_of
+from grapevine.script.state.training_state import TrainingState
+from grapevine.script.step_gradients.hooks import Gradients
 from grapevine.system.own_process import print_warning
 
 

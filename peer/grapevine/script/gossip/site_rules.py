@@ -1,4 +1,4 @@
-"""The script's part of the rules by which sites end together (grapevine/members/lockstep.py)."""
+"""The script's part of the rules by which sites end together (grapevine/protocols/gossip/scripts/lockstep.py)."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from typing import Final
 
 from torch.optim import LBFGS, Optimizer
 
+from grapevine.channel.messages import OLD_RUN, Lengths
 from grapevine.options.request import ClusterRequest
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.gossip.participant import Participant, trained_ids
 from grapevine.script.gossip.training_length import IGNORED, describe, planned_steps
-from grapevine.script.split.batches import Batches
-from grapevine.script.split.gradients import Gradients
-from grapevine.sharing.channel import OLD_RUN, Lengths
+from grapevine.script.loader.batches import Batches
+from grapevine.script.step_gradients.hooks import Gradients
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice, print_warning
 

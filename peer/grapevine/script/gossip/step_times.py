@@ -6,12 +6,12 @@ import time
 from dataclasses import dataclass
 from typing import Final
 
+from grapevine.balancing.pace import Pace, cure_for
+from grapevine.balancing.shards import Part
+from grapevine.channel import messages as channel
+from grapevine.channel.messages import Mixed, Moved
 from grapevine.options.request import ClusterRequest
-from grapevine.script.split.batches import Batches
-from grapevine.sharing import channel
-from grapevine.sharing.channel import Mixed, Moved
-from grapevine.sharing.pace import Pace, cure_for
-from grapevine.sharing.parts import Part
+from grapevine.script.loader.batches import Batches
 from grapevine.system.own_process import print_notice
 
 #: The gain is calculated anew after so many seconds.

@@ -9,9 +9,9 @@ from typing import Any, Final
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import PolynomialLR
 
-from grapevine.script.optimizer_state import schedulers_of
+from grapevine.channel.messages import Lengths
 from grapevine.script.progress import running_frameworks
-from grapevine.sharing.channel import Lengths
+from grapevine.script.state.optimizer_state import schedulers_of
 from grapevine.system.torch_internals import INNER_SCHEDULERS, MILESTONES
 
 OF_FRAMEWORKS: Final[dict[str, Callable[[Any], float]]] = {

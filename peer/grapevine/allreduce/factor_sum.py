@@ -1,0 +1,113 @@
+"""`--compress` for tasks and split loaders: two small all-reduces (allreduce/low_rank.py) stand for that of a gradient.
+
+Both belong to one `Close`, so the leader repeats both if a machine is lost. A script runs the codec on its device. The gradient
+and the optimizer of a task are in the daemon, so its codec runs here."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable
+from typing import Final, TypeAlias
+
+import torch
+from torch import Tensor
+
+from grapevine.allreduce.decision import Close
+from grapevine.allreduce.low_rank import LowRank
+from grapevine.allreduce.rounding import FINE_BLOCK
+from grapevine.allreduce.vector_sum import MAX_KINDS, THREAD_ELEMENTS, VectorSum
+from grapevine.transport.base import Transport
+
+#: Residuals are forgotten after so many steps without their sum, for instance because the machine has rested.
+MAX_AGE: Final = 64
+
+Project: TypeAlias = Callable[[Tensor], Awaitable[Tensor | None]]
+
+
+class FactorSum:
+    """Like `VectorSum`, for a `Close` with shapes. ratio: of `--compress`. project: `LoopLink.project`; None for a task."""
+
+    def __init__(self, slot: int, transport: Transport, ratio: float, project: Project | None = None) -> None:
+        self._slot, self._ratio, self.project = slot, ratio, project
+        # Each all-reduce has its own memory, so that the second one need not wait until late machines have the first one.
+        self._sums = VectorSum(slot, transport), VectorSum(slot, transport)
+        self._codecs: dict[object, tuple[int, LowRank]] = {}  # each with the step of its last sum
+
+    async def add_up(self, close: Close, vector: Tensor | None) -> tuple[Tensor | None, int | None]:
+        """As in `VectorSum`. A sum that fails or is repeated loses the residuals, because they contain its gradient already."""
+        (size, num_exact), weight = close.size, close.weights.get(self._slot)
+        shapes = (*close.shapes, (num_exact,))
+        sizes, key = [*map(math.prod, shapes)], (close.kind, shapes)
+        is_valid = (self.project or sum(sizes) == size) and all(side >= 0 for shape in shapes for side in shape)
+        if not is_valid or (weight and (vector is None or vector.numel() != size)):
+            return None, self._slot
+        if self.project is not None:
+            return await self._for_script(close, LowRank(shapes, self._ratio), vector if weight else None, self.project)
+        last = self._codecs.pop(key, None)
+        codec = last[1] if last and 0 < close.step - last[0] <= MAX_AGE else LowRank(shapes, self._ratio)
+
+        def tensors(flat: Tensor) -> list[Tensor]:
+            return [part.view(shape) for part, shape in zip(flat.split_with_sizes(sizes), shapes, strict=True)]
+
+        def begin(factors: Tensor) -> None:
+            if weight and vector is not None:  # with this scale, a residual keeps its effect if the shards change
+                codec.load(tensors(vector), sum(close.weights.values()) / weight)
+            codec.write_first(factors)
+
+        def project(total: Tensor, factors: Tensor) -> None:
+            codec.read_first(total)
+            codec.write_second(factors)
+
+        def expand(total: Tensor, mean: Tensor) -> None:
+            is_finite = math.isfinite(total[: codec.sizes[1] - num_exact].sum())
+            codec.read_second(total, tensors(mean), is_finite=is_finite)
+
+        async def work(function: Callable[..., None], *vectors: Tensor) -> None:
+            if size > THREAD_ELEMENTS:
+                await asyncio.to_thread(function, *vectors)
+            else:
+                function(*vectors)
+
+        first, second = map(torch.empty, codec.sizes)
+        await work(begin, first)
+        total, lost = await self._all_reduce(close, 0, first, len(first))
+        if total is not None:
+            await work(project, total, second)
+            total, lost = await self._all_reduce(close, 1, second, codec.sizes[1] - codec.num_exact)
+        if total is None:
+            return None, lost
+        await work(expand, total, mean := torch.empty(size))
+        self._codecs = dict([*self._codecs.items(), (key, (close.step, codec))][-MAX_KINDS:])
+        return mean, None
+
+    async def _for_script(
+        self, close: Close, codec: LowRank, vector: Tensor | None, project: Project
+    ) -> tuple[Tensor | None, int | None]:
+        """The vector and the result are as in `Factors`. A machine without rows needs no answer of its script."""
+        if sum(codec.sizes) + 1 != close.size[0]:
+            return None, self._slot
+        first, second, _ = (result := torch.zeros(close.size[0])).split_with_sizes([*codec.sizes, 1])
+        mean, lost = await self._all_reduce(close, 0, first if vector is None else vector[: len(first)], len(first))
+        if mean is None:
+            return None, lost
+        first.copy_(mean)
+        if (own := second if vector is None else await project(first)) is None:
+            return None, self._slot
+        mean, lost = await self._all_reduce(close, 1, own, len(second) - codec.num_exact)
+        if mean is None:
+            return None, lost
+        second.copy_(mean)
+        return result, None
+
+    async def _all_reduce(
+        self, close: Close, number: int, factors: Tensor, num_rounded: int
+    ) -> tuple[Tensor | None, int | None]:
+        if not len(factors):
+            return factors, None
+        # Each owner needs a block.
+        padded = torch.cat([factors, torch.zeros(max(FINE_BLOCK * len(close.owners) - len(factors), 0))])
+        size = len(padded), len(padded) - num_rounded
+        part = close._replace(attempt=2 * close.attempt + number, size=size, wire="factors")
+        mean, lost = await self._sums[number].add_up(part, padded)
+        return None if mean is None else mean[: len(factors)], lost

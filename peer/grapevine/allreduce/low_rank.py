@@ -1,0 +1,209 @@
+"""PowerSGD with error feedback (Vogels et al. 2019, arXiv 1905.13727), as a codec in front of two all-reduces.
+
+For each matrix, with this machine's gradient g and its residual e:
+
+    M = g + e;   P = orthonormal(sum(M Q));   Q = sum(M' P);   the gradient is P Q';   e = M - P P' M
+
+The gradient follows from the two sums alone. So all machines get the same one, whatever their residuals and their earlier Q are. Neither
+needs a checkpoint. The first sum only chooses a subspace, so other machines may take part in it than in the second one."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from functools import lru_cache
+from typing import Any, Final
+
+import torch
+from torch import Tensor
+
+from grapevine.allreduce.rounding import FINE_BLOCK
+
+#: A tensor with fewer elements travels whole, as vectors do.
+MIN_ELEMENTS: Final = 2048
+#: A matrix with such a short side has a low rank already, as those of LoRA do. It only gets the 8 bits.
+LOW_RANK: Final = 64
+#: This ridge makes the orthonormalization a smooth function. So unlike devices get the same P, also if its rank is deficient.
+RIDGE: Final = 1e-8
+#: A machine forgets its residuals after so many sums without a contribution.
+MAX_IDLE: Final = 8
+
+
+def rank_of(shape: Sequence[int], ratio: float) -> int | None:
+    """Return the rank with which a tensor has 1 / ratio of its bytes in float32. 0: it only gets the 8 bits. None: it travels whole."""
+    if len(shape) < 2 or (size := math.prod(shape)) < MIN_ELEMENTS:
+        return None
+    sides = shape[0] + size // shape[0]
+    rank = max(round(4 * size / sides / ratio), 1)
+    return 0 if ratio <= 4 or rank * sides >= size or (len(shape) == 2 and min(shape) <= LOW_RANK) else rank
+
+
+def _padded(count: int) -> int:
+    """Tensors of other magnitudes must not share a block, which has one scale."""
+    return -(-count // FINE_BLOCK) * FINE_BLOCK
+
+
+class _Matrix:
+    """Both factors are kept transposed, [rank, side], so that a block lies inside one column. first: the place of P in the first sum."""
+
+    def __init__(self, shape: Sequence[int], rank: int, start: int) -> None:
+        self.shape, self.rank = (shape[0], math.prod(shape[1:])), rank
+        self.first = slice(start, start + rank * shape[0])
+        self.residual: Tensor | None = None
+        self._q: Tensor | None = None
+        self.p = self.own_q = torch.zeros(0, device="cpu")
+        self._noise: Tensor | None = None
+
+    def directions(self, device: torch.device) -> Tensor:
+        """Return Q with columns of norm 1. Noise starts the iteration."""
+        return self._noise_on(device) if self._q is None else self._q.to(device)
+
+    def follow(self, q: Tensor) -> None:
+        """Keep the directions of a summed Q for the next step. Noise revives columns that have become zero."""
+        self._q = _normalized(q).add_(self._noise_on(q.device), alpha=1e-4)
+
+    def _noise_on(self, device: torch.device) -> Tensor:
+        if self._noise is None or self._noise.device != device:
+            seeded = torch.Generator().manual_seed(self.first.start)
+            noise = torch.randn(self.rank, self.shape[1], generator=seeded, dtype=torch.float32, device="cpu")
+            self._noise = _normalized(noise).to(device)
+        return self._noise
+
+
+class LowRank:
+    """The codec for a list of tensors. One step: `load`, `write_first`, `read_first`, `write_second`, `read_second`. Call it without
+    autograd and autocast. The vectors have float32, and can be on any device.
+
+    sizes: of the two vectors; the first can be 0. num_exact: how many elements at the end of the second one must not be rounded."""
+
+    def __init__(self, shapes: Sequence[Sequence[int]], ratio: float) -> None:
+        ranks, first, second = [rank_of(shape, ratio) for shape in shapes], 0, 0
+        self._matrices: dict[int, _Matrix] = {}
+        self._places: dict[int, slice] = {}  # in the second sum
+        for number in sorted(range(len(shapes)), key=lambda number: ranks[number] is None):
+            count = math.prod(shapes[number])
+            if rank := ranks[number]:
+                matrix = self._matrices[number] = _Matrix(shapes[number], rank, first)
+                first, count = _padded(matrix.first.stop), rank * matrix.shape[1]
+            self._places[number] = slice(second, second + count)
+            second += count if rank is None else _padded(count)
+        self.sizes = first, second
+        self.num_exact = sum(math.prod(shape) for shape, rank in zip(shapes, ranks, strict=True) if rank is None)
+        self._loaded: dict[int, Tensor] = {}
+        self._scale, self._num_idle = 1.0, 0
+
+    @property
+    def num_bytes(self) -> int:
+        """Of both vectors with 8 bits."""
+        return sum(self.sizes) + 3 * self.num_exact
+
+    def load(self, gradients: Sequence[Tensor | None], scale: float = 1.0) -> None:
+        """Add this machine's gradients to the residuals. They must not change before `unload` or `read_second`. scale: of a GradScaler."""
+        self.unload()
+        self._loaded = {number: each for number, each in enumerate(gradients) if each is not None}
+        for number, matrix in self._matrices.items():
+            if matrix.residual is not None and scale != self._scale:
+                matrix.residual.mul_(scale / self._scale if self._scale else 0.0)
+            if (gradient := gradients[number]) is not None:
+                if matrix.residual is None or matrix.residual.device != gradient.device:
+                    matrix.residual = gradient.new_zeros(matrix.shape, dtype=torch.float32)
+                matrix.residual.view(gradient.shape).add_(gradient)
+        self._scale = scale
+
+    def unload(self) -> None:
+        """Take the gradients out again, because the sum does not contain them."""
+        for number, _, residual in self._active():
+            residual.view(self._loaded[number].shape).sub_(self._loaded[number]).nan_to_num_(0.0, 0.0, 0.0)
+        self._loaded = {}
+
+    def _active(self) -> list[tuple[int, _Matrix, Tensor]]:
+        matrices = ((number, each) for number, each in self._matrices.items() if number in self._loaded)
+        return [(number, each, each.residual) for number, each in matrices if each.residual is not None]
+
+    def write_first(self, vector: Tensor) -> None:
+        vector.zero_()
+        for _, matrix, residual in self._active():
+            vector[matrix.first].view(matrix.rank, -1).copy_(matrix.directions(residual.device) @ residual.T)
+
+    def read_first(
+        self, total: Tensor, device: torch.device | None = None, upload: Callable[[Tensor, Any], Tensor] = Tensor.to
+    ) -> None:
+        """Compute each P, and copy them all to the device of the gradients. Accelerators without CUDA may lack the float64 for it."""
+        if device is not None and device.type == "cuda":
+            total, device = upload(total, device), None
+        bases = torch.empty_like(total)
+        for matrix in self._matrices.values():
+            bases[matrix.first].view(matrix.rank, -1).copy_(_orthonormal(total[matrix.first].view(matrix.rank, -1)))
+        bases = bases if device is None else upload(bases, device)
+        for matrix in self._matrices.values():
+            matrix.p = bases[matrix.first].view(matrix.rank, -1)
+
+    def write_second(self, vector: Tensor) -> None:
+        vector.zero_()
+        for _, matrix, residual in self._active():
+            matrix.own_q = matrix.p.to(residual.device) @ residual
+        for number, gradient in self._loaded.items():
+            value = self._matrices[number].own_q if number in self._matrices else gradient
+            vector[self._places[number]].view(value.shape).copy_(value)
+
+    def read_second(self, total: Tensor, targets: Sequence[Tensor | None], *, is_finite: bool) -> None:
+        """Write the gradients into the targets, which can be the loaded tensors. is_finite: whether the sum is."""
+        self._num_idle = 0 if self._loaded else self._num_idle + 1
+        for _, matrix, residual in self._active():
+            residual.addmm_(matrix.p.to(residual.device).T, matrix.own_q, alpha=-1)
+        self._loaded = {}
+        for matrix in self._matrices.values() if not is_finite or self._num_idle > MAX_IDLE else ():
+            matrix.residual = None
+        for number, target in enumerate(targets):
+            if target is not None:
+                self._expand(number, total[self._places[number]].to(target.device), target, is_finite)
+
+    def _expand(self, number: int, part: Tensor, target: Tensor, is_finite: bool) -> None:
+        if (matrix := self._matrices.get(number)) is None:
+            target.copy_(part.view(target.shape))
+            return
+        q = part.view(matrix.rank, -1)
+        if is_finite:
+            matrix.follow(q)
+        p, q = _precise(matrix.p.to(target.device), q)
+        if target.dtype is torch.float32 and target.is_contiguous():
+            torch.mm(p.T, q, out=target.view(matrix.shape))
+        else:
+            target.copy_((p.T @ q).view(target.shape))
+
+
+@lru_cache(maxsize=16)
+def compressed_bytes(shapes: tuple[tuple[int, ...], ...], num_exact: int, ratio: float) -> int:
+    """Return the bytes that stand for gradients with these shapes, and for so many further numbers."""
+    return LowRank(shapes, ratio).num_bytes + 4 * num_exact
+
+
+def _normalized(rows: Tensor) -> Tensor:
+    return rows.div(torch.linalg.vector_norm(rows, dim=1, keepdim=True).clamp_(min=1e-18))
+
+
+def _orthonormal(rows: Tensor) -> Tensor:
+    """Return an orthonormal basis of the rows in float64 (Cholesky QR). Rows that depend on earlier ones become almost zero."""
+    exact = rows.double()
+    gram = exact @ exact.T
+    gram.diagonal().mul_(1 + RIDGE).add_(1e-44)
+    # A product with the small inverse is faster than a solve for the long rows.
+    identity = torch.eye(len(gram), dtype=gram.dtype, device=gram.device)
+    inverse: Tensor = torch.linalg.solve_triangular(torch.linalg.cholesky_ex(gram).L, identity, upper=False)
+    return inverse @ exact
+
+
+def _precise(p: Tensor, q: Tensor) -> tuple[Tensor, Tensor]:
+    """Return factors with the same product, which TF32 hardly changes: their leading bits and the rest are separate rows.
+
+    So machines with and without TF32 get the same gradient, and the settings of the script stay untouched."""
+    flags: Any = getattr(torch.backends.mkldnn, "matmul", None) if p.is_cpu else torch.backends.cuda.matmul
+    is_coarse = (
+        flags.fp32_precision in ("tf32", "bf16")
+        if hasattr(torch.backends, "fp32_precision")
+        else torch.get_float32_matmul_precision() != "highest"
+    )
+    if not is_coarse:
+        return p, q
+    high_p, high_q = p.bfloat16().float(), q.bfloat16().float()
+    return torch.cat([high_p, high_p, p - high_p]), torch.cat([high_q, q - high_q, q])

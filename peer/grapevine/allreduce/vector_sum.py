@@ -1,0 +1,277 @@
+"""Adds up large vectors with the other machines of a step.
+
+Each machine adds up one part of the vector: it receives this part from all others, and sends them the mean. So every machine sends and
+receives about two vectors, no matter how many machines there are, and needs only two exchanges with each of them.
+
+The vector is cut into segments. One of them travels while the next one is still computed or rounded, and the one before is added up.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from itertools import pairwise
+from typing import Final, NamedTuple, TypeAlias
+
+import torch
+from torch import Tensor
+
+from grapevine.allreduce.decision import Close, WireName, weighted_mean
+from grapevine.allreduce.rounding import FINE_BLOCK, FinelyRounded, Halved, Rounded
+from grapevine.transport.base import ExchangeHandle, ExchangeKey, LossReason, Transport
+
+#: An exchange fails after so many seconds, and one more for each of so many bytes.
+EXCHANGE_SECONDS: Final = 60.0
+SLOWEST_BYTES: Final = 1_000_000
+#: Later exchanges with the same machines fail sooner. The longest of so many last ones counts as usual. An exchange may be late by that
+#: time, by `Close.grace`, or by the time that TCP needs to repeat a lost packet, whichever is longest.
+NUM_LAST: Final = 10
+MIN_LATE_SECONDS: Final = 0.25
+#: Late machines get so many seconds to receive a sum, unless the next one would have to wait for longer than `Close.grace`.
+LATE_SECONDS: Final = 0.5
+#: A vector has a segment for each of so many elements, but not more than the limit.
+SEGMENT_ELEMENTS: Final = 1 << 21
+MAX_SEGMENTS: Final = 64
+#: Smaller vectors are rounded and added on the event loop, because a thread would cost more than this work.
+THREAD_ELEMENTS: Final = 1 << 18
+#: The errors of the rounding are kept for so many kinds of vectors, for instance those of several optimizers.
+MAX_KINDS: Final = 8
+
+#: Returns the vector of this machine when its elements before an index are complete. Raises ValueError if they never will be.
+Own: TypeAlias = Callable[[int], Awaitable[Tensor]]
+#: Gets the mean, and the range of it that has become complete. The sum no longer reads this range of the own vector.
+OnMean: TypeAlias = Callable[[Tensor, slice], object]
+
+
+class _Segment:
+    """A range of the vector, with one part for each owner. exact_from: the elements from this index on are never rounded."""
+
+    def __init__(self, whole: slice, owners: list[int], exact_from: int, wire: WireName) -> None:
+        self.whole = whole
+        self.parts = dict(zip(owners, _split(whole, len(owners), wire), strict=True))
+        self.rounded = {
+            owner: Halved(part.stop - part.start)
+            if wire == "bf16"
+            else (FinelyRounded if wire == "factors" else Rounded)(
+                part.stop - part.start, max(part.stop - max(exact_from, part.start), 0)
+            )
+            for owner, part in self.parts.items()
+            if wire != "fp32"
+        }
+
+    def encode(self, owner: int, vector: Tensor, *, reads_back: bool = False) -> Tensor:
+        part = vector[self.parts[owner]]
+        return self.rounded[owner].encode(part, reads_back=reads_back) if self.rounded else part
+
+    def payload_for(self, owner: int, part: Tensor) -> Tensor:
+        """Return memory in which a part is received. part: where its values belong."""
+        return torch.empty(self.rounded[owner].num_bytes, dtype=torch.uint8) if self.rounded else part
+
+    def decode(self, owner: int, payload: Tensor, part: Tensor) -> Tensor:
+        return self.rounded[owner].decode(payload, part) if self.rounded else payload
+
+
+class _Exchanges(NamedTuple):
+    """The exchanges for one segment in which this machine receives something, and the memory for it."""
+
+    handles: Mapping[int, ExchangeHandle]
+    payloads: Mapping[int, Tensor]
+
+
+class _Kind:
+    """What a machine remembers of the sums of one vector. waits: the longest wait in each of the last ones, and the number of its owners.
+    machines: all owners so far."""
+
+    def __init__(self) -> None:
+        self.waits: deque[tuple[float, int]] = deque(maxlen=NUM_LAST)
+        self.machines: set[int] = set()
+        self._owners: list[int] = []
+        self._segments: list[_Segment] = []
+
+    def segments(self, close: Close) -> list[_Segment]:
+        if close.owners != self._owners:
+            (size, num_exact), self._owners = close.size, close.owners
+            ranges = _split(slice(0, size), min(size // SEGMENT_ELEMENTS + 1, MAX_SEGMENTS), close.wire)
+            self._segments = [_Segment(each, close.owners, size - num_exact, close.wire) for each in ranges]
+        return self._segments
+
+    def limit(self, close: Close, slot: int) -> float:
+        """Return how many seconds this machine waits for an exchange. One that is no owner waits for both exchanges of the owners, and
+        nobody waits for it."""
+        limit = time_limit(4 * close.size[0])
+        if slot not in close.owners or not self.machines.issuperset(close.owners):
+            return limit
+        # With fewer owners, each has a larger part.
+        longest = max(seconds * max(num_owners / len(close.owners), 1.0) for seconds, num_owners in self.waits)
+        return min(longest + max(longest, close.grace, MIN_LATE_SECONDS), limit)
+
+
+class _Lost(Exception):
+    """The exchange with the machine in `args` has failed."""
+
+
+class VectorSum:
+    """Adds up the large vectors of one machine with those of the others. slot: the number of this machine."""
+
+    def __init__(self, slot: int, transport: Transport) -> None:
+        self._slot = slot
+        self._transport = transport
+        self._total = torch.zeros(0)
+        self._opened: list[tuple[ExchangeHandle, bool]] = []  # in the last sum, each with whether it receives
+        self._working: asyncio.Future[Tensor] | None = None  # in a thread
+        self._ended_at = 0.0  # of the last sum
+        self._kinds: dict[object, _Kind] = {}
+
+    async def add_up(self, close: Close, vector: Tensor | None) -> tuple[Tensor | None, int | None]:
+        """Return (the mean of the vectors of all machines, None), or (None, a machine with which an exchange failed).
+
+        vector: that of this machine; None if it only receives the mean. The result is valid until the next call."""
+        if self._slot in close.owners and (vector is None or vector.numel() != close.size[0]):
+            return None, self._slot
+
+        async def own(stop: int) -> Tensor:
+            assert vector is not None
+            return vector
+
+        return await self.stream(close, own, lambda total, part: None)
+
+    def release(self) -> None:
+        """Let the last result stay valid."""
+        self._total = torch.zeros(0)
+
+    async def stream(self, close: Close, own: Own, on_mean: OnMean) -> tuple[Tensor | None, int | None]:
+        """Like `add_up`, for a vector that is not complete yet."""
+        if not close.owners or not 0 <= close.size[1] <= close.size[0]:
+            return None, self._slot
+        await self._end_last_sum(close.grace)
+        # The loop of a late machine may still copy the last sum.
+        if self._total.numel() < close.size[0] or self._slot not in close.weights:
+            self._total = torch.empty(close.size[0])
+        total = self._total[: close.size[0]]
+        kind, waits = self._kind_of(close), [0.0]
+        try:
+            await self._add_up(close, kind, own, on_mean, total, waits)
+        except _Lost as lost:
+            return None, lost.args[0]
+        except ValueError:  # a vector was invalid, or an exchange of a later step has begun
+            return None, self._slot
+        finally:
+            self._ended_at = _now()
+            if self._slot in close.owners:  # also after a failure, because the link may have become slower
+                kind.waits.append((max(waits), len(close.owners)))
+        if self._slot in close.owners:
+            kind.machines.update(close.owners)
+        return total, None
+
+    async def _end_last_sum(self, grace: float) -> None:
+        """Wait until nothing uses the memory of the last sum. Late machines may still receive it.
+
+        If it has failed, its other exchanges end only now. Otherwise the other machines would report this one as lost."""
+        if self._working is not None and not self._working.done():
+            await asyncio.wait([self._working])
+        late_seconds = min(max(self._ended_at + LATE_SECONDS - _now(), 0.0), grace)
+        for receives, seconds in ((True, 0.0), (False, late_seconds)):
+            handles = [handle for handle, kind in self._opened if kind == receives and not handle.outcome.done()]
+            await wait_for(dict(enumerate(handles)), seconds)
+        self._opened.clear()
+
+    async def _add_up(
+        self, close: Close, kind: _Kind, own: Own, on_mean: OnMean, total: Tensor, waits: list[float]
+    ) -> None:
+        """Write the mean into `total`, and add the duration of each wait to `waits`."""
+        slot, segments, limit = self._slot, kind.segments(close), kind.limit(close, self._slot)
+        is_owner, others = slot in close.owners, [j for j in close.owners if j != slot]
+
+        async def received(exchanges: _Exchanges) -> Mapping[int, Tensor]:
+            began = _now()
+            try:
+                lost = await wait_for(exchanges.handles, limit)
+            finally:
+                waits.append(_now() - began)
+            if lost is not None:
+                raise _Lost(lost)
+            return exchanges.payloads
+
+        gradients, means, is_large = deque[_Exchanges](), deque[_Exchanges](), close.size[0] > THREAD_ELEMENTS
+        vector, is_rounded = total, is_large and close.wire != "fp32"
+        # Each turn begins to scatter one segment, adds up the one before, and completes the one before that.
+        for turn in range(len(segments) + 2):
+            if is_owner and turn < len(segments):
+                segment = segments[turn]
+                vector = await own(segment.whole.stop)
+                send = {j: await self._work(segment.encode, j, vector, is_long=is_rounded) for j in others}
+                receive = {j: segment.payload_for(slot, torch.empty_like(total[segment.parts[slot]])) for j in others}
+                gradients.append(self._exchange(close, 2 * turn, send, receive))
+            if 0 < turn <= len(segments):
+                segment, send = segments[turn - 1], {}
+                if is_owner:
+                    payloads = await received(gradients.popleft())
+                    mean = await self._work(self._mean, close, segment, payloads, vector, total, is_long=is_large)
+                    send = {j: mean for j in (*close.weights, *close.receivers) if j != slot}
+                receive = {j: segment.payload_for(j, total[segment.parts[j]]) for j in others}
+                means.append(self._exchange(close, 2 * turn + 1, send, receive))
+            if turn > 1:
+                segment = segments[turn - 2]
+                for j, payload in (await received(means.popleft())).items():
+                    await self._work(segment.decode, j, payload, total[segment.parts[j]], is_long=is_rounded)
+                on_mean(total, segment.whole)
+
+    def _mean(
+        self, close: Close, segment: _Segment, payloads: Mapping[int, Tensor], vector: Tensor, total: Tensor
+    ) -> Tensor:
+        """Write the mean of this machine's part of a segment into `total`, and return what the others get."""
+        slot, part = self._slot, segment.parts[self._slot]
+        vectors = {j: segment.decode(slot, payload, torch.empty_like(total[part])) for j, payload in payloads.items()}
+        weighted_mean({**vectors, slot: vector[part].float()}, {j: close.weights[j] for j in close.owners}, total[part])
+        return segment.encode(slot, total, reads_back=True)
+
+    def _kind_of(self, close: Close) -> _Kind:
+        if len(self._kinds) > MAX_KINDS:
+            self._kinds.clear()
+        return self._kinds.setdefault((close.kind, close.size, close.wire), _Kind())
+
+    async def _work(self, function: Callable[..., Tensor], *args: object, is_long: bool = True) -> Tensor:
+        if not is_long:
+            return function(*args)
+        self._working = asyncio.ensure_future(asyncio.to_thread(function, *args))
+        return await asyncio.shield(self._working)
+
+    def _exchange(
+        self, close: Close, phase: int, send: Mapping[int, Tensor], receive: Mapping[int, Tensor]
+    ) -> _Exchanges:
+        key, handles = ExchangeKey(close.step + 1, 2 * (MAX_SEGMENTS + 1) * close.attempt + phase), {}
+        for j in sorted({*send, *receive}):
+            handles[j] = self._transport.exchange(j, key, send.get(j), receive.get(j), atomic=False)
+            self._opened.append((handles[j], j in receive))
+        return _Exchanges({j: handles[j] for j in receive}, receive)
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()
+
+
+def _split(whole: slice, count: int, wire: WireName) -> list[slice]:
+    unit = FINE_BLOCK if wire == "factors" else 1
+    bounds = [whole.start + (whole.stop - whole.start) * i // count // unit * unit for i in range(count)]
+    return [slice(*pair) for pair in pairwise([*bounds, whole.stop])]
+
+
+def time_limit(num_bytes: int) -> float:
+    """Return after how many seconds a transfer of so many bytes is given up."""
+    return EXCHANGE_SECONDS + num_bytes / SLOWEST_BYTES
+
+
+async def wait_for(handles: Mapping[int, ExchangeHandle], seconds: float) -> int | None:
+    """Wait until these exchanges have ended. Return a machine with which one failed, or None. Cancel them after so many seconds."""
+    waiting = [handle.outcome for handle in handles.values()]
+    if waiting:
+        unfinished: Collection[object] = waiting
+        try:
+            _, unfinished = await asyncio.wait(waiting, timeout=seconds)
+        finally:
+            if unfinished:  # nothing may write to their memory any more
+                for handle in handles.values():
+                    handle.cancel(LossReason.DEADLINE)
+                await asyncio.wait(waiting)
+    return next((j for j, handle in handles.items() if handle.outcome.result().lost is not None), None)

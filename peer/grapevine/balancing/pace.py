@@ -1,0 +1,215 @@
+"""Measures the steps of a training loop, and describes them at the end of the training."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+import numpy as np
+from numpy import median
+
+from grapevine.balancing.shards import Share
+
+#: The speed is that of so many steps at most. Medians ignore those with an evaluation.
+MAX_STEPS: Final = 1000
+#: No sentence names a speed that comes from fewer steps.
+MIN_STEPS: Final = 3
+#: The summary names a reason if the gain is below this fraction of the number of machines.
+GOOD: Final = 0.75
+#: The reason is slow machines if `Share.lacking` is at least this, and the gain is close to the sum of all speeds.
+SLOWER: Final = 0.5
+#: The reason is the exchange of gradients if it takes more than this fraction of a step.
+WAITING: Final = 0.2
+#: A sentence about the gain appears after so many seconds with the same number of machines.
+NEWS_SECONDS: Final = 10.0
+#: Steps that take longer are not too short for several machines.
+SHORT_SECONDS: Final = 0.1
+#: A larger gradient needs a fast link.
+LARGE_BYTES: Final = 1 << 20
+FOR_LARGE: Final = "--compress, a faster link or larger batches"
+FOR_COMPRESSED: Final = "a higher --compress-ratio, a faster link or larger batches"
+
+
+class _Step(NamedTuple):
+    """computing, waiting: seconds. whole: how long this machine would need for all samples at this rate. speed: as in `Share`."""
+
+    computing: float
+    waiting: float
+    whole: float
+    speed: float
+
+
+class Pace:
+    """The speed of the steps of this machine.
+
+    num_steps: how many steps it has made with the cluster or alone. num_machines: the largest number of machines that were connected.
+    num_making_steps: how many of them make the steps now. num_gone: how many of them have left.
+    num_missing: how many samples of the batches were left out. is_whole: whether each machine computes whole batches.
+    whole_seconds: how long this machine has needed for whole batches. has_copied: whether it has loaded the state of another machine."""
+
+    def __init__(self, *, is_whole: bool = False, cure: str = FOR_LARGE, counts_samples: bool = False) -> None:
+        """cure: what the user can do if the exchanges take too long. counts_samples: more machines give more samples, not shorter steps."""
+        self.cure, self._counts_samples = cure, counts_samples
+        self.num_steps = self.num_gone = 0
+        self.num_machines = self.num_making_steps = 1
+        self.num_missing, self.has_unequal_sites = 0.0, False
+        self.is_undivided = False  # whether it has turned out that the batches can't be divided
+        self.is_whole, self.has_copied = is_whole, False
+        self._own = self._all = 0.0  # samples
+        self._share = Share()
+        self._whole = 0.0  # as in `_Step`, of the last step with samples
+        self._num_bytes = 0
+        self._steps: deque[_Step] = deque(maxlen=MAX_STEPS)
+        self.whole_seconds: deque[float] = deque(maxlen=MAX_STEPS)
+        self._first_at = self._last_at = self._changed_at = time.monotonic()
+        self._has_news = False
+        # Of all steps so far: the seconds of waiting, and the computation of the fastest machine alone and of this one, in its batches.
+        self._waited = self._batches_alone = self._batches_own = 0.0
+
+    def use(self, share: Share) -> None:
+        """Record that the parts have changed."""
+        if share.num_machines != self.num_making_steps:
+            # The gain is that of the present team. Until its first step, the last one counts.
+            self._steps = deque([self._steps[-1]] if self._steps and share.speed else [], MAX_STEPS)
+            self._changed_at = time.monotonic()
+        self.num_making_steps, self._share = share.num_machines, share
+        if (num_machines := share.num_machines + len(share.link_seconds)) > self.num_machines:
+            self.num_machines, self._changed_at, self._has_news = num_machines, time.monotonic(), True
+
+    def add(self, waiting: float, own: float, total: float, num_bytes: int = 0, computing: float | None = None) -> None:
+        """Record that a gradient is complete. waiting: how many seconds this machine has waited for it. own, total: the samples of this
+        machine and of all. num_bytes: the size of the gradient. computing: seconds; None: all the other time since the last one."""
+        self.num_steps += 1
+        now = time.monotonic()
+        computing, self._last_at = now - waiting - self._last_at if computing is None else computing, now
+        if self.num_steps == 1:
+            self._first_at = self._last_at  # the script has loaded its data and its model before
+            return
+        self._own, self._all, self._num_bytes = self._own + own, self._all + total, max(self._num_bytes, num_bytes)
+        part = self._share.part.size
+        if part == 1:
+            self.whole_seconds.append(computing)
+        if part and own:
+            self._whole = computing * self.num_making_steps if self.is_whole else computing / part
+        # A late machine catches up with steps that are shorter than those of the cluster.
+        if self._whole and self._share.speed and (own or not part):
+            self._steps.append(_Step(computing, waiting, self._whole, 1.0 if self.is_whole else self._share.speed))
+            if own < total:
+                self._batches_alone += self._share.speed
+                self._batches_own += own / total
+        self._waited += waiting
+
+    def add_wait(self, waiting: float, num_steps: int, num_bytes: int) -> None:
+        """Record that this machine has also waited so many seconds for its last steps, for instance for the mean of the models."""
+        self._last_at, self._num_bytes = self._last_at + waiting, max(self._num_bytes, num_bytes)
+        self._waited += waiting
+        for i in range(-min(num_steps, len(self._steps)), 0):
+            self._steps[i] = self._steps[i]._replace(waiting=self._steps[i].waiting + waiting / num_steps)
+
+    @property
+    def gain(self) -> float:
+        """How many times as fast as the fastest machine alone the cluster is.
+
+        A part can take almost as long as a whole batch, so the measured time for whole batches is the limit."""
+        if not self._steps:
+            return 1.0
+        computing, waiting, whole, speed = (np.array(column) for column in zip(*self._steps, strict=True))
+        limit = median(self.whole_seconds) if self.whole_seconds and not self.is_whole else np.inf
+        return float(median(np.minimum(whole, limit) * speed / np.maximum(computing + waiting, 1e-9)))
+
+    @property
+    def whole_gain(self) -> float:
+        """Like `gain`, but for the time from the first step to the last: with evaluations, pauses, and the steps of earlier teams."""
+        seconds = self._last_at - self._first_at
+        if self.is_whole or not self._steps or seconds <= 0:
+            return self.gain
+        whole = float(median([step.whole for step in self._steps]))
+        alone = min(whole, float(median(self.whole_seconds))) if self.whole_seconds else whole
+        return max(seconds - self._waited + self._batches_alone * alone - self._batches_own * whole, 0.0) / seconds
+
+    @property
+    def has_shared(self) -> bool:
+        """Whether other machines have computed samples of this one's steps."""
+        return self._own < self._all
+
+    def summary(self) -> Iterator[str]:
+        """Yield sentences about the steps, and why the machines are not faster."""
+        seconds = self._last_at - self._first_at
+        share = (
+            f"; this one computed {self._own / self._all:.0%} of the samples"
+            if self.num_machines > 1 and self._all
+            else ""
+        )
+        copied = "; further steps came as a copy of another machine's model" if self.has_copied else ""
+        yield f"{self.num_steps} steps in {seconds:.1f} s{share}{copied}"
+        if self.num_missing:
+            missing = self.num_missing / (self.num_missing + self._all)
+            yield (
+                f"{self.num_missing:.0f} samples ({missing:.1%}) were left out, because a machine was late; so the result differs from "
+                "that of one machine"
+            )
+        yield from self._sentences(self.whole_gain)
+
+    def news(self) -> Iterator[str]:
+        """Yield sentences about the gain, once when its measurement has become reliable."""
+        if self._has_news and self._last_at - self._changed_at > NEWS_SECONDS:
+            self._has_news = False
+            yield from self._sentences(self.gain)
+
+    def _sentences(self, gain: float) -> Iterator[str]:
+        if self.num_machines > 1 and len(self._steps) >= MIN_STEPS:
+            unit = "times as many samples as" if self.is_whole or self._counts_samples else "times as fast as"
+            yield f"{self.num_machines} machines: {gain:.1f} {unit} the fastest one alone"
+            if reason := self.reason():
+                yield f"it is not more because {reason}"
+
+    def reason(self) -> str:
+        """Return why the machines are not much faster together than one of them. Empty if they are."""
+        return self.limit()[1]
+
+    def limit(self) -> tuple[str, str]:
+        """Return (the key in `script_status.LIMITS`, the sentence) for `reason`."""
+        if self.num_machines == 1 or not self._steps or self.gain >= GOOD * self.num_machines:
+            return "", ""
+        if self.has_unequal_sites:
+            return "slower", "the sites have different amounts of data, and the largest one sets the pace"
+        if any(self._share.link_seconds):
+            return "gradients", too_slow(min(filter(None, self._share.link_seconds)), self.cure)
+        if self.is_undivided:
+            return "whole", "the batches can't be divided, so each machine computes whole ones"
+        if self.num_gone:
+            return "late", f"{self.num_gone} of them left"
+        possible = self.num_machines - self._share.lacking
+        if self._share.lacking >= SLOWER and self.gain >= GOOD * possible:
+            return (
+                "slower",
+                f"some machines are slower: all together have only {possible:.1f} times the speed of the fastest one",
+            )
+        computing, waiting = median([step[:2] for step in self._steps], axis=0)
+        if waiting > WAITING * (computing + waiting) and self._num_bytes > LARGE_BYTES:
+            size = f"{self._num_bytes / 1e6:.0f} MB"
+            return (
+                "gradients",
+                f"the exchange of {size} takes {waiting:.2f} s of each step; use {self.cure}",
+            )
+        num_idle = self.num_machines - self.num_making_steps
+        if num_idle and computing > SHORT_SECONDS:
+            return "late", f"{num_idle} of them have not begun, or rest because a sum takes longer than it saves"
+        if num_idle or waiting > WAITING * (computing + waiting):
+            return "short", f"the steps are too short ({1000 * (computing + waiting):.0f} ms); use larger batches"
+        return (
+            "flat",
+            "the batches are too small: a part of one takes almost as long as a whole one; use larger batches",
+        )
+
+
+def cure_for(ratio: float) -> str:
+    """Return the advice for a slow link. ratio: of `--compress`, or 0."""
+    return FOR_COMPRESSED if ratio else FOR_LARGE
+
+
+def too_slow(link_seconds: float, cure: str) -> str:
+    """Return the reason why a machine rests whose link needs so long for a gradient."""
+    return f"a link needs {link_seconds:.1f} s for a gradient, longer than a step; use {cure}"

@@ -1,0 +1,198 @@
+"""The checkpoint files of a peer: FOLDER/peer-ID/SAMPLES.safetensors.
+
+Each file contains the complete training state of the peer, a snapshot (checkpoints/snapshot.py). SAMPLES is the number of samples on
+which the cluster had trained, so the file with the greatest name is the newest. A file has another name until it is completely on the disk.
+So after a crash or a power failure, no incomplete file looks like a checkpoint.
+"""
+
+from __future__ import annotations
+
+import errno
+import itertools
+import json
+import logging
+import os
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from torch import Tensor
+
+from grapevine.checkpoints.snapshot import BadSnapshot, NewerSnapshot, Snapshot, read
+from grapevine.system.exit_codes import ConfigError
+from grapevine.system.logs import event
+from grapevine.system.output import lock, write_whole
+
+log = logging.getLogger("grapevine.checkpoint")
+
+#: How many checkpoints a peer keeps. One is not enough: peers write them at slightly different times, so the newest round of which all
+#: peers have a checkpoint may be older than the newest checkpoint of a peer.
+KEPT: Final = 3
+SUFFIX: Final = ".safetensors"
+#: The name of the file that contains the limits (for instance --max-rounds) that a peer has reached.
+END: Final = "end.json"
+
+
+class CheckpointFile(NamedTuple):
+    """A checkpoint from which a peer can continue. round, samples_clock: see `Snapshot`."""
+
+    round: int
+    samples_clock: int
+    path: Path
+
+
+def find_checkpoints(
+    path: Path, peer: int, fingerprint: str, run: str | None, *, logs: bool = True
+) -> list[CheckpointFile]:
+    """Return the checkpoints of a peer in a folder. If `path` is a file, return only this checkpoint.
+
+    fingerprint: a hash that identifies the layout of the model.
+    run: the name of the run. Checkpoints of other runs are left out. None: return all.
+    logs: whether to log a warning for a damaged file. Damaged files are always left out.
+    Raises ConfigError if a file belongs to another model, or if a newer version of Grapevine has written it."""
+    if path.is_file():
+        try:
+            return [_matching(path, read(path, values=False), fingerprint)]
+        except BadSnapshot as error:
+            raise ConfigError(f"--resume: {path} {error}") from None
+    found = []
+    for file in files_of(path, peer):
+        try:
+            facts = read(file, values=False)
+        except NewerSnapshot as error:
+            raise ConfigError(f"--resume: {file} {error}") from None
+        except BadSnapshot as error:
+            if logs:
+                log.warning("%s %s; it is not used", file, error, extra=event("checkpoint-damaged", path=str(file)))
+            continue
+        if run is None or facts.settings.get("run") == run:
+            found.append(_matching(file, facts, fingerprint))
+    return found
+
+
+def check_any_usable(folder: Path, num_peers: int) -> None:
+    """Raise ConfigError if a folder has checkpoints of the peers of this run, but all of them are damaged."""
+    why = ""
+    for file in (file for peer in range(num_peers) for file in files_of(folder, peer)):
+        try:
+            read(file, values=False)
+            return
+        except NewerSnapshot:
+            return  # `find_checkpoints` reports it
+        except BadSnapshot as error:
+            why = f"{file} {error}"
+    if why:
+        raise ConfigError(
+            f"--resume: no checkpoint in {folder} can be used: {why}; choose another folder, or start with a new model: --resume never"
+        )
+
+
+def files_of(folder: Path, peer: int) -> Sequence[Path]:
+    """Return the checkpoint files of a peer, the oldest first."""
+    return _files_in(folder / f"peer-{peer}")
+
+
+def _files_in(folder: Path) -> Sequence[Path]:
+    return sorted(folder.glob(f"*{SUFFIX}"))
+
+
+def _matching(path: Path, facts: Snapshot, fingerprint: str) -> CheckpointFile:
+    if facts.fingerprint != fingerprint:
+        raise ConfigError(
+            f"--resume: {path} contains another model, of task {facts.settings.get('task')}; choose another folder, or use --resume never"
+        )
+    return CheckpointFile(facts.round, facts.samples_clock, path)
+
+
+class CheckpointFolder:
+    """Writes the checkpoints of one peer into its folder. Until `close`, a lock prevents other processes from writing into the same folder.
+
+    Raises ConfigError if this process can't write into the folder, or if another process has the lock."""
+
+    def __init__(self, folder: Path, peer: int) -> None:
+        self.path = folder / f"peer-{peer}"
+        try:
+            self.path.mkdir(parents=True, exist_ok=True)
+            if not os.access(self.path, os.W_OK | os.X_OK):
+                raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
+            self._lock = None if os.name == "nt" else os.open(self.path, os.O_RDONLY)  # Windows can't open folders
+        except OSError as error:
+            raise ConfigError(f"--checkpoint: can't write the folder {self.path}: {error.strerror}") from None
+        if self._lock is not None and not lock(self._lock):
+            self.close()
+            raise ConfigError(f"--checkpoint: another process writes to {self.path}; stop it, or choose another folder")
+        for unfinished in self.path.glob("*.partial"):  # a process was killed while it wrote them
+            unfinished.unlink(missing_ok=True)
+
+    def write(self, packed: Tensor, samples_clock: int) -> Path:
+        """Write a checkpoint, and then delete the oldest ones. Return the new file. packed: the bytes of the checkpoint.
+
+        If the disk is full, old checkpoints are deleted first. Raises OSError if the write fails nevertheless. The newest earlier
+        checkpoint then still exists."""
+        path = self.path / f"{samples_clock:015}{SUFFIX}"
+        temporary = path.with_suffix(".partial")
+        while True:
+            try:
+                write_whole(path, temporary, packed.numpy().data)
+                break
+            except OSError as error:
+                temporary.unlink(missing_ok=True)
+                earlier = _files_in(self.path)
+                if error.errno != errno.ENOSPC or len(earlier) < 2:
+                    raise
+                earlier[0].unlink(missing_ok=True)
+        for old in _files_in(self.path)[:-KEPT]:
+            old.unlink(missing_ok=True)
+        return path
+
+    def begin(self, samples_clock: int, *, continues: bool) -> Path | None:
+        """Prepare the folder for a training that begins at this sample clock (the number of samples on which the cluster has trained).
+
+        If the folder contains checkpoints with a later sample clock, they belong to an earlier training. Then all checkpoints are moved to
+        another folder, so that old and new ones are not mixed. Return this other folder, or None if nothing was moved.
+        continues: whether the training continues from a checkpoint of this folder. Then only the later checkpoints are moved."""
+        (self.path / END).unlink(missing_ok=True)
+        files = _files_in(self.path)
+        later = [file for file in files if file.stem > f"{samples_clock:015}"]
+        if not later:
+            return None
+        free = (self.path.with_name(f"{self.path.name}-old-{number}") for number in itertools.count(1))
+        aside = next(path for path in free if not path.exists())
+        aside.mkdir()
+        for file in later if continues else files:
+            file.rename(aside / file.name)
+        return aside
+
+    def close(self) -> None:
+        if self._lock is not None:
+            os.close(self._lock)
+
+
+def record_end(folder: Path, peer: int, limits: Mapping[str, Any]) -> None:
+    """Record that a peer has reached a limit of the run, so that it does not train again after a restart. Raises OSError.
+
+    limits: the name of the run and all its limits, such as --max-rounds."""
+    path = folder / f"peer-{peer}" / END
+    write_whole(path, path.with_suffix(".partial"), memoryview(json.dumps(limits).encode()))
+
+
+def has_ended(folder: Path, peer: int, limits: Mapping[str, Any], parameter_server: int | None = None) -> bool:
+    """Return whether the run has already reached one of these limits, according to the files that `record_end` wrote.
+
+    limits: the name of the run and all its limits. If the folder has files of the parameter server, only they decide; otherwise those of
+    other peers, and then those of this peer."""
+    others = {
+        int(match[1])
+        for path in folder.glob("peer-*")
+        if (match := re.fullmatch(r"peer-(\d+)", path.name)) and int(match[1]) != peer and any(path.iterdir())
+    }
+    deciding = {parameter_server} if parameter_server in others else others or {peer}
+    return all(_read_end(folder / f"peer-{other}" / END) == limits for other in deciding)
+
+
+def _read_end(path: Path) -> object:
+    try:
+        return json.loads(path.read_bytes())
+    except (OSError, ValueError):
+        return None

@@ -1,0 +1,209 @@
+"""The checkpoints of a script: FOLDER/script-CALLS.ckpt. Each has the log up to an optimizer step, and the state after that step.
+
+A file consists of MAGIC, the length of the header in four bytes, the header as JSON, the encoded messages (`join`), the state, and the
+CRC-32 of all these bytes. All formats must keep this frame. A file gets its name when it is complete on the disk, so several
+machines can use one folder.
+
+Importing this module must not load torch, as `calls` does, because `grapevine run` checks the folder before the scripts start."""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import json
+import os
+import re
+import secrets
+import time
+import zlib
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import IO, TYPE_CHECKING, Final, NamedTuple
+
+from grapevine.system.exit_codes import ConfigError
+from grapevine.system.output import write_whole
+
+if TYPE_CHECKING:
+    from grapevine.protocols.shared_calls.messages import Entry, Fact, Position
+
+#: Increase it with any change of the header, of `Entry` or `Fact`, of the names and data of entries, or of the state.
+#: Format 1 lacks the entries of reads, and the variables in the state.
+FORMAT: Final = 2
+MAGIC: Final = b"Grapevine script"
+#: The file with the weights at the end of a script. It has no log, because only `grapevine export` reads it.
+FINAL: Final = "script-final.ckpt"
+#: The folder keeps this number of checkpoints, so that a damaged file does not lose the training.
+KEPT: Final = 2
+#: An incomplete file of another process is deleted if it has not changed for so many seconds.
+ABANDONED_SECONDS: Final = 600.0
+DAMAGED: Final = "is truncated or damaged"
+
+
+class BadCheckpoint(ValueError):
+    """The message is the end of a sentence that begins with the name of the file."""
+
+
+class Header(NamedTuple):
+    """position: of the state. frontier: the log is complete up to here. seed: of the run. words: the script and its arguments.
+    sources: the digest of each of its files. log_bytes: the size of the messages."""
+
+    position: Position
+    frontier: Position
+    steps: int
+    seed: int
+    words: list[str]
+    sources: dict[str, str]
+    log_bytes: int = 0
+
+
+class Checkpoint(NamedTuple):
+    path: Path
+    header: Header
+    log: memoryview
+    state: memoryview
+
+    def messages(self) -> list[Entry | Fact]:
+        from grapevine.protocols.shared_calls.messages import Entry, Fact, decode, split
+
+        return [each for each in map(decode, split(bytes(self.log))) if isinstance(each, Entry | Fact)]
+
+
+def digest_of(path: Path) -> str:
+    """Return a text that identifies the content of a file; empty if it can't be read."""
+    try:
+        return hashlib.sha256(path.read_bytes()).hexdigest()[:32]
+    except OSError:
+        return ""
+
+
+def files_in(folder: Path) -> list[Path]:
+    """Return the checkpoints from which a script can continue, the newest first."""
+    found = (each for each in folder.glob("script-*.ckpt") if re.fullmatch(r"script-\d+", each.stem))
+    return sorted(found, reverse=True)
+
+
+# reading
+
+
+def read(path: Path) -> Checkpoint:
+    """Raises BadCheckpoint, OSError, and ConfigError for an unknown format."""
+    content = memoryview(data := path.read_bytes())
+    if zlib.crc32(content[:-4]) != int.from_bytes(content[-4:], "little"):
+        raise BadCheckpoint(DAMAGED)
+    header, start = _read_header(path, file := io.BytesIO(data)), file.tell()
+    end = start + header.log_bytes
+    return Checkpoint(path, header, content[start:end], content[end:-4])
+
+
+def _read_header(path: Path, file: IO[bytes]) -> Header:
+    try:
+        if file.read(len(MAGIC)) != MAGIC:
+            raise ValueError
+        values = json.loads(file.read(min(int.from_bytes(file.read(4), "little"), 1 << 24)))
+        if (number := values.pop("format")) in range(1, FORMAT + 1):
+            return Header(**values | {name: tuple(values[name]) for name in ("position", "frontier")})
+    except (ValueError, KeyError, TypeError, AttributeError):
+        raise BadCheckpoint(DAMAGED) from None
+    raise ConfigError(
+        f"--checkpoint: {path} has format {number}, but this version of Grapevine reads format {FORMAT}; update Grapevine"
+    )
+
+
+def read_newest(folder: Path, notify: Callable[[str], object]) -> Checkpoint | None:
+    """Return the newest intact checkpoint. Damaged newer ones get another name. Raises ConfigError if the folder has only damaged ones."""
+    damaged: list[Path] = []
+    for path in files_in(folder):
+        try:
+            found = read(path)
+        except BadCheckpoint:
+            damaged.append(path)
+        except FileNotFoundError:  # another machine has replaced it
+            return read_newest(folder, notify) if path not in files_in(folder) else None
+        except OSError as error:
+            raise ConfigError(f"--checkpoint: can't read {path}: {error.strerror}") from None
+        else:
+            for each in damaged:
+                notify(f"warning: {each} {DAMAGED}, so the training continues from an earlier checkpoint")
+                with suppress(OSError):
+                    each.rename(each.with_suffix(".damaged"))
+            return found
+    if damaged:
+        raise ConfigError(
+            f"--checkpoint: {damaged[0]} {DAMAGED}, and there is no intact one; choose another folder to begin again"
+        )
+    return None
+
+
+def changes(header: Header, words: Sequence[str]) -> str:
+    """Return how the script differs from that of a checkpoint; empty if it does not."""
+    if [*map(os.path.normpath, header.words)] != [*map(os.path.normpath, words)]:
+        return f"it belongs to `{' '.join(header.words)}`"
+    changed = [name for name, digest in header.sources.items() if digest_of(Path(name)) != digest]
+    return f"{', '.join(changed)} {'has' if len(changed) == 1 else 'have'} changed since then" if changed else ""
+
+
+def is_outdated(path: Path) -> bool:
+    """Return whether a file has the final weights of one script, and another script has saved a checkpoint beside it since."""
+    if path.name != FINAL or (newest := newest_header(path.parent)) is None:
+        return False
+    with suppress(OSError, BadCheckpoint), path.open("rb") as file:
+        final, (later, age) = _read_header(path, file), newest
+        is_same = final.words == later.words and (final.sources | later.sources) == (later.sources | final.sources)
+        return not is_same and time.time() - os.fstat(file.fileno()).st_mtime > age
+    return False
+
+
+def seed_for(folder: Path) -> int:
+    """Return the seed of a new run. It depends only on the folder, so it is right also if another machine has the checkpoints."""
+    return zlib.crc32(os.fsencode(folder))
+
+
+# writing
+
+
+def check_writable(folder: Path) -> None:
+    """Create a folder. Raises ConfigError if this process can't write there."""
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        (probe := _temporary(folder)).touch()
+        probe.unlink()
+    except OSError as error:
+        why = "it is a file" if isinstance(error, FileExistsError) else error.strerror
+        raise ConfigError(f"--checkpoint: can't write into {folder}: {why}") from None
+
+
+def _temporary(folder: Path) -> Path:
+    return folder / f"script-{secrets.token_hex(8)}.partial"
+
+
+def newest_header(folder: Path) -> tuple[Header, float] | None:
+    """Return the header of the newest checkpoint, and the age of the file in seconds. Raises ConfigError."""
+    for path in files_in(folder):
+        with suppress(OSError, BadCheckpoint), path.open("rb") as file:
+            return _read_header(path, file), time.time() - os.fstat(file.fileno()).st_mtime
+    return None
+
+
+def write(folder: Path, header: Header, messages: Iterable[Entry | Fact] | None, state: memoryview) -> Path:
+    """Write a checkpoint, and delete old ones. messages: None for the final weights. Raises OSError; the older files stay then."""
+    from grapevine.protocols.shared_calls.messages import encode, join
+
+    log = join(map(encode, messages or ()))
+    text = json.dumps({"format": FORMAT, **header._replace(log_bytes=len(log))._asdict()}).encode()
+    start = b"".join((MAGIC, len(text).to_bytes(4, "little"), text))
+    checksum = zlib.crc32(state, zlib.crc32(log, zlib.crc32(start))).to_bytes(4, "little")
+    path = folder / (FINAL if messages is None else f"script-{header.position[0]:012}.ckpt")
+    for each in folder.glob("script-*.partial"):
+        with suppress(OSError):
+            if time.time() > each.stat().st_mtime + ABANDONED_SECONDS:
+                each.unlink()
+    try:
+        write_whole(
+            path, temporary := _temporary(folder), memoryview(start), memoryview(log), state, memoryview(checksum)
+        )
+    finally:
+        temporary.unlink(missing_ok=True)
+    for each in files_in(folder)[KEPT:]:
+        each.unlink(missing_ok=True)
+    return path

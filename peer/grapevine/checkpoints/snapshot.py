@@ -1,0 +1,193 @@
+"""Snapshots: the complete state of a peer at the beginning of a round, as an object and as bytes.
+
+Checkpoints, joining peers and `grapevine export` use them. The bytes are a safetensors file, which all tools for this format can read. The
+metadata of the file contains all values that are not tensors, as JSON. So a snapshot is always a single file.
+
+The random numbers of a run are functions of the seed, the peer, the round and the position in the data (grapevine/training/data.py). A
+snapshot contains these four values, so it needs no state of a random generator.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, fields
+from pathlib import Path
+from typing import Any, Final, TypeAlias
+
+import torch
+from safetensors import SafetensorError, safe_open
+from safetensors.torch import load
+from torch import Tensor
+
+from grapevine.checkpoints.packing import DTYPES, is_intact, pack, read_metadata
+from grapevine.system.version import __version__
+
+#: The number of the file format, which each file contains. Increase it with a change after which earlier versions of Grapevine would read
+#: new files incorrectly.
+FORMAT: Final = 1
+
+#: Nested dicts and lists of tensors, numbers, strings and None, as in the state of a torch optimizer.
+Tree: TypeAlias = Any
+
+
+class BadSnapshot(ValueError):
+    """A snapshot can't be written or read. The message is the end of a sentence that begins with the name of the file."""
+
+
+class NewerSnapshot(BadSnapshot):
+    """A newer version of Grapevine has written the snapshot, so this version can't read it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Snapshot:
+    """The complete state that a peer needs to continue at the beginning of a round.
+
+    settings: the name of the run, the task, the algorithm, the optimizer, the number of peers and the seed.
+    fingerprint: a hash of the layout of the model. It shows whether a snapshot belongs to the same model.
+    samples_clock: the number of samples in all updates of the cluster so far, as in `PeerState`.
+    seconds: how long the run has trained so far.
+    position: how far the peer has read its data: the number of its samples that are in updates or were dropped.
+    model [d]: the parameters, then the float buffers.
+    integers: the integer buffers of the model by name.
+    optimizer: the `state_dict` of the optimizer that makes the steps.
+    algorithm: the attributes of the algorithm that `Algorithm.saved_attributes` names.
+    edges: the state that the peer has for each of its neighbours (`Algorithm.edges`). The peer can use it after a restart, but other peers
+    can't.
+    """
+
+    settings: Mapping[str, Any]
+    fingerprint: str
+    peer: int
+    round: int
+    samples_clock: int
+    seconds: float
+    position: int
+    model: Tensor
+    integers: Mapping[str, Tensor]
+    optimizer: Mapping[str, Tree]
+    algorithm: Mapping[str, Tree]
+    edges: Mapping[Any, Tree]
+
+    def pack(self) -> Tensor:
+        """Return a copy of this state as the bytes [n] of a file. Raises BadSnapshot if the format does not support a value."""
+        tensors: dict[str, Tensor] = {}
+        tree = _without_tensors({field.name: getattr(self, field.name) for field in fields(self)}, "", tensors)
+        metadata = {"grapevine": __version__, "format": str(FORMAT), "snapshot": json.dumps(tree)}
+        return pack(tensors, metadata, checksum=True)
+
+
+def pack_tree(tree: Tree) -> Tensor:
+    """Return a copy of nested dicts and lists of tensors and numbers, as bytes [n]. Raises BadSnapshot if a value has another type."""
+    tensors: dict[str, Tensor] = {}
+    text = json.dumps(_without_tensors(tree, "", tensors))
+    return pack(tensors, {"tree": text})
+
+
+def digest_tree(tree: Tree) -> bytes:
+    """Return a hash of all values of a tree. It copies at most one tensor at a time. Raises BadSnapshot."""
+    tensors: dict[str, Tensor] = {}
+    digest = hashlib.sha256(json.dumps(_without_tensors(tree, "", tensors)).encode())
+    for name, tensor in tensors.items():
+        digest.update(f"{name} {tensor.dtype} {[*tensor.shape]}".encode())
+        plain = tensor.detach()
+        if not (type(plain) is Tensor and plain.is_cpu and plain.is_contiguous()) or plain.is_conj() or plain.is_neg():
+            plain = torch.empty(plain.shape, dtype=plain.dtype, device="cpu").copy_(plain)
+        digest.update(plain.as_strided((plain.numel(),), (1,)).view(torch.uint8).numpy().data)
+    return digest.digest()
+
+
+def unpack_tree(data: bytes) -> Tree:
+    """Return the value that these bytes encode. Raises BadSnapshot unless they come from `pack_tree`."""
+    try:
+        metadata: Any = read_metadata(data)
+        return _with_tensors(json.loads(metadata["tree"]), load(data))
+    except (SafetensorError, ValueError, LookupError, TypeError, AttributeError, RecursionError):
+        raise BadSnapshot("is truncated or damaged") from None
+
+
+def unpack(data: bytes | bytearray) -> Snapshot:
+    """Return the snapshot in these bytes. Raises BadSnapshot, and no other exception, if they are invalid."""
+    try:
+        tensors = load(bytes(data))
+        metadata = read_metadata(data)
+    except (SafetensorError, ValueError, KeyError, RecursionError):
+        raise BadSnapshot("is truncated or damaged") from None
+    return _snapshot(metadata, tensors)
+
+
+def read(path: Path, *, values: bool = True) -> Snapshot:
+    """Read a snapshot from a file. Raises BadSnapshot. values: False saves memory; the tensors are then empty, on the device `meta`."""
+    try:
+        with safe_open(path, "pt") as file:
+            names = file.keys()
+            snapshot = _snapshot(file.metadata(), {name: file.get_tensor(name) for name in names} if values else None)
+            if not is_intact(path, file.metadata()):  # only now, because a newer format can have another checksum
+                raise BadSnapshot("is truncated or damaged")
+            return snapshot
+    except SafetensorError:
+        raise BadSnapshot("is truncated or damaged") from None
+    except OSError as error:
+        raise BadSnapshot(f"can't be read: {error.strerror or error}") from None
+
+
+def _snapshot(metadata: Any, tensors: Mapping[str, Tensor] | None) -> Snapshot:
+    """Create a snapshot from the two parts of a file. Raises BadSnapshot. tensors: None for empty ones."""
+    if not isinstance(metadata, dict) or "snapshot" not in metadata:
+        raise BadSnapshot("is not a checkpoint of Grapevine")
+    try:
+        if int(metadata["format"]) > FORMAT:
+            raise NewerSnapshot(
+                f"has format {metadata['format']}, but this version of Grapevine reads no format after {FORMAT}; update Grapevine"
+            )
+        snapshot = Snapshot(**_with_tensors(json.loads(metadata["snapshot"]), tensors))
+    except BadSnapshot:
+        raise
+    except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
+        raise BadSnapshot("is truncated or damaged") from None
+    if not _is_valid(snapshot):
+        raise BadSnapshot("is truncated or damaged")
+    return snapshot
+
+
+def _is_valid(snapshot: Snapshot) -> bool:
+    """Return whether the values of a snapshot that are not tensors are valid."""
+    numbers = (snapshot.peer, snapshot.round, snapshot.samples_clock, snapshot.position)
+    parts = (snapshot.settings, snapshot.integers, snapshot.optimizer, snapshot.algorithm, snapshot.edges)
+    return (
+        all(type(number) is int and 0 <= number < 1 << 63 for number in numbers)
+        and all(isinstance(part, dict) for part in parts)
+        and type(snapshot.seconds) is float
+        and 0.0 <= snapshot.seconds < math.inf
+    )
+
+
+def _without_tensors(tree: Tree, path: str, tensors: dict[str, Tensor]) -> Any:
+    """Return a tree as JSON values. Each tensor is added to `tensors`, with its path in the tree as its name. A dict becomes a list of
+    pairs, because its keys may be numbers."""
+    if isinstance(tree, Tensor):
+        if tree.dtype not in DTYPES:
+            raise BadSnapshot(f"can't hold {path}, which is {tree.dtype}")
+        tensors[path] = tree
+        return {"tensor": path}
+    if isinstance(tree, Mapping):
+        pairs = [[key, _without_tensors(value, f"{path}.{key}".lstrip("."), tensors)] for key, value in tree.items()]
+        return {"dict": pairs}
+    if isinstance(tree, list | tuple):
+        return {"list": [_without_tensors(value, f"{path}.{i}", tensors) for i, value in enumerate(tree)]}
+    if tree is None or isinstance(tree, bool | int | float | str):
+        return tree
+    raise BadSnapshot(f"can't hold {path}, which is a {type(tree).__name__}")
+
+
+def _with_tensors(tree: Any, tensors: Mapping[str, Tensor] | None) -> Tree:
+    if not isinstance(tree, dict):
+        return tree
+    ((kind, content),) = tree.items()
+    if kind == "tensor":
+        return torch.empty(0, device="meta") if tensors is None else tensors[content]
+    if kind == "dict":
+        return {key: _with_tensors(value, tensors) for key, value in content}
+    return [_with_tensors(value, tensors) for value in content]

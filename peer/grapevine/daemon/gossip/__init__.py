@@ -1,0 +1,1 @@
+"""Gossip for scripts in the daemon. The rounds are those of a task (daemon/round_runner.py). Begin to read at gossip_peer.py."""

@@ -1,0 +1,222 @@
+"""A peer whose trainer is a script. It runs the same rounds as a peer with a task, until the script has ended."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import time
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+from torch import Tensor
+
+from grapevine.assembly.parts import make_algorithm, make_policy, make_real_scenario, make_schedule
+from grapevine.channel import messages as channel
+from grapevine.daemon.base_peer import AddressBook
+from grapevine.daemon.gossip.frozen_copy import FrozenCopy
+from grapevine.daemon.gossip.gradient_link import GradientLink
+from grapevine.daemon.gossip.gradient_ring import GradientRing
+from grapevine.daemon.gossip.gradient_trainer import GradientTrainer
+from grapevine.daemon.gossip.neighbor_link import NeighborLink
+from grapevine.daemon.gossip.neighbor_round import NeighborRounds, NeighborTrainer
+from grapevine.daemon.gossip.phase_end import PhaseEnd
+from grapevine.daemon.gossip.script_link import ScriptLink
+from grapevine.daemon.gossip.script_trainer import ScriptTrainer
+from grapevine.daemon.gossip.site_watch import SiteWatch
+from grapevine.daemon.mean_model import checksum
+from grapevine.daemon.peer import Peer
+from grapevine.daemon.peer_parts import Parts, identity
+from grapevine.daemon.script_connection import ScriptConnection
+from grapevine.daemon.script_watch import TimeLeft, is_cut_off
+from grapevine.members.script_status import MAX_TEXT, ScriptStatus
+from grapevine.monitoring.report.figures import Measured, PeerSummary
+from grapevine.options.config import Config
+from grapevine.options.request import MIXING_GRADIENTS
+from grapevine.protocols.gossip.closing import Patient, PatientNeighbor
+from grapevine.protocols.gossip.ring import RingAlgorithm
+from grapevine.training.trainer import ChunkEvent
+from grapevine.transport.base import Transport
+
+#: How often the peer checks whether the number of machines has changed, in seconds.
+COUNT_SECONDS: Final = 0.25
+
+
+class GossipPeer(Peer):
+    """model: describes the vector [d] with the first weights of the script. is_stopped: returns whether the user has stopped the script.
+
+    before_leaving: awaited when the script has ended. is_complete: whether it has ended normally. left: the reply to its end."""
+
+    def __init__(
+        self,
+        config: Config,
+        peer: int,
+        make_transport: Callable[[Peer], Transport],
+        *,
+        begins: bool,
+        script: ScriptConnection,
+        model: channel.Model,
+        vector: Tensor,
+        is_stopped: Callable[[], bool],
+    ) -> None:
+        self.is_elastic = (config.min_peers or config.peers) < config.peers
+        super().__init__(config, peer, make_transport, partial(self._make_parts, model, vector), begins=begins)
+        self.is_complete = False
+        self.before_leaving: Callable[[], Awaitable[object]] = partial(asyncio.sleep, 0)
+        self._script, self._is_stopped = script, is_stopped
+        self._link_to_script = link = (
+            GradientLink(script, self, self._trainer, is_stopped)
+            if isinstance(self._trainer, GradientTrainer)
+            else (NeighborLink if isinstance(self._trainer, NeighborTrainer) else ScriptLink)(
+                script, self, self._trainer, is_stopped
+            )
+        )
+        self._advanced, self._time_left = channel.Advanced(), TimeLeft()
+        self._has_started = asyncio.Event()
+        self._joining.first_model = checksum(vector)
+        self.control.means, self.snapshots.optimizer_state = link.end.means, link.optimizer_state
+        self.script_status, script.on_advanced = self._script_status, self._advance
+        self._sites = SiteWatch(config, self.control, link, self._trainer)
+        link.end.final_absences = self._sites.end_loop
+        self.on_start += [self._sites.start, self._has_started.set]
+        self.frozen = FrozenCopy(script, self.control, model, config.round_timeout)
+        self.phase_end, self.left = PhaseEnd(self.control), channel.Left()
+        self._joining.copy_frozen, script.on_ended = self.frozen.copy, self.phase_end.see
+        self.control.on_membership = self._see_records
+
+    def _see_records(self) -> None:
+        self.runner.update_view()
+        self._link_to_script.see_records()
+
+    def _make_parts(
+        self, model: channel.Model, vector: Tensor, config: Config, peer: int, notify: Callable[[ChunkEvent], None]
+    ) -> Parts:
+        self._trainer: ScriptTrainer
+        if not model.gradient_path:
+            self._trainer = ScriptTrainer(vector, model.names, config.local_steps, notify)
+        elif config.algorithm in MIXING_GRADIENTS:
+            self._trainer = NeighborTrainer(vector, model, config, notify)
+        else:
+            self._trainer = GradientTrainer(vector, model, notify)
+        trainer, schedule, closing = self._trainer, make_schedule(config), make_policy(config, peer)
+        algorithm = make_algorithm(config, peer, vector.clone(), trainer.local_optimizer, num_params=model.num_params)
+        if isinstance(trainer, GradientTrainer):
+            algorithm = GradientRing(algorithm.state, model.shapes, config.compression, trainer.pending, trainer.log)
+        if isinstance(algorithm, RingAlgorithm if config.partition == "own" else GradientRing):
+            closing = Patient(closing, lambda: self._link_to_script.round_seconds, config.round_timeout / 2)
+        if isinstance(trainer, NeighborTrainer):
+            algorithm = NeighborRounds(algorithm.state, config, trainer)
+            if config.partition == "own":
+                closing = PatientNeighbor(closing, lambda: self._link_to_script.round_seconds, config.round_timeout / 2)
+        mixing = {"--mix-gradients (its default depends on the optimizer)": str(isinstance(trainer, NeighborTrainer))}
+        return Parts(
+            task=None,
+            schedule=schedule,
+            scenario=make_real_scenario(config),
+            algorithm=algorithm,
+            closing=closing,
+            trainer=trainer,
+            trainer_kind="process",
+            fingerprint=model.fingerprint,
+            identity=identity(config, peer, schedule, model.fingerprint, **mixing),
+            integers={},
+            data=None,
+        )
+
+    async def run(self, address_book: AddressBook, *, linger: bool = False) -> PeerSummary:
+        following = asyncio.create_task(self._follow_script())
+        try:
+            return await super().run(address_book)
+        finally:
+            following.cancel()
+            self._link_to_script.end.means.close()
+            if following.done() and not following.cancelled():
+                following.result()
+
+    async def _follow_script(self) -> None:
+        """Serve the script, and stop this peer when it has ended."""
+        script, link = self._script, self._link_to_script
+        works = [self._serve(), script.closed.wait(), link.end.run(), link.keep_publishing(), self._report_others()]
+        tasks = [*map(asyncio.ensure_future, works)]
+        try:
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            for task in done:
+                task.result()
+            await self.before_leaving()
+        finally:
+            for task in tasks:
+                task.cancel()
+            if self.is_complete:
+                self.request_stop("the training loop has ended", is_complete=True)
+            elif script.was_interrupted or self._is_stopped():
+                self.request_stop("the training loop was interrupted")
+            else:
+                self.request_stop("the training loop has ended with an error, or was killed", has_failed=True)
+            if link.has_ended:  # its round would never end
+                self._interrupt()
+
+    async def _serve(self) -> None:
+        link = self._link_to_script
+        await self._has_started.wait()
+        if not await link.serve():
+            return
+        if link.has_ended:
+            if self._trainer.is_open:  # the model does not change then
+                await self.snapshots.between_rounds(self._checkpoints, is_last=True)
+            await link.end.wait_until_needless()
+            self.left = await self.phase_end.finish()
+        self.is_complete = not self._is_stopped()
+        if not self.left.goes_on:  # otherwise the session replies, when this peer sends no more messages
+            self._script.send(self.left)
+
+    async def _report_others(self) -> None:
+        """Send the number of other machines to the script whenever it changes, and count what is missing. Never returns."""
+        await self._has_started.wait()
+        before = self.num_ready()
+        while True:
+            await asyncio.sleep(COUNT_SECONDS)
+            self._sites.update()
+            if (now := self.num_ready()) != before and not self._link_to_script.has_ended:
+                self._script.send(channel.Others((before := now) - 1))
+
+    # the figures
+
+    def _advance(self, advanced: channel.Advanced) -> None:
+        self._advanced = advanced
+        if not advanced.counter or self._link_to_script.is_skipping:
+            self._time_left.forget()
+        else:
+            self._time_left.add(advanced.fraction, time.monotonic())
+
+    def _script_status(self) -> ScriptStatus:
+        link, advanced = self._link_to_script, self._advanced
+        state, gain = "training", link.last.gain
+        if link.has_ended or self.stop_reason:
+            state = "ended"
+        elif self.state != "training":
+            state = "starting"
+        elif is_cut_off(self.control):
+            state = "cut_off"
+        elif link.is_skipping:
+            state = "fast_forwarding"
+        is_complete = link.has_ended and bool(advanced.counter)
+        return ScriptStatus(
+            host=socket.gethostname().partition(".")[0],
+            device=advanced.device[:MAX_TEXT],
+            state=state,
+            part=link.last.fraction if state in ("training", "cut_off") else 0.0,
+            gain=gain.gain,
+            limit=gain.limit,
+            reason=gain.reason[:MAX_TEXT],
+            counter=advanced.counter,
+            progress=1.0 if is_complete else advanced.fraction,
+            seconds_left=0.0 if is_complete else self._time_left.seconds(time.monotonic()),
+            missing=self._sites.absences(),
+        )
+
+    def _reason(self) -> str:
+        return self._link_to_script.last.gain.reason
+
+    def _measure(self) -> Measured:
+        return replace(super()._measure(), gain=self._link_to_script.last.gain.gain)

@@ -1,0 +1,145 @@
+"""Connects a script that exchanges gradients with the rounds of its peer.
+
+The script sends an `Offer` with each gradient. It gets a sum only while a round is open, so it still waits when a checkpoint is due."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from torch import Tensor
+
+from grapevine.channel.messages import Mixed, Moved, Offer
+from grapevine.checkpoints.snapshot import BadSnapshot, unpack_tree
+from grapevine.daemon.gossip.gradient_log import AFTER
+from grapevine.daemon.gossip.gradient_ring import GradientRing
+from grapevine.daemon.gossip.gradient_trainer import GradientTrainer
+from grapevine.daemon.gossip.script_end import other_loops
+from grapevine.daemon.gossip.script_link import ScriptLink, as_file
+from grapevine.daemon.peer import Peer
+from grapevine.daemon.script_connection import ScriptConnection
+from grapevine.transport.client import PeerUnreachable
+
+log = logging.getLogger("grapevine.peer")
+
+
+class GradientLink(ScriptLink):
+    _trainer: GradientTrainer
+
+    def __init__(
+        self, script: ScriptConnection, host: Peer, trainer: GradientTrainer, is_stopped: Callable[[], bool]
+    ) -> None:
+        super().__init__(script, host, trainer, is_stopped)
+        assert isinstance(host.parts.algorithm, GradientRing)
+        self._ring = ring = host.parts.algorithm
+        self._has_ended_skipping = False
+        self._storing: asyncio.Task[None] | None = None
+        trainer.is_awaited, self.end.of_script = lambda: ring.is_awaited, trainer.model
+        host.snapshots.has_common_optimizer, host.after_round = True, self._copy_if_needed
+
+    @property
+    def is_skipping(self) -> bool:
+        if self.has_ended:  # the sums of later steps do not concern it
+            return self._has_ended_skipping
+        return self.last.steps < self._trainer.position or self._trainer.log.is_stale or self._is_over
+
+    async def _answer(self, moved: Moved) -> Mixed:
+        trainer, offer, off_loop = self._trainer, moved.offer, self._host.runner.off_loop
+        self._pacing.measure(moved.fraction, moved.step_seconds)
+        slots = [] if offer is None else await off_loop(partial(trainer.hand_over, moved, offer))
+        if offer is None and moved.num_steps:
+            await off_loop(partial(trainer.count, moved, is_valid=True, is_last=False))
+        self._reach(moved)
+        if moved.leaves:
+            return await self._end_loop()
+        if offer is not None and offer.applies:
+            await self._keep_in_step(lambda: trainer.local_optimizer.is_new or offer.key[0] <= trainer.log.newest[0])
+            self._ring.request = offer, slots
+            self._host.control.state_changed.set()
+        while not self._is_over:
+            opened = trainer.opened
+            if (reply := await off_loop(partial(self._try_to_answer, offer))) is not None:
+                self._publish()
+                return reply._replace(opened=trainer.opened, has_drifted=self._ring.has_drifted)
+            if opened == trainer.opened:
+                await self._changed.next()
+        self._ring.request = None
+        await off_loop(partial(trainer.give, self.end.means.mean))
+        return Mixed(has_model=True, is_over=True)
+
+    def _try_to_answer(self, offer: Offer | None) -> Mixed | None:
+        trainer, saved = self._trainer, self._trainer.local_optimizer
+        position = trainer.log.newest[0] if trainer.log.is_stale else trainer.position
+        if not saved.is_new and (offer is None or not offer.applies):
+            return Mixed(position=position)
+        if not trainer.is_open or (self._ring.is_awaited and not saved.is_new):
+            return None
+        self._ring.request = None
+        if saved.is_new or offer is None:
+            saved.is_new, trainer.steps = False, trainer.position
+            trainer.give()
+            reply = Mixed(has_model=True, position=position, state_steps=trainer.position, began_at=saved.began_at)
+            return reply._replace(state=as_file(saved.state), moments=as_file(saved.moments), applied=saved.key)
+        trainer.steps = max(trainer.steps, offer.key[0])
+        return Mixed(position=position, sum=trainer.deliver(offer.key))
+
+    async def _end_loop(self) -> Mixed:
+        self._has_ended_skipping = self.is_skipping
+        reply, trainer = await super()._end_loop(), self._trainer
+
+        def forget() -> None:
+            trainer.pending.clear()
+            if (key := (reply.averaged.began, AFTER)) > trainer.log.applied:
+                trainer.log.skip_to(key, lacks_moments=trainer.had_other_model)
+                trainer.local_optimizer.is_new = False
+
+        if reply.has_model and not reply.averaged.is_premature:
+            await self._host.runner.off_loop(forget)
+        trainer.had_other_model = False
+        return reply
+
+    def _ask_for_report(self) -> None:
+        """The script reports each gradient anyway."""
+
+    async def _copy_if_needed(self) -> None:
+        if (source := self._ring.source) is None:
+            return
+        snapshots = self._host.snapshots
+        try:
+            snapshot = await snapshots.fetch(source)
+            if (snapshot.samples_clock, snapshot.algorithm.get("finished_in")) == self._ring.state_id():
+                await snapshots.take_over(snapshot, self._host.control.round)
+        except (PeerUnreachable, BadSnapshot) as error:  # a later round tries again
+            log.info("peer %d did not get the state of peer %d: %s", self._host.peer, source, error)
+
+    # the state of the script
+
+    async def optimizer_state(self, is_own: bool) -> Callable[[], dict[str, Any]]:
+        sums = self._trainer.log
+        others = other_loops(self._host.control).values()
+        if sums.is_stale and all(each.is_skipping or each.num_ended > each.mean for each in others):
+            await self._host.runner.off_loop(lambda: sums.skip_to(sums.newest))  # nobody has better weights
+        if sums.has_moved_on and not sums.is_stale:
+            await self._request_state()
+        if (storing := self._storing) is not None:
+            self._storing = None
+            await asyncio.shield(storing)
+        return partial(self._state_for, is_own)
+
+    def _on_saved(self, packed: Tensor | None, steps: int) -> None:
+        trainer, saved, master = self._trainer, self._trainer.local_optimizer, self._host.runner.master
+
+        def store() -> None:
+            if packed is not None and not (saved.is_new or trainer.log.is_stale):
+                tree = unpack_tree(packed.numpy().tobytes())
+                with master.lock:
+                    master.params.copy_(tree["model"])
+                saved.key = max(trainer.log.applied, (tree["key"][0], tree["key"][1]))
+                saved.state, saved.moments, saved.steps = tree["own"], tree["moments"], steps
+                trainer.log.keep_from(saved.key)
+
+        self._storing = asyncio.create_task(self._host.runner.off_loop(store))
+        self._storing.add_done_callback(lambda _: self._saved.set())

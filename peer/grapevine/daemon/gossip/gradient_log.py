@@ -1,0 +1,156 @@
+"""What a daemon keeps for a script that exchanges gradients: those that are in no sum yet, and the sums that it has not applied yet.
+
+A vector consists of slots: one for each parameter, and a last one for the change of all buffers."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple, cast
+
+import torch
+from torch import Tensor
+
+from grapevine.channel.messages import SumKey
+from grapevine.protocols.gossip.algorithm import is_finite, zeros
+
+#: The key (step, AFTER) follows all sums of this step.
+AFTER: Final = 1 << 20
+#: A log has at most so many sums. They have the size of so many models, or so many elements if that is more.
+MAX_SUMS, MAX_MODELS, MIN_ELEMENTS = 64, 6, 1 << 23
+
+
+class Gradient(NamedTuple):
+    """values: those of some slots, one after the other. weights, present [slots]: how much each counts, and whether it has a gradient."""
+
+    slots: list[int]
+    values: Tensor
+    weights: Tensor
+    present: Tensor
+
+
+class Pending:
+    """The weighted sum of a script's gradients. sizes: of the slots."""
+
+    def __init__(self, sizes: Sequence[int]) -> None:
+        self.sizes = sizes
+        self._sums = zeros(sum(sizes)).split_with_sizes(sizes)
+        self._weights, self._present = [0.0] * len(sizes), [False] * len(sizes)
+
+    def add(self, slot: int, values: Tensor, weight: float, *, is_present: bool) -> None:
+        if self._weights[slot]:
+            self._sums[slot].add_(values, alpha=weight)
+        else:
+            torch.mul(values, weight, out=self._sums[slot])
+        self._present[slot] = is_present or bool(self._weights[slot] and self._present[slot])
+        self._weights[slot] += weight
+
+    def take(self, slots: list[int]) -> Gradient:
+        """Remove these slots, and return their means."""
+        weights = [self._weights[slot] for slot in slots]
+        values = zeros(sum(self.sizes[slot] for slot in slots))
+        for slot, part, weight in zip(slots, self.parts(slots, values), weights, strict=True):
+            if weight:
+                torch.div(self._sums[slot], weight, out=part)
+        present = [float(bool(self._weights[slot]) and self._present[slot]) for slot in slots]
+        self.clear(slots)
+        return Gradient(slots, values, torch.tensor(weights), torch.tensor(present))
+
+    def put_back(self, taken: Gradient) -> None:
+        parts = self.parts(taken.slots, taken.values)
+        for slot, part, weight, present in zip(taken.slots, parts, taken.weights, taken.present, strict=True):
+            self.add(slot, part, float(weight), is_present=bool(present))
+
+    def clear(self, slots: Sequence[int] | None = None) -> None:
+        for slot in range(len(self.sizes)) if slots is None else slots:
+            self._weights[slot] = 0.0
+
+    def parts(self, slots: Sequence[int], values: Tensor) -> Sequence[Tensor]:
+        return values.split_with_sizes([self.sizes[slot] for slot in slots])
+
+
+class Entry(NamedTuple):
+    """The mean gradient of all machines for one step of an optimizer. settings, is_finite: as in `Sum`."""
+
+    key: SumKey
+    mean: Gradient
+    settings: str
+    is_finite: bool
+
+    def tree(self) -> list[Any]:
+        return [[*self.key], [*self.mean], self.settings, self.is_finite]
+
+
+def read_entry(tree: Any, sizes: Sequence[int]) -> Entry:
+    """Return the entry for a result of `Entry.tree`. Raises ValueError."""
+    match tree:
+        case [[int(step), int(index)], [list(), Tensor(), Tensor(), Tensor()], str(settings), bool(finite)]:
+            slots, *tensors = cast(Any, tree[1])
+            size = sum(sizes[slot] if type(slot) is int and 0 <= slot < len(sizes) else math.nan for slot in slots)
+            if [each.shape for each in tensors] == [(size,), *[(len(slots),)] * 2] and all(map(is_finite, tensors)):
+                return Entry((step, index), Gradient(slots, *tensors), settings, finite)
+    raise ValueError("a gradient is invalid")
+
+
+class SumLog:
+    """Each script applies the same sums in the same order, a straggler only later. num_elements: of the model.
+
+    newest: the key of the last sum. applied: of the last one in the script's weights. is_stale: whether the script has missed a sum.
+    since_saved: the trees of all sums after the saved state of the script; None: they have become too many."""
+
+    def __init__(self, num_elements: int) -> None:
+        self._limit = max(MAX_MODELS * num_elements, MIN_ELEMENTS)
+        self.since_saved: list[Any] | None = None
+        self.begin((0, AFTER), [])
+
+    def begin(self, key: SumKey, entries: list[Entry]) -> None:
+        """Handle that the script gets the state after this sum."""
+        self.applied = self._taken = key
+        self._lacks_moments = False
+        self.newest, self._entries, self.is_stale = entries[-1].key if entries else key, entries, False
+        self.keep_from(key)
+
+    def skip_to(self, key: SumKey, *, lacks_moments: bool = False) -> None:
+        """Take the script's weights for those after this sum. Its saved state is outdated then.
+
+        lacks_moments: its optimizers have made other steps, so it needs a copy if it trains on."""
+        self.begin(key, self.after(key))
+        self.since_saved, self._lacks_moments = None, lacks_moments
+
+    def keep_from(self, key: SumKey) -> None:
+        """Handle that the script has saved its state after this sum."""
+        self._saved = self.after(key)
+        self.since_saved = [each.tree() for each in self._saved]
+
+    def after(self, key: SumKey) -> list[Entry]:
+        return [each for each in self._entries if each.key > key]
+
+    def append(self, entry: Entry) -> None:
+        self.newest = entry.key
+        self._entries.append(entry)
+        while self._is_too_long(self._entries):
+            self.is_stale |= self._entries.pop(0).key > self._taken
+        if self.since_saved is not None:
+            self._saved.append(entry)
+            self.since_saved.append(entry.tree())
+            if self._is_too_long(self._saved):
+                self._saved, self.since_saved = [], None
+
+    def reach(self, key: SumKey, applied: SumKey) -> None:
+        """Handle that the script asks for a sum."""
+        self.is_stale |= self._lacks_moments or any(self._taken < each.key < key for each in self._entries)
+        self.applied = max(self.applied, applied)
+        self._entries = self.after(self.applied)
+
+    def take(self, key: SumKey) -> Entry | None:
+        """Return a sum up to the newest one. None: the script must make no step."""
+        self._taken = max(self._taken, key)
+        return None if self.is_stale else next((each for each in self._entries if each.key == key), None)
+
+    @property
+    def has_moved_on(self) -> bool:
+        """Whether the script has taken a sum since its saved state."""
+        return self.since_saved is None or any(each.key <= self._taken for each in self._saved)
+
+    def _is_too_long(self, entries: list[Entry]) -> bool:
+        return len(entries) > MAX_SUMS or sum(len(each.mean.values) for each in entries) > self._limit

@@ -1,0 +1,225 @@
+"""Non-blocking ring all-reduce (protocols/gossip/algorithms/ring_all_reduce.py) for scripts, which make the optimizer's step themselves.
+
+The daemon of a straggler takes part without asking its script. So a round begins with a small sum of headers, from which all learn the step
+and the parameters. Then each peer adds what its script has finished, and appends the mean to its log (gradient_log.py)."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+import torch
+from torch import Tensor
+
+from grapevine.allreduce.contribution import Shapes
+from grapevine.allreduce.low_rank import LowRank
+from grapevine.allreduce.rounding import FINE_BLOCK, FinelyRounded
+from grapevine.channel.messages import NUM_MARKS, Offer, SumKey
+from grapevine.daemon.gossip.gradient_log import Entry, Gradient, Pending, SumLog
+from grapevine.protocols.gossip.algorithm import (
+    MAX_FLOAT32_INTEGER,
+    PeerState,
+    RoundBroken,
+    RoundGenerator,
+    Update,
+    is_finite,
+    zeros,
+)
+from grapevine.protocols.gossip.algorithms.ring_all_reduce import RingAllReduce
+from grapevine.protocols.gossip.effects import Accumulate, Accumulated, Effects, GetView, View
+from grapevine.protocols.gossip.ring import Ring
+from grapevine.wire.compression import FP32, WireFormat
+from grapevine.wire.wire_dtype import WireDtype
+from grapevine_topology import RoundPlan
+
+#: Weights that differ by a smaller fraction are equal. Unlike devices round differently, but with one gradient that does not grow.
+DRIFT: Final = 1e-4
+#: The settings of an optimizer have at most so many bytes.
+MAX_SETTINGS: Final = 1 << 20
+#: The buffers and codecs for so many optimizers are kept.
+NUM_KEPT: Final = 4
+
+
+class _Factors(WireFormat):
+    """`FinelyRounded`, with zeros that fill the last block."""
+
+    def piece_bytes(self, p: int) -> int:
+        return FinelyRounded(p + -p % FINE_BLOCK, 0).num_bytes
+
+    def _encode(self, values: Tensor, code: Tensor) -> None:
+        values = torch.cat([values, zeros(-len(values) % FINE_BLOCK)])
+        code.copy_(FinelyRounded(len(values), 0).encode(values))
+
+    def _decode(self, code: Tensor, out: Tensor) -> None:
+        values = zeros(len(out) + -len(out) % FINE_BLOCK)
+        out.copy_(FinelyRounded(len(values), 0).decode(code, values)[: len(out)])
+
+    def _is_valid(self, code: Tensor, p: int) -> bool:
+        self._decode(code, values := zeros(p))
+        return is_finite(values)
+
+
+_FACTORS: Final = _Factors(WireDtype("int8"))
+
+
+class _Header(NamedTuple):
+    """high, low: the digits of the step for which a script waits; 0: none. length: of its settings. marks: as in `Offer`."""
+
+    is_stale: float
+    high: float = 0
+    low: float = 0
+    number: float = 0
+    overflows: float = 0
+    rate: float = 0
+    length: float = 0
+    marks: Sequence[float] = (0.0,) * NUM_MARKS
+
+    @property
+    def key(self) -> SumKey:
+        return int(self.high) * MAX_FLOAT32_INTEGER + int(self.low), int(self.number)
+
+    def differs_from(self, other: _Header) -> bool:
+        """A single weight can be almost 0, so all of them are compared together."""
+        parts = slice(NUM_MARKS // 2), *(slice(at, at + 1) for at in range(NUM_MARKS // 2, NUM_MARKS))
+        return any(math.dist(self.marks[at], other.marks[at]) > DRIFT * math.hypot(*other.marks[at]) for at in parts)
+
+
+class GradientRing(RingAllReduce):
+    """shapes: of the slots. ratio: of `--compress`, or 0.
+
+    request: the offer and the slots of a script that waits for a sum. source: after a round, the peer whose state this one must copy.
+    has_drifted: whether that was ever because of other weights."""
+
+    def __init__(self, state: PeerState, shapes: Shapes, ratio: float, pending: Pending, log: SumLog) -> None:
+        super().__init__(replace(state, params=zeros(0)))  # its sums have other sizes than the model
+        self.state = state
+        self.request: tuple[Offer, list[int]] | None = None
+        self.source: int | None = None
+        self.has_drifted = False
+        self._shapes, self._ratio, self._pending, self._log = shapes, ratio, pending, log
+        self._view, self._num_sums = View(-1, ()), 0
+        self._ring, self._codec = lru_cache(4 * NUM_KEPT)(self._make_ring), lru_cache(NUM_KEPT)(self._make_codec)
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether the script needs another round. One that has missed sums first skips up to the newest, unless its data are private."""
+        needs_copy = self._log.is_stale and self.state.different_data
+        return (request := self.request) is not None and (needs_copy or request[0].key > self._log.newest)
+
+    def round(self, plan: RoundPlan) -> RoundGenerator:
+        done: Accumulated = yield Accumulate()
+        self.source, view = None, (yield GetView())
+        while isinstance(view, View):
+            if view != self._view:  # the residuals of sites cancel each other, so none may stay if one is lost
+                self._codec.cache_clear()
+            self._view, self._num_sums = view, 0
+            try:
+                yield from self._attempt(done.num_samples)
+                break
+            except RoundBroken as broken:
+                view = yield GetView(broken)
+        num_members = max(len(self._view.members), 1)
+        return Update(done, num_received=num_members - 1, divisor=num_members)
+
+    def _attempt(self, num_samples: int) -> Effects[None]:
+        request = self.request if self.is_awaited and not self._log.is_stale else None
+        headers, slots, num_samples = yield from self._gather(request, num_samples)
+        key = min((each.key for each in headers.values() if each.key[0]), default=None)
+        waiting = {j: each for j, each in headers.items() if each.key == key}
+        if key is not None:
+            chosen = max(waiting, key=lambda j: waiting[j].rate)
+            if not 0 <= (length := int(waiting[chosen].length)) <= MAX_SETTINGS or not slots:
+                raise RoundBroken(chosen, "corrupt")
+            text = request[0].settings.encode() if request and chosen == self.state.peer else bytes(length)
+            own = self._pending.take(slots)
+            try:
+                mean, settings = yield from self._average(own, text)
+            except RoundBroken:
+                self._pending.put_back(own)
+                raise
+            self._log.append(Entry(key, mean, settings, not any(each.overflows for each in waiting.values())))
+            self.finished_in = self._view.id
+            self.state.samples_clock += max(num_samples, 1)
+        self._compare(headers, waiting)
+
+    def _gather(
+        self, request: tuple[Offer, list[int]] | None, num_samples: int
+    ) -> Effects[tuple[dict[int, _Header], list[int], int]]:
+        """Return the headers of all members, the slots for which their scripts wait, and the number of their samples."""
+        members, header, wanted = self._view.members, _Header(self._log.is_stale), zeros(len(self._shapes))
+        if request is not None:
+            offer, slots = request
+            digits, wanted[slots] = divmod(offer.key[0], MAX_FLOAT32_INTEGER), 1.0
+            header = _Header(0, *digits, offer.key[1], offer.overflows, offer.rate, len(offer.settings), offer.marks)
+        own = torch.tensor([*header[:-1], *header.marks]).nan_to_num_().clamp_(-1e30, 1e30)
+        rows = zeros(len(members) * len(own)).view(len(members), -1)
+        rows[members.index(self.state.peer)] = own
+        rows, wanted, count = yield from self._sum([rows, wanted, torch.tensor([float(num_samples)])])
+        headers = [_Header._make([*row[:-NUM_MARKS], row[-NUM_MARKS:]]) for row in rows.tolist()]
+        return dict(zip(members, headers, strict=True)), wanted.nonzero()[:, 0].tolist(), int(count)
+
+    def _compare(self, headers: dict[int, _Header], waiting: dict[int, _Header]) -> None:
+        """Set `source` if the script has missed sums, or has other weights than the first one."""
+        peer, first = self.state.peer, next(iter(waiting), None)
+        if headers[peer].is_stale and self.request is not None:
+            self.source = next((j for j in (*waiting, *headers) if not headers[j].is_stale), None)
+            if self.source is None:  # nobody has better weights
+                self._log.skip_to(self._log.newest)
+        elif first is not None and peer in waiting and waiting[peer].differs_from(waiting[first]):
+            self.source, self.has_drifted = first, True
+
+    def _average(self, own: Gradient, text: bytes) -> Effects[tuple[Gradient, str]]:
+        """Return the weighted mean of all members, and the text that one of them has."""
+        values, weights = own.values.clone(), own.weights if self.state.weighting == "samples" else own.weights.sign()
+        parts = self._pending.parts(own.slots, values)
+        for part, weight in zip(parts, weights.tolist(), strict=True):
+            if weight != 1:
+                part.mul_(weight)
+        gradients, buffers = values[: len(values) - len(parts[-1])], parts[-1]
+        exact = [weights.clone(), own.present.clone(), torch.tensor([*text], dtype=torch.float32), buffers]
+        if self._ratio and len(self._view.members) > 1:
+            yield from self._sum_factors(own.slots[:-1], parts[:-1], exact)
+        elif self.state.wire.name.kind == "fp32":
+            yield from self._sum([gradients, *exact])
+        else:
+            yield from self._sum([gradients], self.state.wire)
+            yield from self._sum(exact)
+        weights, present, letters, _ = exact
+        for part, weight in zip(parts, weights.tolist(), strict=True):
+            part.mul_(1 / weight if weight > 0 else 0.0)
+        return Gradient(own.slots, values, weights, present), bytes(letters.byte().tolist()).decode(errors="replace")
+
+    def _sum_factors(self, slots: list[int], parts: Sequence[Tensor], exact: list[Tensor]) -> Effects[None]:
+        codec = self._codec(tuple(slots))
+        tensors = [part.view(self._shapes[slot]) for slot, part in zip(slots, parts, strict=True)]
+        first, second = map(zeros, codec.sizes)
+        codec.load(tensors)  # also a straggler, whose residual cancels those of the others
+        codec.write_first(first)
+        yield from self._sum([first], _FACTORS)
+        codec.read_first(first)
+        codec.write_second(second)
+        yield from self._sum([second[: (cut := len(second) - codec.num_exact)]], _FACTORS)
+        yield from self._sum([second[cut:], *exact])
+        codec.read_second(second, tensors, is_finite=True)
+
+    def _sum(self, tensors: list[Tensor], wire: WireFormat = FP32) -> Effects[list[Tensor]]:
+        """Replace tensors by their sums over the ring, and return them."""
+        if size := sum(sizes := [each.numel() for each in tensors]):
+            # The ring appends a count. With this padding, shards begin at a block, and settings of another length fit too.
+            padding = -(size + 1) % (FINE_BLOCK * len(self._view.members))
+            vector = torch.cat([*(each.view(-1) for each in tensors), zeros(padding)])
+            self._num_sums += 1
+            total, _ = yield from self._ring(len(vector), wire).attempt(self._view, vector, 0, self._num_sums - 1)
+            for each, part in zip(tensors, total[:size].split_with_sizes(sizes), strict=True):
+                each.view(-1).copy_(part)
+        return tensors
+
+    def _make_ring(self, size: int, wire: WireFormat) -> Ring:
+        state = replace(self.state, params=zeros(1).expand(size), wire=wire, num_peers=len(self._view.members))
+        return Ring(state, self.whole_bytes)
+
+    def _make_codec(self, slots: tuple[int, ...]) -> LowRank:
+        return LowRank([self._shapes[slot] for slot in slots], self._ratio)

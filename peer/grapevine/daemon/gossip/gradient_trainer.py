@@ -1,0 +1,121 @@
+"""A script as the trainer of `GradientRing`. It hands over each gradient, and gets the sums of the log.
+
+Only the script has the current weights. The daemon's model is that of the state which the script has saved last. A snapshot has this state
+and the sums after it. All methods that use vectors run through `RoundRunner.off_loop`."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final
+
+import torch
+from torch import Tensor
+
+from grapevine.allreduce.contribution import SKIPPED, Sum
+from grapevine.channel import messages as channel
+from grapevine.channel.messages import Moved, Offer, SumKey
+from grapevine.checkpoints.script_optimizer import ScriptOptimizer
+from grapevine.checkpoints.snapshot import BadSnapshot
+from grapevine.daemon.gossip.gradient_log import AFTER, Entry, Pending, SumLog, read_entry
+from grapevine.daemon.gossip.script_trainer import ScriptTrainer
+from grapevine.protocols.gossip.algorithm import zeros
+from grapevine.training.trainer import ChunkEvent
+
+#: A gradient is dropped if the others have made more steps since its weights.
+MAX_STALENESS: Final = 4
+
+
+class CommonOptimizer(ScriptOptimizer):
+    """moments: the packed state that all optimizers have after the sum `key`. is_new: whether the script has yet to load it.
+    copied: the last sum that has come with it. made: the steps that the script has made or skipped."""
+
+    def __init__(self, names: str, pending: Pending, log: SumLog) -> None:
+        super().__init__(names)
+        self.moments: Tensor | None = None
+        self.key = self.copied = log.applied
+        self.is_new, self.made = True, 0
+        self._pending, self._log = pending, log
+
+    def state_dict(self) -> dict[str, Any]:
+        if self._log.since_saved is None:
+            raise BadSnapshot("has no state of its script yet")
+        return super().state_dict() | {"key": [*self.key], "moments": self.moments, "sums": self._log.since_saved}
+
+    def load_state_dict(self, saved: dict[str, Any]) -> None:
+        """A snapshot of a script that mixes models has only the optimizers of its peer, and `seek` follows."""
+        match saved.get("key", [0, AFTER]), saved.get("moments"), saved.get("sums", []):
+            case [int(step), int(index)], (None | Tensor(dtype=torch.uint8)) as moments, list(sums):
+                entries = [read_entry(each, self._pending.sizes) for each in sums]
+            case _:
+                raise ValueError("the state of the script is invalid")
+        if entries and step < self.made <= entries[-1].key[0]:  # the script would spend its batches on old sums
+            raise ValueError("its script is behind this one")
+        super().load_state_dict(saved)
+        self.moments = moments
+        self.begin((step, index), entries)
+
+    def begin(self, key: SumKey, entries: list[Entry]) -> None:
+        self._log.begin(key, entries)
+        self._pending.clear()
+        self.key, self.copied, self.is_new = key, self._log.newest, True
+
+
+class GradientTrainer(ScriptTrainer):
+    """model [d]: shared with the script. is_awaited: returns whether it waits for the sum of the open round."""
+
+    local_optimizer: CommonOptimizer
+
+    def __init__(self, vector: Tensor, model: channel.Model, notify: Callable[[ChunkEvent], None]) -> None:
+        super().__init__(zeros(0), model.names, 1, notify)
+        sizes = [*map(math.prod, model.shapes)]
+        shared = channel.map_vector(Path(model.gradient_path), len(vector) + len(sizes))
+        *self._slots, self._flags = shared.split_with_sizes([*sizes, len(sizes)])
+        self.model, self.pending, self.log = vector, Pending(sizes), SumLog(len(vector))
+        self.local_optimizer = CommonOptimizer(model.names, self.pending, self.log)
+        self.had_other_model = False  # than the common one at the end of a loop
+        self.is_awaited: Callable[[], bool] = lambda: False
+
+    def hand_over(self, moved: Moved, offer: Offer) -> list[int]:
+        """Add the gradient of the script to those for the next sum. Return its slots."""
+        flags, log, saved = self._flags.tolist(), self.log, self.local_optimizer
+        slots = [slot for slot, flag in enumerate(flags) if flag]
+        saved.made = moved.steps
+        if not saved.is_new:
+            log.reach(offer.key if offer.applies else log.applied, offer.applied)
+        is_fresh = offer.key > saved.copied and log.newest[0] < offer.key[0] + MAX_STALENESS
+        for slot in slots if offer.weight and is_fresh and not (log.is_stale or saved.is_new) else ():
+            self.pending.add(slot, self._slots[slot], offer.weight, is_present=flags[slot] == channel.PRESENT)
+        if moved.num_steps:
+            self.count(moved, is_valid=offer.is_finite or offer.overflows, is_last=False)
+        return slots
+
+    def deliver(self, key: SumKey) -> Sum:
+        """Write a sum of the log into the script's vector."""
+        self.local_optimizer.made = key[0]
+        if (entry := self.log.take(key)) is None:
+            return SKIPPED
+        slots, values, weights, present = entry.mean
+        for slot, part in zip(slots, self.pending.parts(slots, values), strict=True):
+            self._slots[slot].copy_(part)
+        self._flags.zero_()[slots] = present.sign() * channel.PRESENT
+        return Sum(float(weights.any()), 0, entry.is_finite, entry.settings)
+
+    def give(self, model: Tensor | None = None) -> int:
+        self.had_other_model |= model is not None and not self.model.equal(model)
+        self.model.copy_(self._params[0] if model is None else model)
+        return self.opened
+
+    def seek(self, position: int) -> None:
+        if position != self.local_optimizer.key[0]:
+            self.local_optimizer.begin((position, AFTER), [])
+        self.steps = position
+
+    @property
+    def position(self) -> int:
+        return self.local_optimizer.key[0]
+
+    @property
+    def is_full(self) -> bool:
+        return self.is_awaited()

@@ -1,0 +1,92 @@
+"""The gradients that a script sends to its neighbours, and the newest one of each neighbour (option --mix-gradients).
+
+A gradient has a slot for each parameter, so each optimizer of a script can use its own ones. A payload has the weight of each slot, a flag
+for each slot that is 0 if its `.grad` was None, and then the values."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+import torch
+from torch import Tensor
+
+from grapevine.channel.messages import PRESENT
+from grapevine.daemon.gossip.gradient_log import Pending
+from grapevine.protocols.gossip.algorithm import is_finite, zeros
+from grapevine.protocols.gossip.effects import Exchange
+from grapevine.wire.compression import WireFormat
+
+#: A received gradient is dropped after so many rounds.
+KEPT_ROUNDS: Final = 4
+
+
+@dataclass(slots=True)
+class _Received:
+    """One slot of a neighbour. edge: the weight of this neighbour in the mixing matrix of that round."""
+
+    values: Tensor
+    weight: float
+    is_present: bool
+    edge: float
+    round: int
+
+
+class NeighborGradients:
+    """sizes: of the slots. reuses: whether a gradient counts in each step until a newer one arrives, and not only once.
+
+    With different data, a step without a neighbour is biased. With common data, a repeated gradient only adds noise."""
+
+    def __init__(self, sizes: Sequence[int], wire: WireFormat, *, reuses: bool) -> None:
+        self._own, self._wire, self._reuses = Pending(sizes), wire, reuses
+        self._received: list[dict[int, _Received]] = [{} for _ in sizes]
+
+    def add(self, slots: Sequence[Tensor], flags: Sequence[float], weight: float) -> None:
+        """Add a gradient of the script to the next payload. flags: as in `GradientSlots`."""
+        for slot, flag in enumerate(flags):
+            if flag:
+                self._own.add(slot, slots[slot], weight, is_present=flag == PRESENT)
+
+    def exchange(self, round: int, neighbors: Collection[int]) -> Exchange:
+        """Return the exchange of the gradients since the last round. It follows that of the models."""
+        self._received = [
+            {j: each for j, each in slot.items() if 0 <= round - each.round < KEPT_ROUNDS} for slot in self._received
+        ]
+        own = self._own.take([*range(len(self._received))])
+        head = torch.cat([own.weights, own.present]).view(torch.uint8)
+        payload = torch.empty(len(head) + self._wire.num_bytes(len(own.values)), dtype=torch.uint8)
+        payload[: len(head)] = head
+        self._wire.encode(own.values, payload[len(head) :])
+        buffers = {j: torch.empty_like(payload) for j in neighbors}  # those of the host still have the models
+        return Exchange.swap(neighbors, payload, phase=1)._replace(atomic=False, buffers=buffers)
+
+    def receive(self, round: int, neighbor: int, edge: float, payload: Tensor) -> bool:
+        """Store the gradients of a payload. Return False if it is invalid."""
+        sizes = self._own.sizes
+        head, code = payload[: 8 * len(sizes)].view(torch.float32), payload[8 * len(sizes) :]
+        if not (is_finite(head) and head.min() >= 0 and self._wire.is_valid(code, sum(sizes))):
+            return False
+        if not is_finite(values := self._wire.decode(code, zeros(sum(sizes)))):
+            return False
+        slots = zip(self._received, values.split_with_sizes(sizes), *head.view(2, -1).tolist(), strict=True)
+        for received, part, weight, present in slots:
+            if weight:
+                received[neighbor] = _Received(part, weight, bool(present), edge, round)
+        return True
+
+    def mix_(self, slots: Sequence[Tensor], flags: list[float], weight: float) -> None:
+        """Replace a gradient of the script and its flags by the weighted mean with those of the neighbours."""
+        for slot, received in enumerate(self._received):
+            if not (flags[slot] and received):
+                continue
+            others = [received[j] for j in sorted(received)]
+            # The weights of MATCHA, and those of several rounds, can leave nothing for the own gradient.
+            edges = [min(each.edge, 1 / (1 + len(others))) for each in others]
+            total = (1 - sum(edges)) * weight
+            for each, edge in zip(others, edges, strict=True):
+                total += edge * each.weight
+                slots[slot].lerp_(each.values, edge * each.weight / total)
+                flags[slot] = PRESENT if each.is_present else flags[slot]
+            if not self._reuses:
+                received.clear()

@@ -1,0 +1,24 @@
+"""Connects a script that mixes gradients (neighbor_round.py) with the rounds of its peer. It sends `MixGradient` before each step."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from grapevine.channel import messages as channel
+from grapevine.daemon.gossip.neighbor_round import NeighborTrainer
+from grapevine.daemon.gossip.script_link import ScriptLink
+
+
+class NeighborLink(ScriptLink):
+    _trainer: NeighborTrainer
+
+    async def _request(self) -> channel.Message | None:
+        trainer, off_loop = self._trainer, self._host.runner.off_loop
+        while isinstance(request := await self._script.request(), channel.MixGradient):
+            self._is_between_loops = self._is_notified = False
+            await off_loop(partial(trainer.hand_over, request))
+            self._host.control.state_changed.set()
+            while trainer.waiting:
+                await (off_loop(trainer.release) if self._is_over or self._is_stopped() else self._changed.next())
+            self._script.send(request)
+        return request

@@ -1,0 +1,118 @@
+"""D-PSGD and MATCHA for a script whose optimizer gets the mean gradient of its neighbourhood (option --mix-gradients).
+
+The batch of a round is finished when the script has its gradient. When the closing policy has ended the round, the neighbours exchange the
+gradients that they have. The script then makes its step, and the models are mixed as usual. A straggler does not wait: it uses the
+gradients that have arrived during its step, and its own one travels in the next round. So does that of a second optimizer."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+from torch import Tensor
+
+from grapevine.channel import messages as channel
+from grapevine.daemon.gossip.neighbor_gradients import NeighborGradients
+from grapevine.daemon.gossip.script_trainer import ScriptTrainer
+from grapevine.options.config import Config
+from grapevine.protocols.gossip.algorithm import PeerState, RoundGenerator
+from grapevine.protocols.gossip.effects import Accumulate, Accumulated, Both, Exchange, FinishStep
+from grapevine.protocols.gossip.gossip_round import GossipAlgorithm, local_step
+from grapevine.protocols.gossip.outliers import CORRUPT
+from grapevine.training.trainer import ChunkEvent
+from grapevine.wire.compression import wire_format
+from grapevine.wire.wire_dtype import WireDtype
+from grapevine_topology import RoundPlan
+
+#: Without a barrier, a round waits so many seconds for the step of the optimizer. A later one counts in the next round.
+STEP_SECONDS: Final = 1.0
+
+
+class NeighborTrainer(ScriptTrainer):
+    """waiting: the weight of the gradient with which the script waits for the exchange of this round, or 0."""
+
+    def __init__(
+        self, vector: Tensor, model: channel.Model, config: Config, notify: Callable[[ChunkEvent], None]
+    ) -> None:
+        super().__init__(vector, model.names, 1, notify)
+        sizes = [*map(math.prod, model.shapes)]
+        shared = channel.map_vector(Path(model.gradient_path), len(vector) + len(sizes))
+        # The last slot has the buffers, which travel with the model.
+        *self._slots, _, self._flags, _ = shared.split_with_sizes([*sizes, len(sizes) - 1, 1])
+        wire = WireDtype.parse(config.wire_dtype or "fp32")
+        wire = WireDtype("int8") if wire.keeps_replicas else wire  # top-k would need error feedback
+        self.gradients = NeighborGradients(sizes[:-1], wire_format(wire), reuses=config.partition == "own")
+        self.waiting = 0.0
+        self._counts_samples = config.weighting == "samples"
+        self._has_exchanged = self._awaits_step = False
+
+    def hand_over(self, request: channel.MixGradient) -> None:
+        """Take the gradient of the script. Replace it by the mean at once, unless it finishes the batch of the open round."""
+        weight = request.samples if self._counts_samples else 1.0
+        self.gradients.add(self._slots, self._flags.tolist(), weight)
+        if request.is_first and self.is_open and request.opened == self.opened and not self._has_exchanged:
+            self.waiting = weight
+        else:
+            self._mix(weight)
+
+    def end_exchange(self) -> None:
+        self._has_exchanged, self._awaits_step = True, bool(self.waiting)
+        self.release()
+
+    def release(self) -> None:
+        """Give a waiting script its mean gradient."""
+        if self.waiting:
+            self._mix(self.waiting)
+            self.waiting = 0.0
+            self.on_change()
+
+    def _mix(self, weight: float) -> None:
+        self.gradients.mix_(self._slots, flags := self._flags.tolist(), weight)
+        self._flags.numpy()[:] = flags
+
+    def close(self, round: int, reason: str) -> Accumulated:
+        self._has_exchanged = False
+        return super().close(round, reason)
+
+    @property
+    def quota_done(self) -> bool:
+        if self._has_exchanged:
+            return not self._awaits_step or self.wants_model or super().quota_done
+        return bool(self.waiting) or super().quota_done
+
+
+class NeighborRounds(GossipAlgorithm):
+    """The two algorithms differ only in the plans of their rounds."""
+
+    sends_after_close = False
+
+    def __init__(self, state: PeerState, config: Config, trainer: NeighborTrainer) -> None:
+        super().__init__(state)
+        self._trainer = trainer
+        self._step = FinishStep(config.round_timeout if config.closing == "barrier" else STEP_SECONDS)
+        self._refused: set[int] = set()  # the neighbours whose last model was an outlier, or invalid
+        self._awaits_sites = False
+
+    def waits_whole_round_for(self, peer: int) -> bool:
+        """A large site sends its gradient much later than a small one. Its own closing policy limits that time."""
+        return self._awaits_sites
+
+    def round(self, plan: RoundPlan) -> RoundGenerator:
+        gradients, edges = self._trainer.gradients, dict(zip(plan.neighbors, plan.weights, strict=True))
+        self._awaits_sites = False
+        exchange = self.mixing.exchange(plan) if edges else Exchange.swap((), self.state.params)
+        _, models = yield Both(Accumulate(keeps_open=True), exchange)
+        self._awaits_sites = self.state.different_data
+        inbox = yield gradients.exchange(plan.round, models.vectors.keys())
+        lost = dict(inbox.lost)
+        for j in inbox.vectors.keys() - self._refused:
+            if not gradients.receive(plan.round, j, edges[j], inbox.vectors[j]):
+                lost[j] = CORRUPT
+        self._trainer.end_exchange()
+        done = yield self._step
+        update = self.mixing.mix_(plan, models, done)
+        local_step(self, plan, done)
+        self._refused = (self._refused - models.vectors.keys()) | (models.vectors.keys() & update.lost.keys())
+        return update._replace(lost={**lost, **update.lost})

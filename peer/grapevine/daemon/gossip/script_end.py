@@ -1,0 +1,158 @@
+"""Ends the training loops of all scripts with the same model. The peer with the lowest id calculates the mean when `Ending` says so.
+
+It publishes the checksum in its record. Another peer has the mean if the pieces that it has received, or its own model, have this checksum.
+Otherwise it fetches the mean from a neighbour."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from torch import Tensor
+
+from grapevine.channel.messages import Averaged
+from grapevine.daemon.control_links import ControlLinks
+from grapevine.daemon.mean_model import MeanModel, checksum
+from grapevine.daemon.round_runner import RoundRunner
+from grapevine.members.absence import Absence
+from grapevine.members.loop_progress import LoopProgress
+from grapevine.members.records import State
+from grapevine.options.config import Config
+from grapevine.protocols.gossip.scripts.ending import RETURN_SECONDS, Ending
+from grapevine.protocols.gossip.scripts.lockstep import LEAD
+
+#: The pause between two checks of the records.
+CHECK_SECONDS: Final = 0.05
+#: A peer waits at most so many seconds, plus a typical round, until it has finished the last round of the others.
+ROUND_SECONDS: Final = 2.0
+#: A script that has ended waits at most so long for the next step of another one, which may evaluate its model meanwhile.
+STUCK_SECONDS: Final = 3600.0
+
+
+def other_loops(control: ControlLinks) -> dict[int, LoopProgress]:
+    """Return the progress of all other scripts that train, and that this peer can reach."""
+    coordination = control.coordination
+    held = (coordination.members.held[slot].member for slot in coordination.connected())
+    return {member.slot: member.loop for member in held if member.state in (State.READY, State.TRAINING)}
+
+
+class ScriptEnd:
+    """has_one_model: whether all peers have the same model after a round. publish: changes fields in this peer's `LoopProgress`.
+
+    of_script: if the scripts exchange gradients, the vector into which this one writes its model at the end of a loop."""
+
+    def __init__(
+        self,
+        config: Config,
+        control: ControlLinks,
+        runner: RoundRunner,
+        publish: Callable[..., None],
+        *,
+        has_one_model: bool,
+    ) -> None:
+        self._control, self._runner, self._publish = control, runner, publish
+        self._has_one_model, self._timeout = has_one_model, config.round_timeout
+        self._events = asyncio.get_running_loop()
+        self._gives_up_at: dict[int, float] = {}
+        self._has_own_data = config.partition == "own"
+        self._ending = Ending(
+            max(config.round_timeout, STUCK_SECONDS),
+            waits_for_all=self._has_own_data or config.closing == "barrier",
+            return_seconds=RETURN_SECONDS if self._has_own_data else 0.0,
+        )
+        self.averaged = Averaged()
+        self.of_script: Tensor | None = None
+        self.final_absences: Callable[[], tuple[Absence, ...]] = tuple
+        self.means = MeanModel(
+            control.peer, len(runner.master.params), control.transport, self._read, config.round_timeout
+        )
+
+    @property
+    def _own(self) -> LoopProgress:
+        return self._control.coordination.members.own.loop
+
+    async def run(self) -> None:
+        """Get each mean. Never returns."""
+        while True:
+            await asyncio.sleep(CHECK_SECONDS)
+            others, number = other_loops(self._control), self._own.mean + 1
+            loops = [self._own, *others.values()]
+            is_due = self._ending.is_due(number, loops, self._runner.totals.typical_round_seconds, self._events.time())
+            round = max((each.round for each in loops if each.num_ended >= number), default=0)
+            if max(each.mean for each in loops) >= number:
+                # A site that was cut off ends no other one.
+                if self._own.num_ended >= number or self._own.is_skipping or not self._has_own_data:
+                    await self._follow(others, round)
+            elif is_due and self._leader(number, others) == self._control.peer:
+                await self._reach(round)
+                mean = await (self._copy() if self._has_one_model else self.means.compute(others, round))
+                self._adopt(number, mean, await asyncio.to_thread(checksum, mean), max(each.steps for each in loops))
+
+    def _leader(self, number: int, others: Mapping[int, LoopProgress]) -> int:
+        """Scripts that exchange gradients take the model of one that has ended: the newest, without the few steps that lack a site."""
+        loops = {**others, self._control.peer: self._own}
+        ended = {j: each.steps for j, each in loops.items() if each.num_ended >= number and not each.is_skipping}
+        if self.of_script is None or not ended:
+            return min(loops)
+        least = max(ended.values()) - (LEAD + 1) * self._has_own_data  # the end of a site releases a waiting step
+        return min((steps, j) for j, steps in ended.items() if steps >= least)[1]
+
+    async def _follow(self, others: Mapping[int, LoopProgress], round: int) -> None:
+        """Try to get the newest mean that another peer has."""
+        newest = max(others.values(), key=lambda each: each.mean)
+        linked = self._control.transport.linked()
+        source = next((j for j in sorted(others) if j in linked and others[j].mean == newest.mean), None)
+        if source is None:
+            return
+        newest, mean = others[source], self.means.received
+        if self._has_one_model:
+            await self._reach(round)
+            mean = await self._copy()
+        if mean is None or await asyncio.to_thread(checksum, mean) != newest.checksum:
+            mean = await self.means.fetch(source)
+            if await asyncio.to_thread(checksum, mean) != newest.checksum:
+                return
+        self._adopt(newest.mean, mean, newest.checksum, newest.began)
+
+    async def _read(self, place: slice, round: int) -> Tensor:
+        """Rounds go on while a straggler makes steps, so a piece must not be read during the mixing."""
+        master = self._runner.master
+
+        def copy() -> Tensor:
+            with master.lock:
+                return master.params[place].clone()
+
+        await self._reach(round)
+        return await self._runner.off_loop(copy)
+
+    async def _copy(self) -> Tensor:
+        if self.of_script is not None:
+            return await self._runner.off_loop(self.of_script.clone)
+        return (await self._runner.snapshot())[1]
+
+    def _adopt(self, number: int, mean: Tensor, checksum: int, began: int) -> None:
+        loops = [self._own, *other_loops(self._control).values()]
+        steps, is_premature = [each.steps for each in loops], all(each.is_skipping for each in loops)
+        self.means.mean, self.averaged = (
+            mean,
+            Averaged(self._ending.num_lost, max(steps), is_premature, began, self.final_absences()),
+        )
+        self._gives_up_at.clear()
+        self._publish(mean=number, checksum=checksum, began=began)
+
+    async def _reach(self, round: int) -> None:
+        """Wait until this peer has finished so many rounds. All calls for the same round have one deadline."""
+        seconds = ROUND_SECONDS + self._runner.totals.typical_round_seconds
+        self._gives_up_at = {round: self._gives_up_at.get(round, self._events.time() + seconds)}
+        until = self._gives_up_at[round]
+        while self._control.round < round and self._events.time() < until:  # noqa: ASYNC110
+            await asyncio.sleep(CHECK_SECONDS)
+
+    async def wait_until_needless(self) -> None:
+        """Wait until all other peers have the last mean of this one, at most `--round-timeout`."""
+        until = self._events.time() + self._timeout
+        while self._events.time() < until:
+            if all(each.mean >= self._own.mean for each in other_loops(self._control).values()):
+                return
+            await asyncio.sleep(CHECK_SECONDS)

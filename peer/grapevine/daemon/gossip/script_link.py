@@ -1,0 +1,349 @@
+"""Connects a script (grapevine/script/gossip) with the rounds of its peer.
+
+The script sends `Moved`, and waits for `Mixed`. It gets this reply at once, unless it has made all steps of the round or has left its
+training loop. `Opened` makes it report after its present step."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+from torch import Tensor
+
+from grapevine.balancing.shards import Part, Share
+from grapevine.channel import messages as channel
+from grapevine.channel.messages import Lengths, Mixed, Moved
+from grapevine.daemon.control_links import Change
+from grapevine.daemon.gossip.script_end import STUCK_SECONDS, ScriptEnd, other_loops
+from grapevine.daemon.gossip.script_trainer import ScriptTrainer
+from grapevine.daemon.peer import Peer
+from grapevine.daemon.script_connection import ScriptConnection
+from grapevine.members.digest import publish_every
+from grapevine.members.loop_progress import LoopProgress
+from grapevine.protocols.gossip.ring import RingAlgorithm
+from grapevine.protocols.gossip.scripts.lockstep import Lockstep, last_step
+from grapevine.protocols.gossip.scripts.pacing import Pacing
+from grapevine.protocols.gossip.scripts.rates import Rates
+
+#: The peer updates its `LoopProgress` so many times between two periodic records.
+UPDATES: Final = 5
+#: A snapshot waits so many seconds for the state of a script that computes, and of one that waits. Then it uses the last state.
+STATE_SECONDS, WAITING_STATE_SECONDS = 1.0, 60.0
+#: Without common rounds, a peer whose script makes no steps ends a round after so many seconds, so that its model follows the others.
+IDLE_SECONDS: Final = 0.1
+#: The step of a site counts as so long until it is measured. A round may take so many seconds more, because the processor is busy.
+FIRST_STEP_SECONDS, JITTER_SECONDS = 1.0, 0.05
+#: A site with shorter steps leaves out no samples, because noise decides which one is slower.
+SHORT_SECONDS: Final = 0.02
+
+
+def as_file(packed: Tensor | None) -> str:
+    """Return the name of a new file with a state for the script, if there is one."""
+    if packed is None:
+        return ""
+    (path := channel.make_file()).write_bytes(packed.numpy().data)
+    return str(path)
+
+
+class ScriptLink:
+    """is_stopped: returns whether the user has stopped the script.
+
+    last: its last report. share: its part of the batches."""
+
+    def __init__(
+        self, script: ScriptConnection, host: Peer, trainer: ScriptTrainer, is_stopped: Callable[[], bool]
+    ) -> None:
+        config, algorithm = host.config, host.parts.algorithm
+        self.last, self.share = Moved(), Share()
+        self._script, self._host, self._trainer, self._is_stopped = script, host, trainer, is_stopped
+        self._is_site = config.partition == "own"
+        self._pacing = Pacing(host.peer, config.local_steps, has_own_data=self._is_site)
+        self._lockstep, self._rates = Lockstep(max(config.round_timeout, STUCK_SECONDS)), Rates()
+        self._changed, self._saved = Change(), asyncio.Event()
+        self._saved.set()  # no request is open
+        self._num_left = 0  # how many training loops the script has left
+        self._is_between_loops = self._is_notified = self._is_waiting = self._is_held = False
+        has_one_model = isinstance(algorithm, RingAlgorithm)
+        self.end = ScriptEnd(config, host.control, host.runner, self._publish, has_one_model=has_one_model)
+        trainer.is_idle = self._is_idle
+        trainer.on_change = partial(asyncio.get_running_loop().call_soon_threadsafe, self._on_round)
+        script.on_saved = self._on_saved
+
+    @property
+    def progress(self) -> LoopProgress:
+        return self._host.control.coordination.members.own.loop
+
+    @property
+    def is_skipping(self) -> bool:
+        """Whether the script is before the position at which this peer has joined, or the others have ended its loop."""
+        return self.last.steps < self._trainer.steps or self._is_over
+
+    @property
+    def has_ended(self) -> bool:
+        return self._is_between_loops
+
+    @property
+    def round_seconds(self) -> float:
+        """How long a site usually needs for its part of a round; 0 with common data."""
+        num_steps = math.ceil(max(self.progress.accumulation, 1) * self._host.config.local_steps)
+        return self._is_site * (num_steps * (self._pacing.step_seconds or FIRST_STEP_SECONDS) + JITTER_SECONDS)
+
+    @property
+    def _is_over(self) -> bool:
+        return self.progress.mean > self._num_left
+
+    async def serve(self) -> bool:
+        """Reply to the script until it ends. Return whether it has ended normally."""
+        while isinstance(moved := await self._request(), Moved | Lengths):
+            self._trainer.is_computing, self._is_notified, self._is_waiting = False, False, True
+            self._is_between_loops = False
+            self._script.send(await (self._reply(moved) if isinstance(moved, Moved) else self._shortest(moved)))
+            self._trainer.is_computing, self._is_waiting = not self._is_between_loops, False
+        self._is_waiting = True
+        return isinstance(moved, channel.Finish)
+
+    async def _request(self) -> channel.Message | None:
+        return await self._script.request()
+
+    async def _shortest(self, own: Lengths) -> Lengths:
+        """Return the lengths of the smallest site. A restarted script can be in a loop that the others have left."""
+        control, loop = self._host.control, self._num_left + 1
+        own = own if self._trainer.local_optimizer.format > 1 else Lengths(1, 1)
+        self._trainer.in_flight = False
+        self._publish(measured=loop, accumulation=0.0, **own._asdict())
+        control.state_changed.set()
+        while not self._is_over:
+            others = other_loops(control)
+            found = self._lockstep.shortest(self.progress, others, time.monotonic())
+            if found is not None and not (self.is_skipping and any(each.mean >= loop for each in others.values())):
+                shortest = Lengths(*found)
+                self._publish(accumulation=own.over(shortest), **shortest._asdict())
+                return shortest if self._trainer.local_optimizer.format > 1 else channel.OLD_RUN
+            await control.state_changed.next()
+        return own
+
+    async def _keep_in_step(self, unless: Callable[[], bool]) -> None:
+        """Wait while this site is too far ahead of another one."""
+        control, loop = self._host.control, self._num_left + 1
+        while self._is_site and not (self.is_skipping or self._is_stopped() or unless()):
+            if self._lockstep.may_go_on(loop, self.progress.rounds, other_loops(control), time.monotonic()):
+                break
+            self._is_held = True
+            await control.state_changed.next()
+        self._is_held = False
+
+    def _reach(self, moved: Moved) -> None:
+        trainer = self._trainer
+        trainer.in_flight = False
+        if not self._is_over:
+            trainer.steps = max(trainer.steps, moved.steps)
+        if self._is_site:
+            self._publish(rates=moved.rates)
+        self._host.control.state_changed.set()
+
+    async def _reply(self, moved: Moved) -> Mixed:
+        self.last = moved
+        reply, others = await self._answer(moved), other_loops(self._host.control)
+        if moved.leaves:
+            return reply
+        if self._is_site:
+            last, rates = last_step(self._num_left + 1, others), self._rates.highest(self.progress, others)
+            largest = max(each.accumulation for each in (self.progress, *others.values()))
+            reply = reply._replace(last=last, rates=rates, largest=largest)
+        work = self._divide(others)
+        return reply._replace(share=self.share, work=work, averaged=self.end.averaged)
+
+    async def _answer(self, moved: Moved) -> Mixed:
+        trainer, runner = self._trainer, self._host.runner
+        is_valid = moved.has_moved and not self._is_over and await self._add(moved)
+        self._reach(moved)
+        if moved.leaves:
+            return await self._end_loop()
+        await self._keep_in_step(unless=lambda: not moved.has_moved)
+        opened = 0
+        if self._is_over:
+            self._publish()
+        elif not is_valid or moved.opened != trainer.opened:
+            opened = await runner.off_loop(trainer.give)
+        if not opened and not self._is_over and (moved.is_full or not is_valid):
+            opened = await self._wait_for_round(moved.opened if is_valid else 0)
+        if self._is_over:
+            await runner.off_loop(partial(trainer.give, self.end.means.mean))
+        reply = Mixed(opened or moved.opened, bool(opened) or self._is_over, self.share, trainer.steps, self._is_over)
+        return reply if moved.steps or moved.has_moved else self._with_state(reply)
+
+    async def _add(self, moved: Moved) -> bool:
+        config, trainer = self._host.config, self._trainer
+        self._pacing.measure(moved.fraction, moved.step_seconds)
+        weight = 1.0
+        if config.weighting == "samples":
+            weight = moved.fraction
+            if config.partition != "own":  # the weights of all peers together must be their number
+                num_peers = 1 + len(other_loops(self._host.control))
+                weight = num_peers * (weight if weight < 1 else 1 / self.share.num_machines)
+            # A mean over all peers can take any weights. A peer that applies its own displacement would get a larger learning rate.
+            weight = weight if self._host.parts.algorithm.sums_gradients else min(weight, 1.0)
+
+        def add() -> bool:
+            is_full = moved.is_full and trainer.is_open and moved.opened == trainer.opened
+            return trainer.add(moved, weight, is_last=is_full)
+
+        return await self._host.runner.off_loop(add)
+
+    async def _wait_for_round(self, before: int) -> int:
+        """Give the script the model of a round after this one. Return its number as in `ScriptTrainer.give`; 0: the loop is over."""
+        trainer = self._trainer
+
+        def give() -> int:
+            opened = trainer.give() if trainer.opened != before else 0
+            trainer.wants_model = not opened
+            return opened
+
+        if opened := await self._host.runner.off_loop(give):
+            return opened
+        while trainer.wants_model and not self._is_over:
+            await self._changed.next()
+        return await self._host.runner.off_loop(self._stop_waiting)
+
+    def _stop_waiting(self) -> int:
+        was_waiting, self._trainer.wants_model = self._trainer.wants_model, False
+        return 0 if was_waiting else self._trainer.opened
+
+    async def _end_loop(self) -> Mixed:
+        """Wait for the mean model, and give it to the script."""
+        if self._is_stopped():
+            return Mixed()
+        self._num_left, self._is_between_loops = self._num_left + 1, True
+        self._publish()
+        while self.progress.mean < self._num_left:
+            await self._changed.next()
+        await self._host.runner.off_loop(partial(self._trainer.give, self.end.means.mean))
+        self._trainer.steps = max(self._trainer.steps, self.progress.began)
+        return Mixed(0, True, self.share, self._trainer.steps, averaged=self.end.averaged)
+
+    def _with_state(self, reply: Mixed) -> Mixed:
+        """Add the state of the optimizers that has come with a snapshot. A script that was in a step has saved it after that step."""
+        saved = self._trainer.local_optimizer
+        if saved.state is not None and reply.position:
+            self._trainer.seek(max(self._trainer.steps, saved.steps))
+            reply = reply._replace(position=self._trainer.steps, state=as_file(saved.state), state_steps=saved.steps)
+        position, num_stepped = saved.reached
+        return reply._replace(num_stepped=num_stepped if position == reply.position else 0, began_at=saved.began_at)
+
+    def _divide(self, others: Mapping[int, LoopProgress]) -> float:
+        """Update `share`. Return this machine's fraction of all samples, if the machines have different batches."""
+        moved = self.last
+        if not self._pacing.speed:
+            self._publish()
+        speeds, peer = self._pacing.speeds(others), self._host.peer
+        sizes = {j: max(others.get(j, self.progress).accumulation, 1.0) for j in speeds}
+        largest, is_whole = max(sizes.values()), self._is_site and self._takes_whole(sizes[peer] / speeds[peer])
+        batch_size = 0 if is_whole else moved.batch_size
+        part = self._pacing.part(speeds, moved.steps, batch_size, moved.min_samples, largest / sizes[peer])
+        if not (moved.batch_size or self._is_site):  # where it begins to read whole batches
+            part = Part([*speeds].index(peer) / len(speeds), 1.0)
+        fastest = max(speeds.values())
+        lacking = len(speeds) - sum(speeds.values()) / fastest
+        self.share = Share(part, 0, speeds[peer] / fastest, len(speeds), (), lacking)
+        work = sizes if is_whole else {j: min(sizes[j], largest * speeds[j] / fastest) for j in speeds}
+        return work[peer] / sum(work.values())
+
+    def _takes_whole(self, seconds: float) -> bool:
+        """Return whether a site takes whole batches, however slow it is. seconds: of a step with them."""
+        config = self._host.config
+        return seconds < SHORT_SECONDS or (config.closing == "barrier" and config.local_steps == 1)
+
+    def see_records(self) -> None:
+        """Call this when the record of another peer has changed."""
+        if self._is_site and not self.last.keeps_training:
+            self._trainer.last_step = last_step(self.progress.mean + 1, other_loops(self._host.control))
+
+    # the rounds
+
+    def _is_idle(self) -> bool:
+        """Return whether the script makes no steps, and the round should end. Only its last steps may end the rounds of the others."""
+        host = self._host
+        if self._is_between_loops and self._trainer.has_steps:
+            return True
+        is_passive = self._is_held or (self.is_skipping and host.config.closing != "barrier")
+        if not (self._is_between_loops or self._is_over or is_passive):
+            return False
+        if host.parts.algorithm.has_rounds:
+            return host.control.coordination.ahead >= 0
+        is_needed = any(
+            each.num_ended < self._num_left or self.is_skipping for each in other_loops(host.control).values()
+        )
+        return is_needed and time.monotonic() > host.runner.host.began + IDLE_SECONDS
+
+    def _on_round(self) -> None:
+        trainer = self._trainer
+        if self._host.parts.algorithm.has_rounds:
+            self._pacing.reach(self._host.control.round, trainer.steps)
+        self._ask_for_report()
+        if self._num_left > self.progress.num_ended:
+            self._publish()
+        self._changed.set()
+
+    def _ask_for_report(self) -> None:
+        trainer = self._trainer
+        if trainer.is_computing and not self._is_notified and (trainer.in_flight or self.last.opened != trainer.opened):
+            self._is_notified = True
+            self._script.send(channel.Opened())
+
+    async def keep_publishing(self) -> None:
+        """Update the record of this peer regularly. Never returns."""
+        while True:
+            self._publish()
+            self._host.control.state_changed.set()
+            await asyncio.sleep(publish_every(self._host.num_ready()) / UPDATES)
+
+    def _publish(self, **changes: Any) -> None:
+        control, trainer, before = self._host.control, self._trainer, self.progress
+        self._pacing.update_speed(trainer.steps, other_loops(control))
+        now = before._replace(
+            round=control.round if self._host.parts.algorithm.has_rounds else 0,
+            steps=trainer.steps,
+            num_left=self._num_left,
+            rounds=self._is_site * trainer.steps // self._host.config.local_steps,
+            speed=self._pacing.speed,
+            is_skipping=self.is_skipping,
+            num_ended=self._num_left if trainer.is_open and not trainer.has_steps else before.num_ended,
+            **changes,
+        )
+        if now != before:
+            control.coordination.publish_loop(now, asyncio.get_running_loop().time())
+        self.see_records()
+        self._changed.set()
+
+    # the state of the optimizers
+
+    async def optimizer_state(self, is_own: bool) -> Callable[[], dict[str, Any]]:
+        """Return a function for what a snapshot contains of the script. is_own: whether it stays on this machine."""
+        if (is_own or not self._is_site) and self.last.steps and not self.is_skipping:
+            await self._request_state()
+        return partial(self._state_for, is_own)
+
+    def _state_for(self, is_own: bool) -> dict[str, Any]:
+        """The moments of a site's own gradients are statistics of its data, and so can its buffers be."""
+        state = self._trainer.local_optimizer.state_dict()
+        return state | {"state": None} if self._is_site and not is_own else state
+
+    async def _request_state(self) -> None:
+        if self._script.is_closed:
+            return
+        if self._saved.is_set():
+            self._saved.clear()
+            self._script.send(channel.Save())
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._saved.wait(), WAITING_STATE_SECONDS if self._is_waiting else STATE_SECONDS)
+
+    def _on_saved(self, packed: Tensor | None, steps: int) -> None:
+        saved = self._trainer.local_optimizer
+        if packed is not None:
+            saved.state, saved.steps = packed, steps
+        self._saved.set()

@@ -1,0 +1,187 @@
+"""A script as the trainer of a gossip algorithm. Like a task with local steps, it returns a displacement in each round.
+
+The script writes its model into a shared vector, and waits until the daemon has read it. So a round can close at any time, with the steps
+that the script has reported. Later ones count in the next round. When a round has opened, the script finds the mixed model in the vector.
+
+All methods that use vectors run through `RoundRunner.off_loop`, one after the other."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, field
+
+import torch
+from torch import Tensor
+
+from grapevine.channel.messages import Moved
+from grapevine.checkpoints.script_optimizer import ScriptOptimizer
+from grapevine.protocols.gossip.algorithm import is_finite, zeros
+from grapevine.protocols.gossip.effects import Accumulated
+from grapevine.training.accumulator import Samples, Verdict
+from grapevine.training.trainer import ChunkEvent
+
+
+@dataclass(slots=True)
+class _Pending:
+    """The reported steps that the next call of `close` returns. is_full: whether they are all steps of the open round."""
+
+    samples: int = 0
+    loss_sum: float = 0.0
+    staleness: list[int] = field(default_factory=list)
+    is_full: bool = False
+    reached: tuple[int, int] = (0, 0)
+
+
+class ScriptTrainer:
+    """vector [d]: shared with the script. notify: gets an event for each report.
+
+    opened: how many rounds have opened. steps: the script has made or skipped so many. position: how many of them are in closed rounds.
+    wants_model: whether the script waits for the next round. `open` then gives it the model, and clears this.
+    is_idle: returns whether the round need not wait for the script. on_change: called from any thread when a round opens or drains.
+    last_step: later steps must not count, because another site has ended there."""
+
+    def __init__(self, vector: Tensor, names: str, quota_chunks: int, notify: Callable[[ChunkEvent], None]) -> None:
+        self.quota_chunks = quota_chunks
+        self.local_optimizer = ScriptOptimizer(names)
+        self.opened = self.steps = self._position = 0
+        self.is_open = self.wants_model = self.in_flight = self.is_computing = False
+        self.last_step: int | None = None
+        self.is_idle: Callable[[], bool] = lambda: False
+        self.on_change: Callable[[], object] = lambda: None
+        self._vector, self._notify = vector, notify
+        self._base = vector.clone()  # the model of the script at its last report
+        self._front, self._back = zeros(len(vector)), zeros(len(vector))
+        self._params: tuple[Tensor, AbstractContextManager[object]] = self._base, nullcontext()
+        self._pending = _Pending()
+        self._samples = dict.fromkeys(Samples._fields, 0)
+        self._round = self._num_nonfinite = 0
+        self._began_at, self._computing, self._idle = math.inf, 0.0, 0.0
+
+    # for the script
+
+    def add(self, moved: Moved, weight: float, *, is_last: bool) -> bool:
+        """Add the change of the script's model, multiplied by a weight. Return False if it is not finite; the script then needs a model.
+
+        is_last: whether the script has made all steps of the open round."""
+        change = torch.sub(self._vector, self._base, out=self._base)
+        if is_valid := is_finite(change):
+            if self.has_steps:
+                self._front.add_(change, alpha=weight)
+            else:
+                torch.mul(change, weight, out=self._front)
+        self._base.copy_(self._vector)
+        self.count(moved, is_valid=is_valid, is_last=is_last)
+        return is_valid
+
+    def count(self, moved: Moved, *, is_valid: bool, is_last: bool) -> None:
+        """Add the steps of a report to the figures of the round."""
+        num_steps = max(moved.num_steps, 1)
+        self._num_nonfinite = 0 if is_valid else self._num_nonfinite + num_steps
+        self._samples["started"] += moved.samples
+        self._computing += moved.seconds
+        if is_valid:
+            pending = self._pending
+            pending.samples += moved.samples
+            pending.loss_sum += moved.loss * moved.samples
+            pending.staleness += [max(self.opened + (not self.is_open) - moved.opened, 0)] * num_steps
+            pending.is_full |= is_last
+            pending.reached = moved.steps, moved.num_stepped
+        else:
+            self._samples["nonfinite"] += moved.samples
+        now, verdict = time.perf_counter(), Verdict.COUNTED if is_valid else Verdict.NONFINITE
+        counts = int(moved.opened != self.opened), self._num_nonfinite, moved.samples, moved.loss * moved.samples
+        self._notify(ChunkEvent(self._round, verdict, self.quota_done, *counts, now - moved.seconds, now))
+
+    @property
+    def has_steps(self) -> bool:
+        """Whether the script has reported steps that `close` has not returned yet."""
+        return bool(self._pending.staleness)
+
+    def give(self, model: Tensor | None = None) -> int:
+        """Write a model [d] into the vector: by default that of the open round, with the pending steps. Return `opened`, or 0 if there is
+        no such round."""
+        if model is not None:
+            self._vector.copy_(model)
+        elif not self.is_open:
+            return 0
+        else:
+            params, lock = self._params
+            with lock:
+                if self._pending.staleness:
+                    torch.add(params, self._front, out=self._vector)
+                else:
+                    self._vector.copy_(params)
+        self._base.copy_(self._vector)
+        return self.opened
+
+    # for the rounds
+
+    def open(self, round: int, params: Tensor, lock: AbstractContextManager[object], samples_clock: int = 0) -> None:
+        self._round, self._params, self.is_open = round, (params, lock), True
+        self.opened += 1
+        if self.wants_model:  # now, because the round may close at once
+            self.give()
+            self.wants_model = False
+        self.on_change()
+
+    def close(self, round: int, reason: str) -> Accumulated:
+        if (last := self.last_step) is not None and self.steps > max(last, self._position):
+            self._front.mul_(max(last - self._position, 0) / (self.steps - self._position))
+        self.is_open, self._position = False, self.steps
+        done, self._pending = self._pending, _Pending()
+        self.local_optimizer.reached = max(self.local_optimizer.reached, done.reached)
+        if not done.staleness:
+            self._front.zero_()
+        self._front, self._back = self._back, self._front
+        self._samples["applied"] += done.samples
+        staleness = tuple(done.staleness)
+        return Accumulated(zeros(0), done.samples, len(staleness), done.loss_sum, staleness, reason, self._back)
+
+    def hold(self) -> bool:
+        """Let the script report after its present step, and return whether it makes one."""
+        self.in_flight = self.is_computing and not self.is_full
+        self.on_change()
+        return self.in_flight
+
+    @property
+    def is_full(self) -> bool:
+        return self._pending.is_full
+
+    @property
+    def quota_done(self) -> bool:
+        return self.is_full or self.is_idle()
+
+    def seek(self, position: int) -> None:
+        self.steps = self._position = position
+
+    @property
+    def position(self) -> int:
+        return self._position
+
+    def begin(self) -> None:
+        self._began_at = time.monotonic()
+
+    def start(self) -> None:
+        """The script runs already."""
+
+    def stop(self, timeout: float) -> bool:
+        self._samples["abandoned"] += self._pending.samples
+        self._pending = _Pending()
+        return True
+
+    def revoke(self, num_samples: int, fate: str = "abandoned") -> None:
+        self._samples["applied"] -= num_samples
+        self._samples[fate] += num_samples
+
+    @property
+    def samples(self) -> Samples:
+        return Samples(*self._samples.values())
+
+    @property
+    def seconds(self) -> tuple[float, float]:
+        """How long the script has computed, and how long it has waited. Steps that it has not reported yet count as waiting."""
+        self._idle = max(time.monotonic() - self._began_at - self._computing, self._idle)
+        return self._computing, self._idle

@@ -1,0 +1,329 @@
+"""Makes the steps of one peer together with the other machines (protocols/shared_batches). It connects the protocol with the
+links of the peer and with its training loop.
+
+Small gradients travel inside the messages of the protocol, and large ones as vector_sum.py describes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Coroutine, Mapping
+from typing import Any, Final, Protocol
+
+import torch
+from torch import Tensor
+
+from grapevine.allreduce.decision import Close, weighted_mean
+from grapevine.allreduce.factor_sum import FactorSum, Project
+from grapevine.allreduce.low_rank import compressed_bytes
+from grapevine.allreduce.vector_sum import VectorSum, time_limit, wait_for
+from grapevine.balancing.pace import Pace, cure_for
+from grapevine.protocols.shared_batches.events import Begin, Copy, Donate, Failed, Result, StepEvent, Transfer
+from grapevine.protocols.shared_batches.leader import OTHER_MODEL, SMALL_BYTES
+from grapevine.protocols.shared_batches.messages import Done, Gradient, Message, Offer, Origin, decode, encode
+from grapevine.protocols.shared_batches.steps import Steps
+from grapevine.transport.base import ExchangeKey, Transport
+
+log = logging.getLogger("grapevine.peer")
+
+#: States use the last phase of a step, after all exchanges of gradients.
+STATE_PHASE: Final = 1 << 30
+#: The final state travels after the exchanges of all steps.
+FINAL_STATE: Final = Origin(1 << 52)
+SEND_STATE: Final = "send the state"
+#: After the end of the training, a peer waits so many seconds for others that need its final state. It checks this after each pause.
+FINAL_SECONDS: Final = 60.0
+FINAL_PAUSE_SECONDS: Final = 0.02
+
+
+class Loop(Protocol):
+    """The training loop of this peer: that of a script (`LoopLink`), or that of a task (`TaskSteps`)."""
+
+    def handle(self, event: StepEvent) -> None:
+        """Handle an event for which the loop waits. If other machines need the state of the loop, call `StepDriver.saved`."""
+
+    async def allocate(self, num_bytes: int) -> Tensor:
+        """Return memory for the state of another machine. The loop loads it at the next event `Load`."""
+
+
+class StepDriver:
+    """The steps of one peer with the other machines. All methods run on the event loop.
+
+    loop: the training loop. neighbors: other peers of the same run in this process, which need no network. on_change: called after each
+    step. pace: the measured speed of the steps. small_bytes: gradients up to this size travel to the lead.
+    project: as in `FactorSum`."""
+
+    def __init__(
+        self,
+        steps: Steps,
+        transport: Transport,
+        loop: Loop,
+        neighbors: dict[int, StepDriver],
+        on_change: Callable[[], object] = lambda: None,
+        project: Project | None = None,
+    ) -> None:
+        self.steps = steps
+        self.pace = Pace(cure=cure_for(steps.ratio))
+        self.small_bytes = SMALL_BYTES
+        self.has_rounded = False  # whether a vector has travelled with 8 bits
+        self._asked: tuple[float, Gradient, int] | None = None  # when, with what, and after how many steps alone
+        self._transport = transport
+        self._loop = loop
+        self._neighbors = neighbors
+        self._on_change = on_change
+        self._events = asyncio.get_running_loop()
+        self._timer: asyncio.TimerHandle | None = None
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._vector: Tensor | None = None  # the gradient of the loop while it waits
+        self._vectors = VectorSum(steps.slot, transport)
+        self._factors = FactorSum(steps.slot, transport, steps.ratio, project)
+        self._summing = asyncio.Lock()  # all sums use the same memory
+        self._donates_to: tuple[int, ...] = ()
+        self._state_of = Origin()  # which state the loop saves next
+        self._offers: dict[int, Offer] = {}
+        self._offered = asyncio.Event()
+        self._copying: asyncio.Task[None] | None = None
+        self._adding: tuple[int, asyncio.Task[None]] | None = None  # the step of the last sum
+        self._mean: tuple[Close, asyncio.Future[Tensor]] | None = None
+        self._is_closed = False
+        neighbors[steps.slot] = self
+
+    @property
+    def now(self) -> float:
+        return self._events.time()
+
+    def close(self) -> None:
+        """Make no more steps."""
+        self._is_closed = True
+        self._neighbors.pop(self.steps.slot, None)
+        if self._timer is not None:
+            self._timer.cancel()
+        for task in self._tasks:
+            task.cancel()
+
+    def limit(self) -> tuple[str, str]:
+        """Return why the machines are not much faster together than one of them, as `Pace.limit` does."""
+        self.pace.num_gone = max(self.pace.num_machines - 1 - len(self.steps.links), 0)
+        return self.pace.limit()
+
+    # events of the loop
+
+    def begin(
+        self, after: str, origin: Origin | None = None, whole_seconds: float = 0.0, num_elements: int = 0
+    ) -> None:
+        """The loop has a model and wants to begin. For the parameters, see `Steps.begin`."""
+        self.steps.begin(self.now, after, origin, whole_seconds, num_elements)
+        if whole_seconds:
+            self.pace.whole_seconds.append(whole_seconds)
+        self._handle()
+
+    def add(self, gradient: Gradient, vector: Tensor) -> None:
+        """The loop has computed a gradient, and waits for the sum. vector: must not change before the event `Result`."""
+        self._vector = vector
+        self._asked = self.now, gradient, gradient.step - self.steps.next_step
+        is_small = vector.nbytes <= self.small_bytes and not (gradient.about.shapes and self._factors.project)
+        self.steps.add(gradient._replace(vector=vector) if is_small else gradient, self.now)
+        self._handle()
+
+    def expect(self, num_machines: int) -> None:
+        """Begin the first step with so many machines."""
+        self.steps.min_machines = num_machines
+        if self.steps.leading is not None:
+            self.steps.leading.min_machines = num_machines
+        self._tick()
+
+    def saved(self, state: Tensor) -> None:
+        """Send the state of the loop, as bytes, to the machines that need it."""
+        machines, self._donates_to = self._donates_to, ()
+        self._spawn(self._send_state(state, machines, self._state_of), SEND_STATE)
+
+    def end(self) -> None:
+        """The loop has ended normally."""
+        self.steps.end(self.now)
+        self._handle()
+
+    async def wait_until_needless(self) -> None:
+        """After the end: wait until no other machine needs the final state of this one. A copy that has begun has its own deadline."""
+        until = self.now + FINAL_SECONDS
+        while self.steps.is_needed and (self.now < until or self._sending):  # noqa: ASYNC110
+            await asyncio.sleep(FINAL_PAUSE_SECONDS)
+        if self._sending and not self.steps.has_ended:  # a machine that has just joined continues with this state
+            await asyncio.wait(self._sending)
+
+    @property
+    def _sending(self) -> list[asyncio.Task[None]]:
+        return [task for task in self._tasks if task.get_name() == SEND_STATE]
+
+    # events of the links
+
+    def link_up(self, peer: int) -> None:
+        self.steps.link_up(peer, self.now)
+        self._handle()
+
+    def link_down(self, peer: int) -> None:
+        self.steps.link_down(peer, self.now)
+        self._handle()
+
+    def receive(self, peer: int, data: bytes) -> str:
+        """Handle a message of another peer. Return "" if it is valid, otherwise what is wrong with it."""
+        message = decode(data)
+        if message is None:
+            return "it sent an invalid message"
+        self.receive_message(peer, message)
+        return ""
+
+    def receive_message(self, peer: int, message: Message) -> None:
+        if isinstance(message, Offer):
+            self._receive_offer(peer, message)
+        else:
+            self.steps.receive(peer, message, self.now)
+            self._handle()
+
+    def _tick(self) -> None:
+        self.steps.tick(self.now)
+        self._handle()
+
+    # actions
+
+    def _handle(self) -> None:
+        """Send the messages of the protocol, and do what it demands."""
+        if self._is_closed:
+            return
+        self.steps.drain(self._send, self._carry_out)
+        if self._timer is not None:
+            self._timer.cancel()
+        when = self.steps.next_at()
+        self._timer = None if when is None else self._events.call_at(when, self._tick)
+
+    def _send(self, peer: int, message: Message) -> None:
+        if (neighbor := self._neighbors.get(peer)) is not None:
+            self._events.call_soon(neighbor.receive_message, self.steps.slot, message)
+        else:
+            self._transport.send(peer, encode(message))
+
+    def _carry_out(self, event: StepEvent) -> None:
+        match event:
+            case Transfer(close):
+                if self._adding is not None and self._adding[0] == close.step:
+                    self._adding[1].cancel()  # a machine was lost, so the other ones may not answer in this attempt
+                self._adding = close.step, self._spawn(self._sum(close), "add up gradients")
+                return
+            case Copy():
+                if self._copying is not None:
+                    self._copying.cancel()  # the state that it waits for is too old now
+                self._copying = self._spawn(self._copy(event), "copy the state")
+                return
+            case Begin(donates_to):
+                self._donates_to, self._state_of = donates_to, Origin()
+            case Result(done) if not self._fits(done.vector):
+                event = Failed(OTHER_MODEL)
+            case Result(done):
+                self._donates_to, self._state_of = done.donates_to, done.after
+                self._measure(done)
+                self._on_change()
+            case Donate(to):
+                self._donates_to, self._state_of = (*self._donates_to, to), FINAL_STATE
+        if not isinstance(event, Result) or event.done.plan is not None:
+            self.pace.use(self.steps.share)
+        self._loop.handle(event)
+
+    def _fits(self, mean: Tensor | None) -> bool:
+        return mean is None or self._vector is None or mean.numel() == self._vector.numel()
+
+    def _measure(self, done: Done) -> None:
+        assert self._asked is not None
+        asked_at, own, num_alone = self._asked
+        num_bytes = 0 if done.vector is None else done.vector.nbytes
+        if num_bytes and own.about.shapes:
+            num_bytes = compressed_bytes(own.about.shapes, own.about.num_exact, self.steps.ratio)
+        self.pace.add(
+            (self.now - asked_at) / (1 + max(num_alone, 0)), own.samples, done.sum.weight, num_bytes, own.seconds
+        )
+
+    def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
+        task = asyncio.create_task(work, name=name)
+        self._tasks.add(task)
+        task.add_done_callback(self._ended)
+        return task
+
+    def _ended(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        if (
+            not task.cancelled() and (error := task.exception()) is not None
+        ):  # without its result, the loop would wait for ever
+            log.error("peer %d can't %s", self.steps.slot, task.get_name(), exc_info=error)
+            self._loop.handle(Failed(f"the Grapevine daemon of this loop can't {task.get_name()}: {error}", False))
+
+    # states
+
+    async def _send_state(self, state: Tensor, machines: tuple[int, ...], origin: Origin) -> None:
+        for machine in machines:
+            self._send(machine, Offer(origin.step, state.numel()))
+        key = ExchangeKey(origin.step, STATE_PHASE)
+        handles = {j: self._transport.exchange(j, key, state, None, atomic=False) for j in machines}
+        await wait_for(handles, time_limit(len(machines) * state.numel()))
+
+    def _receive_offer(self, peer: int, offer: Offer) -> None:
+        self._offers[peer] = offer
+        self._offered.set()
+
+    async def _copy(self, copy: Copy) -> None:
+        """Receive the state of another machine for the loop."""
+        try:
+            async with asyncio.timeout(time_limit(0)):
+                offer = await self._wait_for_offer(copy)
+            state = await self._loop.allocate(offer.num_bytes)
+            key = ExchangeKey(offer.step, STATE_PHASE)
+            handle = self._transport.exchange(copy.donor, key, None, state, atomic=False)
+            lost = await wait_for({copy.donor: handle}, time_limit(len(self.steps.links) * offer.num_bytes))
+        except (TimeoutError, OSError, ValueError) as error:
+            log.warning(
+                "peer %d can't copy the state of peer %d: %s", self.steps.slot, copy.donor, str(error) or "no answer"
+            )
+            lost = copy.donor
+        self.steps.copied(lost is None, self.now)
+        self._handle()
+
+    async def _wait_for_offer(self, copy: Copy) -> Offer:
+        """Wait until the other machine announces the wanted state."""
+        while True:
+            offer = self._offers.pop(copy.donor, None)
+            if offer is not None and (copy.origin is None or offer.step == copy.origin.step):
+                return offer
+            self._offered.clear()
+            await self._offered.wait()
+
+    # large vectors
+
+    async def _sum(self, close: Close) -> None:
+        """Add up the gradients of a large model with the other machines, and report the result to the lead."""
+        async with self._summing:
+            machines = {*close.weights, *close.receivers}
+            if close.shapes and self.steps.ratio and len(machines) > 1:
+                total, lost = await self._factors.add_up(close, self._vector)
+            elif self._neighbors.keys() >= machines:
+                lost = None
+                # A machine that leaves must not cancel the sum of the others.
+                shared = self._neighbors[close.owners[0]].mean_of_neighbors(close)
+                total = await asyncio.shield(shared)
+            else:
+                self.has_rounded |= close.wire != "fp32"
+                total, lost = await self._vectors.add_up(close, self._vector)
+            self.steps.transferred(close, total, lost, self.now)
+            self._handle()
+
+    def mean_of_neighbors(self, close: Close) -> asyncio.Future[Tensor]:
+        """Return the mean of the gradients of a step whose machines are all in this process. It is computed once for all of them."""
+        if self._mean is None or self._mean[0] != close:
+            weights = {owner: close.weights[owner] for owner in close.owners}
+            vectors = {owner: vector for owner in weights if (vector := self._neighbors[owner]._vector) is not None}
+            self._mean = close, asyncio.ensure_future(asyncio.to_thread(_mean, vectors, weights))
+        return self._mean[1]
+
+
+def _mean(vectors: Mapping[int, Tensor], weights: Mapping[int, float]) -> Tensor:
+    """Return the weighted mean of some vectors [d] in new memory, because others may still read the last one."""
+    mean = torch.empty_like(vectors[next(iter(weights))])
+    weighted_mean(vectors, weights, mean)
+    return mean

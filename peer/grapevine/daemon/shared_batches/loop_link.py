@@ -1,0 +1,218 @@
+"""The daemon's end of the connection to a training loop in another process (grapevine/channel/messages.py)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from dataclasses import dataclass
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any, Final
+
+import torch
+from torch import Tensor
+
+from grapevine.allreduce.vector_sum import time_limit
+from grapevine.channel import messages as channel
+from grapevine.daemon.shared_batches.driver import StepDriver
+from grapevine.protocols.shared_batches.events import Begin, Donate, Ended, Failed, Load, Rested, Result, StepEvent
+from grapevine.protocols.shared_batches.messages import Gradient, Origin
+from grapevine.system.exit_codes import ExitCode
+
+#: Vectors with more elements are copied in a thread, so that they do not block the event loop.
+INLINE_ELEMENTS: Final = 1 << 18
+#: If no other machine takes part, the loop makes steps for so many seconds without this process.
+ALONE_SECONDS: Final = 0.25
+
+
+@dataclass(slots=True)
+class Work:
+    """What a loop has computed, and in how many seconds. loss_sum: the sum of the losses of its samples."""
+
+    steps: int = 0
+    samples: float = 0.0
+    seconds: float = 0.0
+    loss_sum: float = 0.0
+
+
+class LoopLink:
+    """The training loop of a peer, in another process. All methods run on the event loop.
+
+    stepping: set it before `run`. on_finished: called when the loop has ended, with whether it has ended normally. is_complete: this or
+    another machine has completed the training. was_interrupted: the loop has sent `Interrupt`.
+    is_stopped: returns whether a signal has stopped the loop. Then its normal end does not mean that the training is complete.
+    on_advanced: gets the reports of the loop about its progress. total, new: its work since the start, and since `take_new`."""
+
+    stepping: StepDriver
+
+    def __init__(self, connection: Connection, on_finished: Callable[[bool], None]) -> None:
+        self.total, self.new = Work(), Work()
+        self.is_complete = self.was_interrupted = False
+        self.is_stopped: Callable[[], bool] = lambda: False
+        self.on_advanced: Callable[[channel.Advanced], object] = lambda advanced: None
+        self._connection = connection
+        self._on_finished = on_finished
+        self._events = asyncio.get_running_loop()
+        self._vectors: dict[int, Tensor] = {}
+        self._state: Path | None = None  # the file with the state of another machine
+        self._waiting: Tensor | None = None  # the vector for whose sum the loop waits
+        self._scratch: Tensor | None = None  # as in `Step`, while the loop waits
+        self._projected: tuple[int, asyncio.Event] = 0, asyncio.Event()  # of the last `Project`
+        self._export: asyncio.Future[Tensor | None] | None = None
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def run(self) -> None:
+        """Read the messages of the loop from now on."""
+        self._events.add_reader(self._connection.fileno(), self._read)
+
+    def close(self) -> None:
+        with suppress(OSError, ValueError):
+            self._events.remove_reader(self._connection.fileno())
+        self._connection.close()
+        self._remove_state()
+        self._exported(None)
+
+    async def weights(self) -> Tensor | None:
+        """Return the packed weights of the loop after its next step; None if there is none."""
+        if self._connection.closed:
+            return None
+        if self._export is None:
+            self._export = self._events.create_future()
+            self.send(channel.Export())
+        return await asyncio.shield(self._export)
+
+    def _exported(self, weights: Tensor | None) -> None:
+        export, self._export = self._export, None
+        if export is not None:
+            export.set_result(weights)
+
+    def send(self, message: channel.Message) -> None:
+        with suppress(OSError, ValueError):  # the loop has ended; `_read` notices it
+            channel.send(self._connection, message)
+
+    # messages of the loop
+
+    def _read(self) -> None:
+        try:
+            message = channel.receive(self._connection)
+        except (EOFError, OSError, ValueError):
+            self.close()
+            self._on_finished(False)
+            return
+        match message:
+            case channel.Ready(after, whole_seconds, digest, num_elements):
+                self.stepping.begin(after, None if digest is None else Origin(0, digest), whole_seconds, num_elements)
+            case channel.Memory(number, path, num_elements):
+                self._vectors[number] = channel.take_vector(Path(path), num_elements, torch.float32)
+            case channel.Step():
+                self._add(message)
+            case channel.Project(number) if number == self._projected[0]:
+                self._projected[1].set()
+            case channel.Saved(path):
+                self.stepping.saved(channel.take_vector(Path(path), Path(path).stat().st_size, torch.uint8))
+            case channel.Exported(path):
+                self._exported(
+                    channel.take_vector(Path(path), Path(path).stat().st_size, torch.uint8) if path else None
+                )
+            case channel.Advanced():
+                self.on_advanced(message)
+            case channel.Interrupt():
+                self.was_interrupted = True
+            case channel.Finish() if self.is_stopped():
+                self.send(channel.Left())
+            case channel.Finish():
+                self.is_complete = True
+                self.stepping.end()
+                self._on_finished(True)
+
+    def count(self, steps: int, samples: float = 0.0, seconds: float = 0.0, loss: float | None = None) -> None:
+        """Record what the loop has computed. loss: the mean loss of these samples."""
+        for work in (self.total, self.new):
+            work.steps += steps
+            work.samples += samples
+            work.seconds += seconds
+            work.loss_sum += (loss or 0.0) * samples
+
+    def take_new(self) -> Work:
+        new, self.new = self.new, Work()
+        return new
+
+    def _add(self, step: channel.Step) -> None:
+        self._waiting = vector = self._vectors[step.memory]
+        alone, steps = step.alone, self.stepping.steps
+        self.count(alone.num_steps, step.samples + alone.samples, step.seconds + alone.seconds, step.loss)
+        number = steps.next_step + alone.num_steps
+        gradient = Gradient(number, step.about, step.seconds, step.samples, step.num_ahead, vector.numel(), None)
+        self._scratch = None if step.scratch is None else self._vectors[step.scratch]
+        self.stepping.add(gradient, vector)
+
+    async def project(self, mean: Tensor) -> Tensor | None:
+        """Return the second vector of `--compress` for the mean of the first ones. None: the loop has gone on, or does not answer."""
+        if (scratch := self._scratch) is None:
+            return None
+        scratch[: len(mean)] = mean
+        number, answered = self._projected = self._projected[0] + 1, asyncio.Event()
+        self.send(channel.Project(number))
+        with suppress(TimeoutError):
+            async with asyncio.timeout(time_limit(0)):
+                await answered.wait()
+        return scratch[len(mean) :] if answered.is_set() else None
+
+    def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
+        task = asyncio.create_task(work, name=name)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    # `Loop`
+
+    async def allocate(self, num_bytes: int) -> Tensor:
+        self._remove_state()
+        self._state = await asyncio.to_thread(channel.make_file, num_bytes)
+        return channel.map_vector(self._state, num_bytes, torch.uint8)
+
+    def _remove_state(self) -> None:
+        """Delete the last state if the loop has not loaded it."""
+        if self._state is not None:
+            channel.remove(self._state)
+
+    def handle(self, event: StepEvent) -> None:
+        steps = self.stepping.steps
+        if isinstance(event, Result | Load | Ended):
+            self._scratch = None
+        match event:
+            case Begin(donates_to):
+                self.send(channel.Start(steps.share, bool(donates_to)))
+            case Result(done):
+                self.count(1)
+                alone_seconds = ALONE_SECONDS if steps.may_train_alone() else 0.0
+                share = None if done.plan is None else done.plan.share_of(steps.slot)
+                summed = channel.Summed(done.sum, share, steps.num_behind, bool(done.donates_to), alone_seconds)
+                self._answer(done.vector, summed._replace(has_rounded=self.stepping.has_rounded))
+            case Load(is_final):
+                self.send(channel.Restore(str(self._state), steps.share, is_final))
+                self._state = None
+            case Rested(link_seconds):
+                self.send(channel.Resting(link_seconds))
+            case Donate():
+                self.send(channel.Save())
+            case Ended(has_model):
+                self.is_complete = True
+                self.send(channel.TrainingEnded(has_model))
+            case Failed(sentence, is_refusal):
+                self.send(channel.DaemonFailed(sentence, int(ExitCode.REFUSED), is_refusal))
+
+    def _answer(self, vector: Tensor | None, message: channel.Summed) -> None:
+        """Write the sum into the vector for which the loop waits, and send the message."""
+        waiting = self._waiting
+        if vector is None or waiting is None:
+            self.send(message)
+        elif vector.numel() <= INLINE_ELEMENTS:
+            waiting.copy_(vector)
+            self.send(message)
+        else:
+            self._spawn(self._copy(vector, waiting, message), "copy a gradient")
+
+    async def _copy(self, vector: Tensor, waiting: Tensor, message: channel.Message) -> None:
+        await asyncio.to_thread(waiting.copy_, vector)
+        self.send(message)

@@ -1,0 +1,282 @@
+"""Runs the protocol of shared calls (protocols/shared_calls) for one script: it connects it with the links, the script and the clock."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import threading
+from collections import deque
+from collections.abc import Callable, Coroutine, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any, Final
+
+import torch
+from torch import Tensor
+
+from grapevine.allreduce.host_sum import HostSum
+from grapevine.channel import messages as channel
+from grapevine.daemon.shared_calls.checkpoints import CallCheckpoints
+from grapevine.daemon.shared_calls.plan_events import PlanEvents
+from grapevine.daemon.shared_calls.sums import CallSums
+from grapevine.protocols.shared_calls.member import Action, Download, Member, Reduce, Reply, Saved
+from grapevine.protocols.shared_calls.messages import Ask, Measure, Message, Probe, Progress, Totals, decode, encode
+from grapevine.system.run_queue import waited_seconds
+from grapevine.transport.base import Transport
+from grapevine.transport.client import PeerUnreachable
+
+log = logging.getLogger("grapevine.peer")
+
+#: A larger reply is sent by a thread, because a script that is paused would otherwise stop the daemon.
+INLINE_BYTES: Final = 1 << 15
+#: A state is kept for so many seconds, and then as long as a machine copies one.
+STATE_SECONDS: Final = 5.0
+#: The round trip to the leader is the shortest of so many last ones, because one that spans a pause says nothing about the link.
+NUM_DELAYS: Final = 3
+MAX_DELAY_SECONDS: Final = 2.0
+
+
+class CallDriver:
+    """All methods run on the event loop.
+
+    neighbors: the other scripts of this daemon, which need no network. addresses: of all peers. on_totals: gets what the script has
+    computed before and now. state: the last one that the script has saved for another machine."""
+
+    def __init__(
+        self,
+        member: Member,
+        transport: Transport,
+        neighbors: dict[int, CallDriver],
+        addresses: Mapping[int, str],
+        on_totals: Callable[[Totals, Totals], object],
+        changes: PlanEvents,
+    ) -> None:
+        self.member = member
+        self.totals = Totals()
+        self.state: Tensor | None = None
+        self.checkpoints: CallCheckpoints | None = None
+        self._is_closed = False
+        self._transport = transport
+        self._neighbors = neighbors
+        self._addresses = addresses
+        self._on_totals, self._changes = on_totals, changes
+        self._events = asyncio.get_running_loop()
+        self._script: Connection | None = None
+        self._writer = ThreadPoolExecutor(1, "reply to the script")
+        self._writing = threading.Lock()
+        self.sums = CallSums(
+            member.slot,
+            transport,
+            lambda: {slot: each.sums for slot, each in neighbors.items()},
+            self._writer,
+            lambda progress: self._write(encode(progress)),
+        )
+        self._timer: asyncio.TimerHandle | None = None
+        self._due_at = 0.0  # uvloop's handles do not always have a time
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._files: list[Path] = []
+        self._saved_at = 0.0
+        self._delays: deque[float] = deque(maxlen=NUM_DELAYS)
+        neighbors[member.slot] = self
+
+    def use_checkpoints(self, checkpoints: CallCheckpoints) -> None:
+        """Write checkpoints, and continue from the newest one. Call this before `serve`. Raises ConfigError."""
+        self.checkpoints = checkpoints
+        checkpoints.resume(self.member, self._store)
+
+    def serve(self, script: Connection) -> None:
+        """Answer the requests of the script from now on."""
+        self._script = script
+        self._events.add_reader(script.fileno(), self._read)
+        channel.send_at_once(script)  # uvloop has made it non-blocking, but a long message arrives in several parts
+
+    def close(self) -> None:
+        """Take part no longer."""
+        if self._is_closed:
+            return
+        self.sums.leave_stream()
+        self.member.leave(self._events.time())
+        self._carry_out()
+        script, self._script, self._is_closed = self._script, None, True
+        self._neighbors.pop(self.member.slot, None)
+        if script is not None:
+            self._events.remove_reader(script.fileno())
+            self._writer.submit(script.close)
+        self._writer.shutdown(wait=False)
+        if self._timer is not None:
+            self._timer.cancel()
+        for task in self._tasks:
+            task.cancel()
+        self.state = None
+        for file in self._files:
+            channel.remove(file)
+
+    def parts(self) -> dict[int, float]:
+        """Return which part of the largest call each machine computes."""
+        costs, teams = self.member.status.costs, self.member.plan.teams
+        kind = max(teams.keys() & costs.keys(), key=lambda kind: costs[kind].whole_seconds, default=None)
+        return {} if kind is None else {slot: rate / sum(teams[kind].values()) for slot, rate in teams[kind].items()}
+
+    # events
+
+    def link_up(self, peer: int) -> None:
+        if not self._is_closed:
+            self.member.link_up(peer, self._events.time())
+            self._carry_out()
+
+    def link_down(self, peer: int) -> None:
+        if not self._is_closed:
+            self.member.link_down(peer, self._events.time())
+            self._carry_out()
+
+    def receive(self, peer: int, data: bytes) -> str:
+        """Handle a message of another peer. Return "" if it is valid, otherwise what is wrong with it."""
+        try:
+            self._receive(peer, decode(data))
+        except ValueError:
+            return "it sent an invalid message"
+        return ""
+
+    def _receive(self, peer: int, message: Message) -> None:
+        if not self._is_closed:
+            if isinstance(message, Measure) or (isinstance(message, Probe) and not message.num_left):
+                self.member.peers.waited = waited_seconds()
+            self.member.receive(peer, message, self._events.time())
+            self._carry_out()
+
+    def _read(self) -> None:
+        assert self._script is not None
+        try:
+            ask = decode(self._script.recv_bytes())
+        except (EOFError, OSError):
+            self.close()
+            return
+        if isinstance(ask, Progress):
+            self.sums.fill(ask)
+            return
+        assert isinstance(ask, Ask)
+        self.sums.leave_stream()
+        self.sums.dtype = torch.bfloat16 if ask.is_half else torch.float32
+        if ask.vector:
+            self.sums.memory = _take(Path(ask.vector))
+        if ask.saved:
+            self.state, self._saved_at = _take(Path(ask.saved)), self._events.time()
+        if ask.totals is not None:
+            before, self.totals = self.totals, ask.totals
+            self._on_totals(before, ask.totals)
+        self.sums.forget_before(ask.position)
+        if self.checkpoints is not None and ask.until == "end" and not self.member.status.has_ended:
+            self.member.request_state()
+        self.member.ask(ask, self._events.time())
+        self._carry_out()
+
+    def _tick(self) -> None:
+        now, peers = self._events.time(), self.member.peers
+        self._timer = None
+        peers.local = set(self._neighbors)
+        leader = peers.leader(now)
+        self._changes.see_leader(leader, self.totals.steps)
+        delay = getattr(self._transport.traffic().get(leader), "round_trip_seconds", math.nan)
+        if not math.isnan(delay) and delay not in self._delays:
+            self._delays.append(delay)
+        peers.delay = 0.0 if leader in peers.local or not self._delays else min(*self._delays, MAX_DELAY_SECONDS)
+        if now > self._saved_at + STATE_SECONDS and not any(each.is_copying for each in peers.statuses.values()):
+            self.state = None
+        if self.checkpoints is not None:
+            self.checkpoints.tick(self.member, now)
+        self.member.tick(now)
+        self._carry_out()
+
+    # actions
+
+    def _carry_out(self) -> None:
+        member = self.member
+        messages, member.outbox, actions, member.actions = member.outbox, [], member.actions, []
+        encoded: dict[int, bytes] = {}
+        for peer, message in messages:
+            if (neighbor := self._neighbors.get(peer)) is not None:
+                self._events.call_soon(neighbor._receive, member.slot, message)
+            else:
+                self._transport.send(peer, encoded.get(id(message)) or encoded.setdefault(id(message), encode(message)))
+        for action in actions:
+            self._act(action)
+        self._changes.see_plan(member.plan, member.status.costs, self.totals.steps)
+        if self._timer is None or member.next_at < self._due_at:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._due_at = member.next_at
+            self._timer = self._events.call_later(max(member.next_at - self._events.time(), 0.001), self._tick)
+
+    def _act(self, action: Action) -> None:
+        match action:
+            case Reduce(_, close, route, can_take_part=False):
+                self.sums.refuse(close, route)
+            case Reduce(_, close, route):
+                self._spawn(self._reduce(action, self.sums.join(close, route)), "all-reduce a vector")
+            case Download():
+                self._spawn(self._download(action), "fetch a state")
+            case Saved(offer) if self.checkpoints is not None:
+                self.checkpoints.save(action, self.state if offer.num_bytes else None)
+            case Reply(view, sum_at) if sum_at is not None and self.sums.has(sum_at):
+                reply = partial(self._write, encode(view._replace(has_vector=True)))
+                self.sums.deliver(sum_at, reply, is_short=len(view.data) <= INLINE_BYTES)
+            case Reply(view) if len(view.data) > INLINE_BYTES:
+                self._writer.submit(self._write, encode(view))
+            case Reply(view):
+                self._write(encode(view))
+
+    def _write(self, data: bytes) -> None:
+        if (script := self._script) is not None:
+            with self._writing, suppress(OSError, ValueError):  # the script has ended; `_read` notices it
+                script.send_bytes(data)
+
+    def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
+        task = asyncio.create_task(work, name=name)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _reduce(self, reduce: Reduce, host: HostSum | None) -> None:
+        self.member.peers.num_transfers += 1
+        try:
+            if host is not None:
+                await self.sums.add_up(host, reduce.position, reduce.close, reduce.route)
+        except Exception:  # the script then computes the sum itself
+            log.exception("peer %d can't all-reduce a vector", self.member.slot)
+        self.member.peers.num_transfers -= 1
+        self.member.reduced(reduce.position, self._events.time())
+        self._carry_out()
+
+    async def _download(self, download: Download) -> None:
+        file = ""
+        try:
+            if (neighbor := self._neighbors.get(download.donor)) is not None and neighbor.state is not None:
+                content = neighbor.state.numpy().data
+            else:
+                async with self._transport.donor(self._addresses[download.donor]) as donor:
+                    content = memoryview(await donor.complete_snapshot(2 * download.num_bytes, of_script=True))
+            file = str(await asyncio.to_thread(self._store, content))
+        except (PeerUnreachable, OSError, KeyError) as error:
+            log.warning("peer %d can't copy the state of peer %d: %s", self.member.slot, download.donor, error)
+        except Exception:  # the script, and perhaps all others, wait for the end of this copy
+            log.exception("peer %d can't copy the state of peer %d", self.member.slot, download.donor)
+        self.member.downloaded(file, self._events.time())
+        self._carry_out()
+
+    def _store(self, content: memoryview) -> Path:
+        path = channel.make_file(content.nbytes)
+        for old in self._files[:-1]:  # the script has not taken it if it has sent another request meanwhile
+            channel.remove(old)
+        self._files = [*self._files[-1:], path]
+        path.write_bytes(content)
+        return path
+
+
+def _take(path: Path) -> Tensor:
+    """Return the bytes in a file of the script, and delete the file."""
+    content = channel.map_vector(path, path.stat().st_size, torch.uint8)
+    channel.remove(path)
+    return content

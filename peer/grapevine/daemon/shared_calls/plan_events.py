@@ -1,0 +1,58 @@
+"""Writes each change of the leader and of the plan of shared calls to the log and the traces."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+from grapevine.members.script_status import LIMITS
+from grapevine.protocols.shared_calls.messages import Cost, Plan
+from grapevine.system.logs import event
+
+if TYPE_CHECKING:
+    from grapevine.monitoring.spans import PeerSpans
+
+log = logging.getLogger("grapevine.peer")
+
+
+class PlanEvents:
+    def __init__(self, slot: int, spans: PeerSpans | None) -> None:
+        self._slot, self._spans = slot, spans
+        self._leader: int | None = None
+        self._plan = Plan()
+        self._obstacles: set[str] = set()  # since the teams have changed
+
+    def see_leader(self, leader: int, step: int) -> None:
+        if leader != self._leader:
+            self._leader, fields = leader, {"member": self._slot, "leader": leader, "round": step}
+            log.info("peer %d, step %d: peer %d leads", self._slot, step, leader, extra=event("leader", **fields))
+            if self._spans is not None:
+                self._spans.change("leader", fields)
+
+    def see_plan(self, plan: Plan, costs: Mapping[int, Cost], step: int) -> None:
+        """A new kind of whole call with a known obstacle is no change."""
+        before, self._plan = self._plan, plan
+        if plan is not before and (plan.teams != before.teams or {*plan.obstacles.values()} - self._obstacles):
+            self._obstacles = {*plan.obstacles.values(), *(self._obstacles if plan.teams == before.teams else ())}
+            text = _describe(plan, costs)
+            fields: dict[str, int | str] = {"member": self._slot, "plan": text, "round": step}
+            log.info("peer %d, step %d: new plan: %s", self._slot, step, text, extra=event("plan", **fields))
+            if self._spans is not None:
+                self._spans.change("plan", fields)
+
+
+def _describe(plan: Plan, costs: Mapping[int, Cost]) -> str:
+    ways = dict.fromkeys(costs, "whole (it is measured, or machines are not ready)")
+    ways |= {kind: f"whole ({LIMITS[obstacle]})" for kind, obstacle in plan.obstacles.items()}
+    for kind, team in plan.teams.items():
+        ways[kind] = ", ".join(f"peer {slot} {team[slot] / sum(team.values()):.0%}" for slot in sorted(team))
+    return "; ".join(f"{_name(costs.get(kind))}: {ways[kind]}" for kind in sorted(ways)) or "all calls are whole"
+
+
+def _name(cost: Cost | None) -> str:
+    if cost is None:
+        return "other calls"
+    times = {"whole": cost.whole_seconds, "shared": cost.shared_seconds}
+    measured = "".join(f", {1000 * seconds:.0f} ms {way}" for way, seconds in times.items() if seconds)
+    return f"{cost.label}, {'training calls' if cost.gradient_bytes else 'calls'} of {cost.rows} rows{measured}"

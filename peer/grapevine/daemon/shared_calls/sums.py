@@ -1,0 +1,236 @@
+"""The large sums of one script that shares calls. The daemon adds up the vectors of its own scripts (host_sum.py), and the gate all-reduces
+the result with the other hosts (vector_sum.py).
+
+A script that streams its vector gets each range of the sum at once. Otherwise the sum is kept until the script has got that far."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from concurrent.futures import Executor, Future
+from functools import partial
+from typing import Final
+
+import torch
+from torch import Tensor
+
+from grapevine.allreduce.decision import Close
+from grapevine.allreduce.host_sum import DECISION_SECONDS, INLINE, HostSum, SumFailed
+from grapevine.allreduce.vector_sum import MIN_LATE_SECONDS, VectorSum, time_limit
+from grapevine.protocols.shared_calls.messages import FAILED, Position, Progress, Route
+from grapevine.protocols.shared_calls.routes import between_gates, role_of, senders_of
+from grapevine.transport.base import ExchangeKey, Transport
+
+#: Sums that the script has not asked for yet take at most so many bytes, except for one. It copies a state if it misses one.
+MAX_KEPT_BYTES: Final = 1 << 29
+#: A gate remembers so many sums, because the other scripts of its daemon can get their decisions later.
+MAX_SUMS: Final = 8
+#: A sum fails if it has not ended so many seconds after the decision for a later one.
+OVERTAKEN_SECONDS: Final = 2.0
+#: Inside one host, the scripts get the sum in ranges of at most so many elements.
+MAX_RANGE: Final = 1 << 21
+
+
+class CallSums:
+    """memory: the bytes that the script shares with the daemon. dtype: of the vector in there. neighbors: returns the sums of all scripts
+    of this daemon. writer: the one thread that writes large ranges into that memory. report: sends a message to the script."""
+
+    def __init__(
+        self,
+        slot: int,
+        transport: Transport,
+        neighbors: Callable[[], Mapping[int, CallSums]],
+        writer: Executor,
+        report: Callable[[Progress], object],
+    ) -> None:
+        self.memory, self.dtype = torch.zeros(0, dtype=torch.uint8), torch.float32
+        self._slot, self._transport, self._neighbors = slot, transport, neighbors
+        self._writer, self._report = writer, report
+        self._remote = VectorSum(slot, transport)
+        self._lock = asyncio.Lock()  # all sums of this gate use the same memory
+        self._owners: set[int] = set()  # of the last one
+        self._sums: dict[int, HostSum] = {}  # of this gate, by their numbers
+        self._stream: HostSum | None = None  # in which the script takes part now
+        self._delivery: Future[object] | None = None  # the last one
+        self._kept: dict[Position, tuple[Tensor, int]] = {}  # each with the factor that makes it the sum
+        self._total = torch.zeros(0)
+
+    @property
+    def _vector(self) -> Tensor:
+        return self.memory[: len(self.memory) // 4 * 4].view(self.dtype)
+
+    # the part of each script
+
+    def join(self, close: Close, route: Route) -> HostSum | None:
+        """Begin an all-reduce. Return the argument for `add_up`, or None if the daemon has nothing to do or can't take part."""
+        role, size = role_of(self._slot, route, close), close.size[0]
+        if role == "group":
+            return None
+        if self._stream is not None and self._stream.lacks(self._slot):  # the others have gone on without it
+            self._stream.fail()
+        host = self._host_sum(close, route)
+        if host is None or (self._slot in host.senders and len(self._vector) < size):
+            self.refuse(close, route)
+            if role:  # the script must get its role first
+                asyncio.get_running_loop().call_soon(self._writer.submit, self._report, Progress(FAILED))
+            return None
+        if role:
+            self._join_stream(host, size, has_vector=role != "member")
+        else:
+            host.fill(self._slot, self._vector, size)
+        return host
+
+    async def add_up(self, host: HostSum, position: Position, close: Close, route: Route) -> None:
+        """Wait for the end of an all-reduce. If it fails, there is no sum for this position."""
+        role, size = role_of(self._slot, route, close), close.size[0]
+        try:
+            if route.gates[self._slot] == self._slot:
+                await self._lead(host, close, route)
+            result = await asyncio.shield(host.result)
+        finally:
+            if role or self._slot in (*host.senders, route.gates[self._slot]):
+                host.fail()
+        kept_bytes = sum(kept.nbytes for kept, _ in self._kept.values())
+        gate = self._neighbors().get(route.gates[self._slot])
+        is_valid = gate is None or gate._sums.get(close.step) is host  # otherwise the next sum has its memory
+        if result is not None and is_valid and not role and (not kept_bytes or kept_bytes + 4 * size <= MAX_KEPT_BYTES):
+            self._kept[position] = result
+
+    def _join_stream(self, host: HostSum, size: int, *, has_vector: bool) -> None:
+        self._stream, vector = host, self._vector
+
+        def deliver(total: Tensor, part: slice, factor: int) -> None:
+            _write(total[part], factor, vector[part])
+            if part.stop < size:
+                self._report(Progress(part.stop))
+
+        def listen(total: Tensor, part: slice, factor: int) -> None:
+            if self._stream is host:
+                self._in_order(len(host.listeners) * (part.stop - part.start), partial(deliver, total, part, factor))
+
+        def end(result: asyncio.Future[tuple[Tensor, int] | None]) -> None:
+            if self._stream is host:
+                self._stream = None
+                if result.result() is None:  # the script must get its role first
+                    self._writer.submit(self._report, Progress(FAILED))
+                else:
+                    self._in_order(0, partial(self._report, Progress(size)))
+
+        host.listeners += [listen] if has_vector else []
+        host.result.add_done_callback(end)
+
+    def _in_order(self, num_elements: int, work: Callable[[], object]) -> None:
+        """Write to the script after the last delivery: at once, or in the thread if that takes long."""
+        if num_elements <= INLINE and (self._delivery is None or self._delivery.done()):
+            work()
+        else:
+            self._delivery = self._writer.submit(work)
+
+    def fill(self, progress: Progress) -> None:
+        """Handle a message of the script about its stream."""
+        if self._stream is not None and progress.stop == FAILED:
+            self._stream.fail()
+        elif self._stream is not None:
+            self._stream.fill(self._slot, self._vector, progress.stop)
+
+    def leave_stream(self) -> None:
+        """Handle that the script has gone on, or has ended."""
+        stream, self._stream = self._stream, None
+        if stream is not None:
+            stream.fail()
+
+    def refuse(self, close: Close, route: Route) -> None:
+        """Let the exchanges of the others with this script fail at once."""
+        self._transport.advance(ExchangeKey(close.step + 2, 0))
+        is_needed = self._slot in close.owners or route.gates[self._slot] == self._slot
+        if is_needed and (host := self._host_sum(close, route)) is not None:
+            host.fail()
+
+    def _host_sum(self, close: Close, route: Route) -> HostSum | None:
+        if (gate := self._neighbors().get(route.gates[self._slot])) is None:
+            return None
+        if close.step not in gate._sums:
+            grace = max(close.grace, MIN_LATE_SECONDS) if route.is_streamed else DECISION_SECONDS
+            gate._sums[close.step] = host = HostSum(senders_of(gate._slot, route, close), close.size[0], grace)
+            host.on_failure = lambda: gate._transport.advance(ExchangeKey(close.step + 2, 0))
+            if len(gate._sums) > MAX_SUMS:
+                del gate._sums[next(iter(gate._sums))]
+        return gate._sums[close.step]
+
+    # the part of the gate
+
+    async def _lead(self, host: HostSum, close: Close, route: Route) -> None:
+        size, between = close.size[0], between_gates(route, close)
+        host.begin(time_limit(4 * size) + 10 * close.grace)
+        if self._lock.locked():
+            # An earlier sum may have failed elsewhere, or wait for a machine that the others have given up. Its time limit can be long.
+            seconds = OVERTAKEN_SECONDS + close.grace if self._owners <= {*close.owners} else 0.0
+            asyncio.get_running_loop().call_later(seconds, self._transport.advance, ExchangeKey(close.step + 1, 0))
+        async with self._lock:
+            self._owners = {*close.owners}
+            await self._free_memory()
+            try:
+                if len(between.weights) + len(between.receivers) > 1:
+                    await self._add_between_hosts(host, between)
+                    return
+                total, start = self._memory_for(size), 0
+                while start < size:
+                    _, stop = await host.add_up(start + 1, total, min(start + MAX_RANGE, size))
+                    host.publish(total, slice(start, stop), 1)
+                    start = stop
+                host.end((total, 1))
+            except SumFailed:
+                host.fail()
+
+    async def _add_between_hosts(self, host: HostSum, between: Close) -> None:
+        total = self._memory_for(between.size[0]) if len(host.senders) > 1 else None
+        factor = len(between.owners)
+
+        async def own(stop: int) -> Tensor:
+            return (await host.add_up(stop, total))[0]
+
+        mean, _ = await self._remote.stream(between, own, lambda mean, part: host.publish(mean, part, factor))
+        if mean is None:
+            raise SumFailed
+        host.end((mean, factor))
+
+    async def _free_memory(self) -> None:
+        """Make sure that no script needs the memory of the last sum. It is used again, because new memory is slow at first."""
+        await asyncio.sleep(0)  # the scripts that wait for the last sum keep it now
+        neighbors = list(self._neighbors().values())
+        for delivery in [each._delivery for each in neighbors]:
+            if delivery is not None and not delivery.done():
+                await asyncio.wait([asyncio.wrap_future(delivery)])
+        self._sums = {number: each for number, each in self._sums.items() if not each.result.done()}
+        if any(each._kept for each in neighbors):
+            self._total = torch.zeros(0)
+            self._remote.release()
+
+    def _memory_for(self, size: int) -> Tensor:
+        if len(self._total) < size:
+            self._total = torch.empty(size)
+        return self._total[:size]
+
+    # sums that are kept
+
+    def has(self, position: Position) -> bool:
+        return position in self._kept and len(self._kept[position][0]) <= len(self._vector)
+
+    def deliver(self, position: Position, reply: Callable[[], object], *, is_short: bool) -> None:
+        """Write a sum into the vector of the script, which waits for it. Then reply. is_short: whether the reply can't block."""
+        total, factor = self._kept[position]
+        self._in_order(len(total), partial(_write, total, factor, self._vector[: len(total)]))
+        if is_short:
+            self._in_order(0, reply)
+        else:
+            self._writer.submit(reply)
+
+    def forget_before(self, position: Position) -> None:
+        self._kept = {at: kept for at, kept in self._kept.items() if at >= position}
+
+
+def _write(total: Tensor, factor: int, vector: Tensor) -> None:
+    if factor == 1:
+        vector.copy_(total)
+    else:
+        torch.mul(total, factor, out=vector)

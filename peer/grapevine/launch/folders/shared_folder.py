@@ -1,0 +1,219 @@
+"""Selects the machine that writes the results, among those that run the same command in the same folder.
+
+The machines queue up with numbered files in a hidden folder, and touch them as heartbeats. That needs neither locks nor equal clocks. The
+first one writes as `python` does. The others run in private copies (private_copy.py). If all machines before it are gone, a machine
+publishes its copy as soon as it has got further than they did. A restarted machine is the last in the queue.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import shutil
+import socket
+import threading
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from grapevine.channel.messages import Reached
+from grapevine.launch.folders.private_copy import PrivateCopy, save_start
+from grapevine.security.keyring import is_loopback
+from grapevine.system.own_process import print_notice
+
+BEAT_SECONDS: Final = 0.5
+#: A machine is gone if its file has not changed for so many seconds.
+SILENT_SECONDS: Final = 10.0
+PUBLISH_SECONDS: Final = 2.0
+ABANDONED_SECONDS: Final = 24 * 3600.0
+#: The name of a queue begins so, and ends with so many digits of a hash of the command.
+QUEUE, KEY_DIGITS = ".grapevine-", 12
+
+
+class Ticket(NamedTuple):
+    """The file of a machine. start: the number of the machine that has begun the run, and saved the folder; -1: not yet known.
+    is_complete: it has written all results of a script that has ended normally. system, pid: identify its process."""
+
+    start: int = -1
+    steps: int = 0
+    has_left: bool = False
+    is_complete: bool = False
+    system: str = ""
+    pid: int = 0
+
+
+class SharedFolder:
+    """A place in the queue. address: that of the first machine. words: the script and its arguments. reached: returns how far the script
+    of this machine is. Raises OSError."""
+
+    def __init__(self, address: str, words: Sequence[str], reached: Callable[[], Reached]) -> None:
+        host = socket.gethostname() if is_loopback(address.rpartition(":")[0]) else ""
+        key = hashlib.sha256(json.dumps([address, host, *words]).encode()).hexdigest()[:KEY_DIGITS]
+        self._folder = Path.cwd() / f"{QUEUE}{key}"
+        self._words, self._reached = words, reached
+        self._ticket, self._is_publishing, self._has_failed = Ticket(), False, False
+        # For each machine: the time of its file, when this process first read that time, and whether it has seen a change.
+        self._changes: dict[int, tuple[int, float, bool]] = {}
+        self._tickets: dict[int, Ticket] = {}
+        self._left, self._system = threading.Event(), _system()
+        for self._number in count():
+            self._folder.mkdir(exist_ok=True)
+            with suppress(FileExistsError, FileNotFoundError):  # the last machine of a run deletes the folder
+                self._path(self._number).touch(exist_ok=False)
+                break
+        self._beating = threading.Thread(target=self._beat, name="shared folder", daemon=True)
+        self._beating.start()
+
+    @property
+    def is_first(self) -> bool:
+        return self._ticket.start == self._number
+
+    @property
+    def archive(self) -> Path:
+        """The folder as it was when the run began."""
+        return self._path(self._ticket.start).with_suffix(".tar")
+
+    def begin(self, is_stopped: Callable[[], bool]) -> None:
+        """Find the run in this folder, or begin one. This takes `SILENT_SECONDS` if all other computers have just been killed."""
+        while (alive := self._training()) and not is_stopped():
+            if starts := [ticket.start for number, ticket in alive.items() if self._changes[number][2]]:
+                self._ticket = Ticket(max(starts))
+            if self._ticket.start >= 0:
+                return
+            time.sleep(BEAT_SECONDS / 5)
+        if is_stopped():
+            return
+        archive = self._path(self._number).with_suffix(".tar")
+        for older in self._folder.glob("*.tar"):
+            older.unlink(missing_ok=True)
+        _delete_abandoned(self._folder)
+        try:
+            save_start(self._words, archive)
+        except OSError:  # the others report it
+            archive.unlink(missing_ok=True)
+        self._ticket = Ticket(self._number)
+
+    def follow(self, copy: PrivateCopy, has_ended: threading.Event, is_stopped: Callable[[], bool]) -> None:
+        """Publish a copy whenever that is the job of this machine, until its script has ended."""
+        while not has_ended.wait(PUBLISH_SECONDS):
+            if not is_stopped() and not self._alive(range(self._number)):
+                self._take_over_if_ahead(has_succeeded=False)
+            if self._is_publishing:
+                self._publish(copy, has_ended=False)
+
+    def finish(self, copy: PrivateCopy | None, is_stopped: Callable[[], bool], *, has_succeeded: bool) -> bool:
+        """Make sure that the folder has the results, after the script has ended. Return False if they could not be written."""
+        is_written = copy is None
+        if copy is not None:
+            began, has_noticed = time.monotonic(), False
+            while has_succeeded and not is_stopped() and self._alive(range(self._number)):
+                if not has_noticed and time.monotonic() > began + SILENT_SECONDS / 2:
+                    has_noticed = True
+                    print_notice("waiting until another machine has written the results to this folder")
+                time.sleep(BEAT_SECONDS / 5)
+            if has_succeeded and not is_stopped():
+                self._take_over_if_ahead(has_succeeded=True)
+            if self._is_publishing and not (is_written := self._publish(copy, has_ended=True)):
+                return False
+        self._ticket = self._ticket._replace(is_complete=has_succeeded and is_written and not self._reached().withheld)
+        return True
+
+    def leave(self) -> None:
+        """Leave the queue. The last machine deletes it."""
+        self._left.set()
+        self._beating.join()
+        self._ticket = self._ticket._replace(has_left=True)
+        self._write()
+        numbers = [int(path.name) for path in self._folder.glob("*") if path.name.isdecimal()]
+        if self._alive(numbers):
+            return
+        # A silent machine may only be paused. If it finds no queue, it takes the results as complete.
+        tickets = [self._tickets.get(number, Ticket()) for number in numbers]
+        if all(each.has_left for each in tickets) or any(each.is_complete for each in self._of_this_run(tickets)):
+            shutil.rmtree(self._folder, ignore_errors=True)
+
+    def _publish(self, copy: PrivateCopy, *, has_ended: bool) -> bool:
+        try:
+            copy.publish(self._reached().withheld, has_ended=has_ended)
+        except OSError as error:
+            if has_ended or not self._has_failed:
+                print_notice(f"can't write the results: {error}")
+            self._has_failed = True
+            return False
+        return True
+
+    def _take_over_if_ahead(self, *, has_succeeded: bool) -> None:
+        """Begin to publish if the files of this machine are better than those that earlier machines have written."""
+        if self._is_publishing or not self._path(self._number).exists():
+            return
+        steps, others = self._reached().steps, self._of_this_run([*self._tickets.values()])
+        if all(steps > each.steps for each in others if each.is_complete or not has_succeeded):
+            self._is_publishing = True
+            print_notice("this machine writes the results from now on, because the one that did has not completed them")
+
+    def _training(self) -> dict[int, Ticket]:
+        """Return the earlier machines that may still run, without those that only end a complete run."""
+        alive = self._alive(range(self._number))
+        complete = {each.start: each.steps for each in self._tickets.values() if each.is_complete}
+        return {number: each for number, each in alive.items() if each.steps > complete.get(each.start, -1)}
+
+    def _of_this_run(self, tickets: Sequence[Ticket]) -> list[Ticket]:
+        return [each for each in tickets if each.start == self._ticket.start]
+
+    def _alive(self, numbers: Sequence[int]) -> dict[int, Ticket]:
+        """Read the files of these machines, and return those of the ones that may still run."""
+        alive, own = {}, _read(self._path(self._number))
+        for number in numbers:
+            if own is None or (found := _read(self._path(number))) is None:
+                continue
+            (changed_at, ticket), now = found, time.monotonic()
+            ticket = self._tickets[number] = ticket or self._tickets.get(number, Ticket())
+            if number not in self._changes:  # both times are from the clock of the file server
+                self._changes[number] = changed_at, now - max(own[0] - changed_at, 0) / 1e9, False
+            elif changed_at != self._changes[number][0]:
+                self._changes[number] = changed_at, now, True
+            is_killed = self._system and ticket.system == self._system and not os.path.exists(f"/proc/{ticket.pid}")
+            if not ticket.has_left and not is_killed and now < self._changes[number][1] + SILENT_SECONDS:
+                alive[number] = ticket
+        return alive
+
+    def _path(self, number: int) -> Path:
+        return self._folder / str(number)
+
+    def _beat(self) -> None:
+        while not self._left.wait(BEAT_SECONDS):
+            self._write()
+
+    def _write(self) -> None:
+        ticket = self._ticket._replace(steps=self._reached().steps, system=self._system, pid=os.getpid())
+        with suppress(OSError), self._path(self._number).open("r+") as file:
+            file.write(json.dumps(ticket).ljust(200))
+
+
+def _system() -> str:
+    """Return a name that only processes have which see each other in /proc, or "" without /proc."""
+    with suppress(OSError):
+        return Path("/proc/sys/kernel/random/boot_id").read_text().strip() + os.readlink("/proc/self/ns/pid")
+    return ""
+
+
+def _delete_abandoned(own: Path) -> None:
+    """Delete the queues of other commands whose machines were all killed long ago."""
+    for folder in own.parent.glob(f"{QUEUE}{'[0-9a-f]' * KEY_DIGITS}"):
+        with suppress(OSError):
+            if all(each.stat().st_mtime < time.time() - ABANDONED_SECONDS for each in (folder, *folder.iterdir())):
+                shutil.rmtree(folder)
+
+
+def _read(path: Path) -> tuple[int, Ticket | None] | None:
+    """Return the time and the content of a machine's file. NFS shows changes only to a process that opens the file again."""
+    with suppress(OSError), path.open() as file:
+        changed_at = os.fstat(file.fileno()).st_mtime_ns
+        with suppress(ValueError, TypeError):
+            return changed_at, Ticket(*json.load(file))
+        return changed_at, None
+    return None

@@ -1,0 +1,97 @@
+"""Decides where each copy of a script runs: in the user's folder, or in a private copy of it."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import tempfile
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+from itertools import count
+from pathlib import Path
+from zlib import crc32
+
+from grapevine.channel.messages import CLUSTER, Reached
+from grapevine.launch.folders.private_copy import PrivateCopy, save_start
+from grapevine.launch.folders.shared_folder import SharedFolder
+from grapevine.options.request import ClusterRequest
+from grapevine.system.mirror import PREFIX
+from grapevine.system.own_process import print_notice
+
+
+def temporary_name(cwd: Path) -> str:
+    """Return the name, without its number, of the temporary folder of each command that runs in `cwd`."""
+    return f"{PREFIX}{crc32(os.fsencode(cwd)):08x}"
+
+
+@contextmanager
+def temporary_folder() -> Iterator[str]:
+    """Yield a new folder for a command. Its name is the same in each run if possible, because caches have paths of data in their keys."""
+    name = temporary_name(Path.cwd())
+    for number in count():
+        with suppress(FileExistsError):
+            os.mkdir(folder := os.path.join(tempfile.gettempdir(), f"{name}-{number}"), 0o700)
+            break
+    try:
+        yield folder
+    finally:
+        shutil.rmtree(folder, ignore_errors=True)
+
+
+class Workplaces:
+    """words: the script and its arguments. folder: the temporary one of the command. copies: for each process its private copy, or None
+    if it writes the results itself."""
+
+    def __init__(
+        self, request: ClusterRequest, words: Sequence[str], folder: Path, is_stopped: Callable[[], bool]
+    ) -> None:
+        self.copies: list[PrivateCopy | None] = [None] * request.num_loops
+        self._request, self._words, self._folder, self._is_stopped = request, words, folder, is_stopped
+        self._shared: SharedFolder | None = None
+        self._following: threading.Thread | None = None
+        self._has_ended = threading.Event()
+
+    def prepare(self) -> None:
+        """Make the private copies. Call this before any script starts."""
+        if self._request.seed is None:  # other machines may take part
+            with suppress(OSError):  # then no machine can write results to this folder
+                address = os.environ.get(CLUSTER, self._request.addresses[0])
+                self._shared = SharedFolder(address, self._words, partial(Reached.load, self._folder))
+        if (shared := self._shared) is not None:
+            shared.begin(self._is_stopped)
+        numbers = range(1 if shared is None or shared.is_first else 0, len(self.copies))
+        if not numbers or self._is_stopped():
+            return
+        archive = self._folder / "start.tar" if shared is None else shared.archive
+        try:
+            if shared is None:
+                save_start(self._words, archive)
+            for number in numbers:
+                self.copies[number] = PrivateCopy(self._folder / str(number), archive)
+        except OSError as error:
+            print_notice(f"can't make a private copy of this folder, so libraries may write files twice: {error}")
+            for number in numbers:
+                self.copies[number] = self.copies[number] or PrivateCopy(self._folder / str(number), None)
+        if shared is not None and (copy := self.copies[0]) is not None:
+            print_notice("another machine writes the results to this folder; this one takes over if that one fails")
+            arguments = copy, self._has_ended, self._is_stopped
+            self._following = threading.Thread(target=shared.follow, args=arguments, name="publish", daemon=True)
+            self._following.start()
+
+    def finish(self, *, has_succeeded: bool) -> bool:
+        """As `SharedFolder.finish`."""
+        self._stop_following()
+        has_succeeded &= not self._is_stopped()
+        return not self._shared or self._shared.finish(self.copies[0], self._is_stopped, has_succeeded=has_succeeded)
+
+    def close(self) -> None:
+        self._stop_following()
+        if self._shared is not None:
+            self._shared.leave()
+
+    def _stop_following(self) -> None:
+        self._has_ended.set()
+        if self._following is not None:
+            self._following.join()

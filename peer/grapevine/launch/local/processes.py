@@ -1,0 +1,326 @@
+"""`grapevine run`: start one or more copies of a script on this machine, and connect them to a cluster.
+
+This process is the daemon of all copies (loop_daemon.py), and waits until they have ended.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import signal
+import subprocess
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, nullcontext, suppress
+from functools import partial
+from pathlib import Path
+from typing import IO, Final
+
+from grapevine.channel.messages import CLUSTER, CORES, FILES, FIRST, PRIVATE, STARTED, VARIABLE, WARNINGS, Reached
+from grapevine.launch.folders.workplaces import Workplaces, temporary_folder
+from grapevine.launch.local.gpus import Gpus, find_gpus
+from grapevine.launch.local.terminals import hidden_terminal
+from grapevine.launch.local.torchrun import torchrun_variables
+from grapevine.launch.sessions.listener import ScriptListener
+from grapevine.options.request import ClusterRequest
+from grapevine.system.event_loop import Signals
+from grapevine.system.exit_codes import ConfigError, ExitCode
+from grapevine.system.own_process import LAUNCHED, LAUNCHED_AT, command, own_variables, print_notice
+from grapevine.system.quick_imports import quick_imports
+
+#: This text in the arguments of the script is replaced by the number of the process.
+NUMBER: Final = "{peer}"
+#: How long the peers have to leave the cluster after the scripts have ended.
+LEAVE_SECONDS: Final = 10.0
+#: Further copies are stopped so many seconds after the first one has ended. They may wait for a file that is not in their private copy.
+LINGER_SECONDS: Final = 30.0
+#: The terminal sends ctrl-C to all processes. If only this one gets the signal, it passes the signal on after so many seconds.
+SIGNAL_SECONDS: Final = 0.5
+#: How much of the output of a failed process is shown: the number of lines, and of bytes.
+LAST_LINES, LAST_BYTES = 20, 1 << 16
+#: If the first copy fails within so many seconds too, the cause is probably the same.
+SAME_ERROR_SECONDS: Final = 2.0
+#: The exit codes of a process that ctrl-C has ended.
+INTERRUPTED: Final = (-signal.SIGINT, 128 + signal.SIGINT)
+#: If a scheduler has set these variables, a script or its framework would start DDP.
+RANKS: Final = (
+    *(
+        "RANK",
+        "WORLD_SIZE",
+        "LOCAL_RANK",
+        "LOCAL_WORLD_SIZE",
+        "GROUP_RANK",
+        "NODE_RANK",
+        "TORCHELASTIC_RUN_ID",
+        "PMI_RANK",
+        "PMI_SIZE",
+    ),
+    *(f"{mpi}_COMM_WORLD_{name}" for mpi in ("OMPI", "MV2") for name in ("RANK", "SIZE", "LOCAL_RANK", "LOCAL_SIZE")),
+)
+#: A warning of Grapevine or of Python, and its text.
+WARNING: Final = re.compile(r"^(?:grapevine: warning|\S.*:\d+: \w*Warning): (.+)$", re.MULTILINE)
+#: A warning of a further copy is shown after so many seconds, unless the first copy has had it too.
+SAME_WARNING_SECONDS: Final = 1.0
+
+
+async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bool, log_dir: Path | None) -> int:
+    """Run the copies of a script until all have ended. Return the exit code of the first one, which has the results. Raise ConfigError.
+
+    request: the cluster, and the number of copies. words: the script and its arguments. log_dir: the folder for the output of the copies.
+    If it is None, the terminal shows the output of the first copy, and the last lines of each one that has failed."""
+    events, copies, stopped = asyncio.get_running_loop(), list[ScriptCopy](), asyncio.Event()
+
+    def stop(name: str) -> None:
+        for copy in copies:
+            events.call_later(SIGNAL_SECONDS if name == "SIGINT" else 0.0, copy.stop, signal.Signals[name])
+
+    def interrupt(name: str = "SIGINT") -> None:
+        stopped.set()
+        stop(name)
+
+    with ExitStack() as stack:
+        logs = [stack.enter_context(log) if log else None for log in _open_logs(log_dir, request.num_loops)]
+        listener = ScriptListener()
+        stack.callback(listener.close)
+        # This process deletes the files, because a copy can't do so after SIGTERM.
+        files = stack.enter_context(temporary_folder())
+        shared = {
+            # else the words in a set have another order in each process, and scripts number their classes in this order
+            "PYTHONHASHSEED": os.environ.get("PYTHONHASHSEED", "0"),
+            VARIABLE: listener.variable,
+            FILES: files,
+        }
+        threads = stack.enter_context(ThreadPoolExecutor(request.num_loops + 1, "output"))
+        # The copies get the default handlers of these signals, also if a shell has started this process with SIGINT ignored.
+        stack.enter_context(Signals(interrupt, interrupt))
+        warnings = Warnings(Path(files, "warnings"))
+        # Counting the GPUs can need torch. A single copy gets all of them, so it does not wait for that.
+        gpus = find_gpus() if request.num_loops > 1 else Gpus()
+        _print_notices(request, gpus.notice(request.num_loops))
+        places, started_at = Workplaces(request, words, Path(files), stopped.is_set), time.time()
+        stack.callback(places.close)
+        await asyncio.to_thread(places.prepare)
+        if stopped.is_set():
+            return 128 + signal.SIGINT
+        for number, (log, place) in enumerate(zip(logs, places.copies, strict=True)):
+            own = [word.replace(NUMBER, str(number_in_cluster(number))) for word in words]
+            command = _command(
+                number, request, ["module" if is_module else "path", *(place.words(own) if place else own)]
+            )
+            variables = {**shared, **_resources(number, request.num_loops), **gpus.of(number, request.num_loops)}
+            variables |= torchrun_variables() if request.torchrun else {}
+            variables |= {} if number else {WARNINGS: str(warnings.path)}
+            variables |= {STARTED: str(started_at)} if any(places.copies) else {}
+            variables[LAUNCHED] = str(LAUNCHED_AT)
+            variables |= {PRIVATE: str(place.folder)} if place else {}
+            folder = place.cwd if place else None
+            first, is_shown = copies[0] if copies else None, log_dir is None and not number
+            copies.append(ScriptCopy(number, command, variables, log, first, folder, is_shown=is_shown))
+            stack.callback(copies[-1].kill)
+            if log_dir is None:
+                copies[-1].on_output = partial(warnings.see, number)
+        ended = [events.run_in_executor(threads, copy.wait) for copy in copies]
+        # Only the first copy writes results, so without it the others would train for nothing.
+        ended[0].add_done_callback(
+            lambda first: events.call_later(0 if first.result() else LINGER_SECONDS, stop, "SIGTERM")
+        )
+        if request.num_loops == 1:
+            threads.submit(_print_gpus_of_single_copy)
+        connections = _start_daemon(request, listener, ended, stopped)
+        code, *others = await asyncio.gather(*ended)
+        if request.is_gossip and ExitCode.ABSENT in others and not (code or Reached.load(Path(files)).steps):
+            code = ExitCode.ABSENT  # the others could not train without the first copy
+        await asyncio.to_thread(warnings.finish)
+        _, unfinished = await asyncio.wait(connections, timeout=LEAVE_SECONDS)
+        for connection in unfinished:
+            connection.cancel()
+        if not await asyncio.to_thread(places.finish, has_succeeded=not code):
+            code = code or 1
+    return code if code >= 0 else 128 - code
+
+
+def _start_daemon(
+    request: ClusterRequest, listener: ScriptListener, ended: Sequence[asyncio.Future[int]], stopped: asyncio.Event
+) -> list[asyncio.Task[None]]:
+    """Return a task for each running copy, which connects it to the cluster. ended: their exit codes."""
+    # The scripts load torch at the same time as this process.
+    with quick_imports():
+        from grapevine.launch.sessions.loop_daemon import make_session
+
+        session = make_session(request, stopped)
+    connections = [asyncio.create_task(session.connect(i, listener)) for i in range(request.num_loops)]
+
+    def forget(number: int, code: asyncio.Future[int]) -> None:
+        session.forget(number)
+        if number not in session.joined:
+            connections[number].cancel()
+            if not (code.cancelled() or stopped.is_set()):
+                connections.append(asyncio.create_task(session.report_absence(number, code.result())))
+
+    for number, each in enumerate(ended):
+        each.add_done_callback(partial(forget, number))
+    return connections
+
+
+def number_in_cluster(number: int) -> int:
+    """Return the value of `{peer}` for a copy."""
+    first, _, distance = os.environ.get(FIRST, "0").partition(":")
+    return int(first) + number * int(distance or 1)
+
+
+def _print_notices(request: ClusterRequest, of_gpus: str | None) -> None:
+    if os.environ.get("WORLD_SIZE", "1") != "1" and not request.torchrun:
+        print_notice(
+            "the script does not get the variables RANK and WORLD_SIZE, because it must run as a single process"
+        )
+    if of_gpus:
+        print_notice(of_gpus)
+
+
+def _print_gpus_of_single_copy() -> None:
+    if notice := find_gpus().notice(1):
+        print_notice(notice)
+
+
+def _open_logs(folder: Path | None, number: int) -> Sequence[IO[bytes] | None]:
+    """Return an open file for the output of each copy. Raise ConfigError."""
+    if folder is None:
+        return [None] * number
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        return [(folder / f"peer-{i}.log").open("wb", buffering=0) for i in range(number)]
+    except OSError as error:
+        raise ConfigError(f"--log-dir: can't write {error.filename}: {error.strerror}") from None
+
+
+def _command(number: int, request: ClusterRequest, words: Sequence[str]) -> Sequence[str]:
+    return command("grapevine.script.script_process", str(number), request.to_json(), *words)
+
+
+def _resources(number: int, num_copies: int) -> Mapping[str, str]:
+    """Return environment variables that give this copy its part of the cores. A single copy may use all.
+
+    A number of threads that the user has set stays."""
+    if num_copies == 1:
+        return {}
+    found: dict[str, str] = {}
+    if "OMP_NUM_THREADS" not in os.environ:
+        cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+        found |= {"OMP_NUM_THREADS": str(max(cores // num_copies, 1)), CORES: str(cores)}
+    if number:  # a tracker then shows one run, and not one for each copy
+        found["WANDB_MODE"] = "disabled"
+    return found
+
+
+class Warnings:
+    """Shows the warnings that only a further copy has, each once. path: the file with those of the first copy."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._timers: dict[str, threading.Thread] = {}
+        self._has_ended = threading.Event()
+
+    def see(self, number: int, output: bytes) -> None:
+        for text in WARNING.findall(output.decode(errors="replace")):
+            if text not in self._timers and len(self._timers) < LAST_LINES:
+                timer = self._timers[text] = threading.Thread(target=self._show, args=(number, text))
+                timer.start()
+
+    def _show(self, number: int, text: str) -> None:
+        self._has_ended.wait(SAME_WARNING_SECONDS)
+        if not self.path.exists() or text not in self.path.read_text(errors="replace"):
+            print_notice(f"process {number} warns: {text}")
+
+    def finish(self) -> None:
+        """Show the remaining warnings at once, because the first copy has ended."""
+        self._has_ended.set()
+        for timer in list(self._timers.values()):
+            timer.join()
+
+
+class ScriptCopy:
+    """One copy of the script. Its output goes to the terminal, or is read here.
+
+    words: the command. log: a file for the output. first: the first copy, if this is another one. folder: its current folder, if
+    that is not the usual one. is_shown: whether the process uses the terminal."""
+
+    def __init__(
+        self,
+        number: int,
+        words: Sequence[str],
+        variables: Mapping[str, str],
+        log: IO[bytes] | None,
+        first: ScriptCopy | None = None,
+        folder: Path | None = None,
+        *,
+        is_shown: bool,
+    ) -> None:
+        self.on_output: Callable[[bytes], object] = lambda data: None
+        self._first = first
+        self._number = number
+        self._log = log
+        self._last = b""
+        self._was_stopped = False
+        hidden = {*RANKS, CLUSTER, FIRST, *own_variables}
+        env = {**{name: value for name, value in os.environ.items() if name not in hidden}, **variables}
+        env |= {"PWD": str(folder)} if folder else {}
+        with nullcontext() if is_shown else hidden_terminal() as terminal:
+            self._terminal, inner = (terminal[0] if terminal else None), (terminal[1] if terminal else None)
+            stdin = inner if inner and os.isatty(0) else subprocess.DEVNULL
+            stdout = inner if inner and log is None and os.isatty(1) else subprocess.PIPE
+            self._process = subprocess.Popen(
+                words,
+                stdin=None if is_shown else stdin,
+                stdout=None if is_shown else stdout,
+                stderr=None if is_shown else subprocess.STDOUT,
+                cwd=folder,
+                env=env,
+            )
+
+    def wait(self) -> int:
+        """Read the output until the process has ended, and return the exit code. If the process has failed, print its last lines."""
+        with ExitStack() as stack:
+            terminal = None if self._terminal is None else stack.enter_context(open(self._terminal, "rb"))
+            if (output := self._process.stdout or terminal) is None:
+                return self._process.wait()
+            stack.enter_context(output)
+            with suppress(OSError):  # this is how a terminal ends on Linux
+                while data := os.read(output.fileno(), LAST_BYTES):
+                    self._last = (self._last + data)[-LAST_BYTES:]
+                    self._save(data)
+                    self.on_output(data)
+            code = self._process.wait()
+        if code and code not in INTERRUPTED and not self._was_stopped and not self._is_repeated():
+            lines = self._last.decode(errors="replace").splitlines()[-LAST_LINES:]
+            print_notice("\n".join([f"process {self._number} ended with exit code {code}:", *lines]))
+        return code
+
+    def _is_repeated(self) -> bool:
+        """Return whether the first copy has failed too. It has already shown the error then."""
+        with suppress(subprocess.TimeoutExpired):
+            return self._first is not None and self._first._process.wait(SAME_ERROR_SECONDS) != 0
+        return False
+
+    def stop(self, sign: signal.Signals) -> None:
+        """Send a signal to the process, if it still runs."""
+        if self._process.poll() is None:
+            self._was_stopped = True
+            if os.name == "nt":
+                self._process.terminate()
+            else:
+                self._process.send_signal(sign)
+
+    def kill(self) -> None:
+        self._process.kill()
+
+    def _save(self, data: bytes) -> None:
+        if self._log is None:
+            return
+        try:
+            self._log.write(data)
+        except OSError as error:
+            print_notice(f"can't write {self._log.name}: {error.strerror}; the rest of this output is lost")
+            self._log = None

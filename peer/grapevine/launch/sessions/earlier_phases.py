@@ -1,0 +1,41 @@
+"""Brings a late or restarted script through the phases that its run has ended. It skips their steps, with their final models."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import torch
+from torch import Tensor
+
+from grapevine.channel import messages as channel
+from grapevine.daemon.gossip.script_requests import REQUESTS, SendPhase
+from grapevine.daemon.script_connection import ScriptConnection
+from grapevine.launch.slots.start import Slot
+from grapevine.system.exit_codes import ExitCode, Fatal
+from grapevine.transport.client import PeerClient, PeerUnreachable
+
+
+async def fetch_phase(slot: Slot, request: SendPhase, vector: Tensor) -> None:
+    """Copy the final model of a phase into the vector [d], from any peer. Raises Fatal."""
+    for address in (each for peer, each in slot.addresses.items() if peer != slot.number):
+        with suppress(PeerUnreachable):
+            async with PeerClient(address, slot.keyring.credentials()) as client:
+                data = await client.ask_script(REQUESTS.encode(request), vector.nbytes, slot.config.round_timeout)
+            if len(data) == vector.nbytes:
+                vector.copy_(torch.frombuffer(data, dtype=vector.dtype))
+                return
+    problem = f"the run has ended phase {request.phase}, and no peer has sent a model of it that fits this script"
+    raise Fatal(ExitCode.LOST, f"{problem}; start the same script on all machines")
+
+
+async def skip_phase(script: ScriptConnection) -> channel.Left:
+    """Reply to the script until it has ended its phase, and return the last reply. Its vector has the final model."""
+    ends: list[channel.Ended] = []
+    script.on_ended = ends.append
+    while isinstance(moved := await script.request(), channel.Moved | channel.Lengths):
+        if isinstance(moved, channel.Lengths):
+            script.send(moved)
+            continue
+        has_model, averaged = moved.leaves or not moved.steps, channel.Averaged(is_premature=True)
+        script.send(channel.Mixed(has_model=has_model, position=channel.LATER_PHASE, averaged=averaged))
+    return channel.Left(goes_on=any(each.goes_on for each in ends))

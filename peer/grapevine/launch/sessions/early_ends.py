@@ -1,0 +1,78 @@
+"""Handles scripts with gossip that end before their first step. They have no peer, so the others would wait until `--start-timeout`."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Final
+
+from grapevine.daemon.gossip.gossip_peer import GossipPeer
+from grapevine.daemon.gossip.script_requests import REQUESTS, Absent
+from grapevine.launch.slots.start import ANSWER_SECONDS, RETRY_SECONDS, SlotSearch, request_invitation
+from grapevine.options.config import MAX_PEERS
+from grapevine.options.request import ClusterRequest
+from grapevine.security.keyring import keyrings_for
+from grapevine.system.exit_codes import ExitCode, Fatal
+from grapevine.system.own_process import print_notice
+from grapevine.transport.client import PeerClient, PeerUnreachable
+
+#: After a normal end, the daemon tries so many seconds to reach the first machine, which only listens from its first step on.
+REPORT_SECONDS: Final = 8.0
+CAUSE: Final = "look at its output; a DataLoader with drop_last has no batch if its data set is too small"
+
+
+class Needed(Fatal):
+    """The run can't begin without an absent script."""
+
+
+class Absences:
+    """The absent scripts that this daemon knows."""
+
+    def __init__(self, request: ClusterRequest) -> None:
+        self._known: list[Absent] = []
+        self._num_shown = 0
+        self._needs_all = request.has_own_data and "min_peers" not in request.options
+
+    def add(self, absent: Absent, *, is_needed: bool = False) -> None:
+        self._needs_all |= is_needed
+        if absent not in self._known and len(self._known) < MAX_PEERS:
+            self._known.append(absent)
+
+    def check(self, host: GossipPeer) -> None:
+        """Let a peer that waits for the start go on without the absent scripts. Raises Needed if the run needs them."""
+        config, ended = host.config, [each for each in self._known if not each.may_return]
+        num_left = config.peers - len(ended)
+        if ended and (self._needs_all or num_left < (config.min_peers or config.peers // 2 + 1)):
+            raise Needed(ExitCode.ABSENT, f"{_sentence(ended[0])}, and the run can't begin without it; {CAUSE}")
+        if ended:
+            host.joining.expected = config.min_peers or num_left
+        for each in self._known[self._num_shown :]:
+            print_notice(f"{_sentence(each)}; {'start it again' if each.may_return else 'the run begins without it'}")
+        self._num_shown = len(self._known)
+
+
+def _sentence(absent: Absent) -> str:
+    name = "".join(filter(str.isprintable, absent.name[:100]))
+    return f"the script of {name} has {'failed' if absent.may_return else 'ended'} before its first step"
+
+
+async def report(absent: Absent, search: SlotSearch) -> None:
+    """Send an absence to all peers that wait for the start."""
+    first = search.addresses[0]
+
+    async def send(client: PeerClient) -> None:
+        with suppress(PeerUnreachable):
+            async with client:
+                await client.ask_script(REQUESTS.encode(absent), 1, ANSWER_SECONDS)
+
+    with suppress(TimeoutError):
+        async with asyncio.timeout(REPORT_SECONDS):
+            while True:
+                with suppress(PeerUnreachable):
+                    keyring, _, invitation = await request_invitation(first, keyrings_for(first, search.chosen))
+                    addresses = {first, *filter(None, invitation.addresses)}
+                    await asyncio.gather(*(send(PeerClient(each, keyring.credentials())) for each in addresses))
+                    return
+                if absent.may_return or await search.is_first():
+                    return
+                await asyncio.sleep(RETRY_SECONDS)

@@ -1,0 +1,190 @@
+"""Connects the training loops of this machine to a run of a gossip algorithm. Each one is the trainer of a peer.
+
+A peer needs the size of its model, so it starts at the first step of its loop. Each later phase, with other parameters, has a new peer."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import socket
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import torch
+from torch import Tensor
+
+from grapevine.assembly.parts import BAD_INPUT, make_schedule
+from grapevine.channel import messages as channel
+from grapevine.checkpoints.phases import folder_of, next_run, phase_of
+from grapevine.daemon.gossip.gossip_peer import GossipPeer
+from grapevine.daemon.gossip.script_requests import REQUESTS, Absent, SendPhase, as_reply
+from grapevine.daemon.script_connection import ScriptConnection
+from grapevine.launch.addresses import page_port
+from grapevine.launch.sessions.earlier_phases import fetch_phase, skip_phase
+from grapevine.launch.sessions.early_ends import Absences, Needed, report
+from grapevine.launch.sessions.listener import ScriptListener
+from grapevine.launch.sessions.session import Session
+from grapevine.launch.slots.process import open_peer
+from grapevine.launch.slots.start import Slot
+from grapevine.options.config import validated
+from grapevine.options.request import ClusterRequest
+from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
+from grapevine.system.own_process import print_notice
+
+#: A loop waits at most so many seconds for the earlier loops of this machine. So each gets the same slot and checkpoints in each run.
+ORDER_SECONDS: Final = 30.0
+#: If the training has not begun after so many seconds, a line says why.
+PATIENT_SECONDS: Final = 5.0
+
+
+@dataclass(slots=True)
+class _Loop:
+    """slot, expected: its place in this phase and the number of all peers, if it has trained in the phase before."""
+
+    number: int
+    script: ScriptConnection
+    phase: int = 1
+    slot: Slot | None = None
+    expected: int = 0
+
+
+class GossipSession(Session):
+    def __init__(self, request: ClusterRequest, stopped: asyncio.Event | None = None) -> None:
+        # A run continues only from checkpoints with its own name.
+        super().__init__(request if request.checkpoint is None else request._replace(run_seed=0), stopped)
+        self._has_slot = [asyncio.Event() for _ in range(request.num_loops)]
+        self._absences, self._have_stepped = Absences(request), set[int]()
+        self._finals: dict[SendPhase, Tensor] = {}  # the vectors of ended phases, which are files
+
+    def forget(self, number: int) -> None:
+        self._has_slot[number].set()
+        self._first_listens.set()
+
+    async def report_absence(self, number: int, code: int) -> None:
+        is_open = self._request.seed is None
+        if number in self._have_stepped:
+            return
+        name = f"process {number}" + f" on {socket.gethostname()}" * is_open
+        absent = Absent(name, may_return=is_open and code != 0)
+        self._absences.add(absent, is_needed=not number)  # only the first loop writes results
+        if is_open:
+            with suppress(Fatal, ConfigError):
+                await report(absent, self.search)
+
+    async def connect(self, number: int, listener: ScriptListener) -> None:
+        script = ScriptConnection(await listener.loop(number))
+        try:
+            options = self._options(number)
+            make_schedule(validated(options))
+            await self._follow(_Loop(number, script), options)
+        except Exception as error:
+            script.send(self._failure(ConfigError(str(error)) if isinstance(error, BAD_INPUT) else error))
+        finally:
+            self.forget(number)
+            self._arrived[number].set()
+            await script.finish()
+
+    def _options(self, number: int) -> Mapping[str, object]:
+        own = {"metrics_port": page_port(self._request.metrics_port, number)}
+        return {"log_level": "error", "partition": "iid", "seed": 0, **self._request.options, **own}
+
+    async def _wait_for_turn(self, number: int) -> None:
+        if number:  # the first loop of this machine may have to start the run
+            await self._first_listens.wait()
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._has_slot[number - 1].wait(), ORDER_SECONDS)
+
+    async def _follow(self, loop: _Loop, options: Mapping[str, object]) -> None:
+        """Serve all phases of a loop. Raises Fatal."""
+        while isinstance(model := await loop.script.request(), channel.Model):
+            vector = channel.take_vector(Path(model.path), model.num_elements)
+            self._have_stepped.add(loop.number)
+            await self._wait_for_turn(loop.number)
+            serve = partial(self._serve_phase, loop, model, vector)
+            left = await (self.search.run(options, serve) if loop.slot is None else serve(loop.slot))
+            if isinstance(left, Fatal):
+                raise left
+            if not left.goes_on:
+                return
+            if self._request.seed is None:  # other machines can join
+                self._finals.setdefault(SendPhase(loop.phase, model.fingerprint), vector)
+            loop.phase += 1
+            loop.script.send(left)
+            gc.collect()  # the vectors of the last peer
+
+    async def _serve_phase(self, loop: _Loop, model: channel.Model, vector: Tensor, slot: Slot) -> channel.Left | Fatal:
+        """Return how a phase has ended. Raises an error after which the search should try again."""
+        self._has_slot[loop.number].set()
+        if phase_of(slot.config.run) == loop.phase:
+            return await self._train(loop, model, vector, slot)
+        if phase_of(slot.config.run) < loop.phase:
+            return Fatal(ExitCode.LOST, f"the run has ended before this script has reached phase {loop.phase}")
+        self._first_listens.set()
+        self.search.release(slot)
+        await fetch_phase(slot, SendPhase(loop.phase, model.fingerprint), vector)
+        loop.script.send(channel.Joined(0, slot.number, len(slot.addresses) - 1, "", ""))
+        if not (left := await skip_phase(loop.script)).goes_on:
+            loop.script.send(left)
+        return left
+
+    async def _train(self, loop: _Loop, model: channel.Model, vector: Tensor, slot: Slot) -> channel.Left | Fatal:
+        """Run the peer of a phase. The result is as in `_serve_phase`."""
+        number, script, config = loop.number, loop.script, slot.config
+        until = time.monotonic() + config.start_timeout
+        if config.checkpoint is not None:
+            config = config.model_copy(update={"checkpoint": folder_of(config.checkpoint, loop.phase)})
+        make = partial(GossipPeer, script=script, model=model, vector=vector, is_stopped=self._stopped.is_set)
+        async with open_peer(slot._replace(config=config, begins=True), make) as host:
+
+            def explain() -> None:
+                if host.state in ("starting", "ready") and not (number or host.control.coordination.has_begun):
+                    wanted = host.joining.expected or config.min_peers or config.peers
+                    print_notice(f"waiting until {wanted} processes have reached their first step")
+
+            def joined() -> None:
+                buffers = {each.member.loop.private for each in host.control.coordination.members.held.values()}
+                script.send(self._join(number, slot, host)._replace(has_other_buffers=len(buffers) > 1))
+
+            host.on_start.append(joined)
+            host.before_leaving = partial(self._wait_for_other_loops, number)
+            host.answer, host.joining.expected = partial(self._answer, host), loop.expected
+            if loop.phase == 1:
+                host.joining.check = partial(self._absences.check, host)
+            explaining = asyncio.get_running_loop().call_later(PATIENT_SECONDS, explain)
+            try:
+                await self._run(number, slot, host)
+            except Fatal as fatal:
+                is_final = number in self.joined or script.is_closed or isinstance(fatal, Needed)
+                if not is_final and time.monotonic() < until:
+                    raise
+                return fatal
+            finally:
+                explaining.cancel()
+                self._is_complete |= host.is_complete and not (number or host.left.goes_on)
+        loop.slot, loop.expected = _next_slot(slot, host), host.phase_end.num_next
+        return host.left if host.is_complete else Fatal(ExitCode.LOST, host.stop_reason)
+
+    async def _answer(self, host: GossipPeer, question: bytes) -> Tensor | None:
+        try:
+            request = REQUESTS.decode(question)
+        except ValueError:
+            return None
+        if isinstance(request, Absent):
+            self._absences.add(request)
+            return as_reply(b".")
+        if isinstance(request, SendPhase):
+            return self._finals[request].view(torch.uint8) if request in self._finals else None
+        return await host.frozen.answer(request)
+
+
+def _next_slot(slot: Slot, host: GossipPeer) -> Slot:
+    """Return the slot for the phase after that of this peer, with the same ports."""
+    listen = f"{slot.config.listen.rpartition(':')[0]}:{host.bound.address.rpartition(':')[2]}"
+    own = {"run": next_run(slot.config.run), "listen": listen, "metrics_port": host.bound.metrics_port}
+    addresses = {**host.control.neighbors.addresses}
+    return slot._replace(config=slot.config.model_copy(update=own), addresses=addresses, begins=False)

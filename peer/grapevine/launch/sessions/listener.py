@@ -1,0 +1,59 @@
+"""The place where the training loops of this machine connect to their daemon.
+
+This module imports nothing that takes long, so that `grapevine run` can start the scripts before it loads the rest of the daemon.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+import threading
+from multiprocessing.connection import Connection, Listener
+from typing import Final, cast
+
+from grapevine.channel.messages import Enter, receive, send_at_once
+
+#: The processes of `--local` share no steps that are shorter than this, because a sum takes a quarter of this time, and each step has a
+#: fixed cost. `--min-peers` makes them try it.
+MIN_SHARED_SECONDS: Final = 0.01
+
+
+class ScriptListener:
+    """Accepts the connections of the loops, on the loopback interface. variable: what a loop needs to connect (channel.VARIABLE)."""
+
+    def __init__(self) -> None:
+        key = secrets.token_bytes(16)
+        self._listener = Listener(("127.0.0.1", 0), "AF_INET", authkey=key)
+        host, port = cast(tuple[str, int], self._listener.address)
+        self.variable = f"{host}:{port}:{key.hex()}"
+        self._is_closed = False
+        self._loops: dict[int, asyncio.Future[Connection]] = {}
+        self._events = asyncio.get_running_loop()
+        threading.Thread(target=self._accept, name="accept loops", daemon=True).start()
+
+    def loop(self, number: int) -> asyncio.Future[Connection]:
+        return self._loops.setdefault(number, self._events.create_future())
+
+    def _accept(self) -> None:
+        while not self._is_closed:
+            try:
+                connection = self._listener.accept()
+                entered = receive(connection)
+            except (
+                Exception
+            ):  # the listener is closed, or another program of this machine has connected without the key
+                continue
+            if isinstance(entered, Enter):
+                send_at_once(connection)
+                self._events.call_soon_threadsafe(self._enter, entered.number, connection)
+
+    def _enter(self, number: int, connection: Connection) -> None:
+        waiting = self.loop(number)
+        if not waiting.done():
+            waiting.set_result(connection)
+
+    def close(self) -> None:
+        self._is_closed = True
+        with contextlib.suppress(OSError):
+            self._listener.close()

@@ -1,0 +1,66 @@
+"""The daemon of one or more training loops on this machine. It connects each loop to the cluster, as a peer of its own.
+
+`grapevine run` runs the daemon in its own process, beside the scripts. `grapevine.join` starts this module as a process, with the
+arguments of the call. This process checks them, because the libraries for that would find files of the user, such as a `decimal.py`, in
+the user's process. It prints one line of JSON: the error, or the address for the loop and the `ClusterRequest`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import signal
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from grapevine.checkpoints.script_checkpoints import check_writable
+from grapevine.launch.sessions.listener import ScriptListener
+from grapevine.launch.sessions.session import Session
+from grapevine.options.request import ClusterRequest
+from grapevine.options.scripts import read_options
+from grapevine.system.event_loop import run_loop
+from grapevine.system.exit_codes import ConfigError
+
+
+def make_session(request: ClusterRequest, stopped: asyncio.Event | None = None) -> Session:
+    if not request.is_gossip:
+        return Session(request, stopped)
+    from grapevine.launch.sessions.gossip_session import GossipSession  # other scripts need not wait for this import
+
+    return GossipSession(request, stopped)
+
+
+def request_of_join(addresses: list[str], file: str | None, typed: Mapping[str, Any]) -> ClusterRequest:
+    """Return the request for these arguments of `grapevine.join`. Raises ConfigError."""
+    for each in [*addresses, *filter(None, [typed.get("listen")])]:
+        host, _, port = str(each).rpartition(":")
+        if not host or not port.isdecimal() or int(port) >= 1 << 16:
+            raise ConfigError(f"{each!r} is not an address; write HOST:PORT")
+    request = read_options(typed, None if file is None else Path(file)).request(addresses)
+    if request.torchrun:
+        raise ConfigError("--torchrun: only `grapevine run` can set the variables of a script; leave it out")
+    if request.checkpoint is not None:
+        if not request.is_gossip:
+            raise ConfigError("--checkpoint: with shared-batch, only `grapevine run` can save and continue a script")
+        check_writable(Path(request.checkpoint))
+    return request
+
+
+async def main() -> None:
+    """Connect one loop, which has started this process, to its cluster."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # ctrl-C interrupts only the loop, which ends this process
+    try:
+        request = request_of_join(*json.loads(sys.argv[1]))
+    except ConfigError as error:
+        print(json.dumps({"error": str(error)}))  # noqa: T201
+        return
+    listener = ScriptListener()
+    print(json.dumps({"listener": listener.variable, "request": request._asdict()}), flush=True)  # noqa: T201
+    await make_session(request).connect(0, listener)
+    listener.close()
+
+
+if __name__ == "__main__":
+    run_loop(main())

@@ -1,0 +1,303 @@
+"""Connects the training loops of this machine to a cluster in which they share their calls or batches. Each one has a peer."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import os
+import secrets
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager, suppress
+from functools import cached_property, partial
+from pathlib import Path
+from typing import Final
+
+from grapevine.channel.messages import FOR_CALLS, DaemonFailed, Joined, Left, Others
+from grapevine.daemon.base_peer import BasePeer, BoundPorts
+from grapevine.daemon.shared_batches.driver import FINAL_SECONDS, StepDriver
+from grapevine.daemon.shared_batches.loop_link import LoopLink
+from grapevine.daemon.shared_calls.checkpoints import LOG_BYTES, CallCheckpoints
+from grapevine.daemon.shared_calls.driver import CallDriver
+from grapevine.daemon.shared_calls.plan_events import PlanEvents
+from grapevine.launch.addresses import page_address, page_port
+from grapevine.launch.sessions.listener import ScriptListener
+from grapevine.launch.slots import known_peers
+from grapevine.launch.slots.process import open_sharing_peer
+from grapevine.launch.slots.start import Slot, SlotSearch
+from grapevine.options.config import SCRIPT, Config
+from grapevine.options.request import OF_LOGS, SHARED_BATCH, SLOTS, ClusterRequest
+from grapevine.protocols.shared_batches.steps import Steps
+from grapevine.protocols.shared_calls.leader import Options
+from grapevine.protocols.shared_calls.log import Log
+from grapevine.protocols.shared_calls.member import Member
+from grapevine.protocols.shared_calls.messages import Totals
+from grapevine.protocols.shared_calls.replica import Replica
+from grapevine.security.keyring import find_keyring, is_loopback
+from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
+from grapevine.system.own_process import print_notice
+
+log = logging.getLogger("grapevine.peer")
+
+#: The options with which the first machine begins a run.
+NEW_RUN: Final = {"peers": SLOTS, "algorithm": SHARED_BATCH}
+#: How often the daemon checks whether the number of machines has changed, in seconds.
+COUNT_SECONDS: Final = 0.25
+
+
+class Session:
+    """Connects the loops of this machine to the cluster. `GossipSession` serves them in another way.
+
+    joined: the numbers of the loops that have joined it. stopped: the user has stopped the loops, so their end is no failure."""
+
+    def __init__(self, request: ClusterRequest, stopped: asyncio.Event | None = None) -> None:
+        self.joined: set[int] = set()
+        self._request = request
+        self._stopped = stopped or asyncio.Event()
+        self._first_listens = asyncio.Event()
+        self._is_complete = False
+        self._other_runs: set[str] = set()
+        self._arrived = [asyncio.Event() for _ in range(request.num_loops)]  # a loop has joined, or never will
+
+    @cached_property
+    def search(self) -> SlotSearch:
+        """The search for the slots of all loops. Raises ConfigError."""
+        request = self._request
+        certificates, secret_file = (
+            None if path is None else Path(path) for path in (request.certificates, request.secret_file)
+        )
+        chosen = find_keyring(certificates, secret_file, os.environ)
+        seed = next(each for each in (request.run_seed, request.seed, secrets.randbits(32)) if each is not None)
+        new_run = {**NEW_RUN, "run": f"script-{seed:08x}"}
+        return SlotSearch(request.addresses, chosen, print_notice, new_run=new_run, listen=request.listen)
+
+    @cached_property
+    def _sharing(self) -> Sharing:
+        return Sharing(self._request)
+
+    def forget(self, number: int) -> None:
+        """Handle the end of a loop's process. The first step no longer waits for it."""
+        self._sharing.expect_one_less()
+
+    async def report_absence(self, number: int, code: int) -> None:
+        """Handle a loop that has ended with this exit code before it has joined. Here, its peer has done all that is needed."""
+
+    async def connect(self, number: int, listener: ScriptListener) -> None:
+        """Connect one loop to the cluster until it has ended. Errors are reported to the loop."""
+        try:
+            if number:  # the first loop of this machine may have to start the run
+                await self._first_listens.wait()
+            await self.search.run(options_of(self._request, number), partial(self._serve, number, listener))
+        except Exception as error:
+            self._first_listens.set()
+            loop = LoopLink(await listener.loop(number), lambda _: None)
+            loop.send(self._failure(error))
+            loop.close()
+        finally:
+            self._arrived[number].set()
+
+    async def _serve(self, number: int, listener: ScriptListener, slot: Slot) -> None:
+        """Run the peer until its loop has ended."""
+        leaving: list[asyncio.Future[None]] = []
+
+        async def leave(has_ended: bool) -> None:
+            await self._wait_for_other_loops(number)
+            self._is_complete |= loop.is_complete and not number
+            if has_ended:
+                if calling.checkpoints is not None:
+                    await calling.checkpoints.finish()
+                await loop.stepping.wait_until_needless()
+                loop.send(Left())
+                host.request_stop("the training loop has ended", is_complete=True)
+            elif loop.is_complete:
+                host.request_stop("the training is complete", is_complete=True)
+            elif loop.was_interrupted or self._stopped.is_set():
+                host.request_stop("the training loop was interrupted")
+            else:
+                host.request_stop("the training loop has ended with an error, or was killed", has_failed=True)
+
+        loop = LoopLink(
+            await listener.loop(number), lambda has_ended: leaving.append(asyncio.ensure_future(leave(has_ended)))
+        )
+        loop.is_stopped = self._stopped.is_set
+
+        def joined() -> None:
+            message = self._join(number, slot, host)
+            loop.send(message)
+            loop.run()
+            calling.serve(calls)
+            _report_others(host, loop, message.num_others)
+
+        calls = await listener.loop(number + FOR_CALLS)
+        async with open_sharing_peer(slot, loop) as host:
+            host.on_start.append(joined)
+            host.control.stepping = loop.stepping = self._sharing.make_stepping(number, host, loop)
+            host.control.calling = calling = self._sharing.make_calling(number, host, loop)
+            await self._run(number, slot, host)
+
+    # for every way to serve a loop
+
+    def _failure(self, error: Exception) -> DaemonFailed:
+        if not isinstance(error, Fatal | ConfigError):
+            log.error("a training loop has lost its cluster", exc_info=error)
+        return DaemonFailed(str(error), int(error.code if isinstance(error, Fatal) else ExitCode.CONFIG))
+
+    async def _run(self, number: int, slot: Slot, host: BasePeer) -> None:
+        """Run the peer of a loop until it stops. Raises Fatal, also if it has stopped before `_join`."""
+
+        async def listening(bound: BoundPorts) -> Mapping[int, str]:
+            self._first_listens.set()
+            return slot.address_book(bound.address)
+
+        host.on_training_caller = partial(self._on_caller, slot, host)
+        async with self._remembering(number, host):
+            await host.run(listening)
+        if number not in self.joined:
+            raise Fatal(ExitCode.ABSENT, f"peer {slot.number} has stopped: {host.stop_reason}")
+
+    def _join(self, number: int, slot: Slot, host: BasePeer) -> Joined:
+        """Record that a loop has joined the cluster, and return the message for it."""
+        self.joined.add(number)
+        self._arrived[number].set()
+        port = host.bound.metrics_port
+        page = page_address(slot.config.listen, port, slot.keyring) if port > 0 else ""
+        return Joined(_seed_of(slot.config), slot.number, host.num_ready() - 1, slot.address(host.bound.address), page)
+
+    async def _wait_for_other_loops(self, number: int) -> None:
+        """Keep the first loop in the cluster until the others of this machine have joined. Otherwise they would begin a new one."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(FINAL_SECONDS):
+                for arrived in () if number else self._arrived:
+                    await arrived.wait()
+
+    def _on_caller(self, slot: Slot, host: BasePeer, address: str, run: str) -> None:
+        """Handle the call of a peer that trains. If the first machine is about to begin a run, it joins that of the caller instead."""
+        if slot.begins and host.state == "starting" and self.search.add_hint(address):
+            host.request_stop("an earlier run still trains")
+        elif (
+            host.state == "training"
+            and run != slot.config.run
+            and run not in self._other_runs
+            and len(self._other_runs) < SLOTS
+        ):
+            self._other_runs.add(run)
+            print_notice(
+                f"the machine at {address} still trains an earlier run, which this one could not reach; stop one of the two runs"
+            )
+
+    @asynccontextmanager
+    async def _remembering(self, number: int, host: BasePeer) -> AsyncIterator[None]:
+        """Keep the addresses of the peers in a file until the training is complete, if other machines can join."""
+        if number or self._request.seed is not None:
+            yield
+            return
+        first, has_ended = self._request.addresses[0], asyncio.Event()
+
+        async def keep() -> None:
+            stored = None
+            while not has_ended.is_set():
+                peers = known_peers.KnownPeers(host.config.run, tuple(host.control.neighbors.addresses.values()))
+                if host.state == "training" and peers != stored:
+                    stored = peers
+                    with suppress(OSError):  # the file is only a hint
+                        await asyncio.to_thread(known_peers.remember, first, peers)
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(has_ended.wait(), COUNT_SECONDS)
+
+        keeping = asyncio.create_task(keep())
+        try:
+            yield
+        finally:
+            has_ended.set()
+            await keeping
+            if self._is_complete:
+                known_peers.forget(first)
+
+
+class Sharing:
+    """Makes the protocols with which the loops of this machine share calls or batches. They reach each other without the network."""
+
+    def __init__(self, request: ClusterRequest) -> None:
+        self._request = request
+        self._neighbors: dict[int, StepDriver] = {}
+        self._callings: dict[int, CallDriver] = {}
+        self._min_peers = request.min_peers
+        self._number = secrets.randbits(52)  # of this host
+
+    def expect_one_less(self) -> None:
+        """Begin the first step with one machine less."""
+        self._min_peers -= 1
+        for calling in self._callings.values():
+            calling.member.leader.options = calling.member.leader.options._replace(min_machines=self._min_peers)
+        for stepping in list(self._neighbors.values()):
+            stepping.expect(self._min_peers)
+
+    def make_stepping(self, number: int, host: BasePeer, loop: LoopLink) -> StepDriver:
+        """Return the protocol for `--split loader`. A script may select it later, with `grapevine.part`."""
+        request = self._request
+        steps = Steps(
+            host.peer,
+            self._min_peers,
+            stragglers="wait",
+            can_rest=not request.whole_batches,
+            is_copy=number > 0,
+            has_slow_links=None if request.full_precision else False,
+            short_seconds=request.short_seconds,
+            ratio=request.compress_ratio,
+        )
+        stepping = StepDriver(steps, host.transport, loop, self._neighbors, project=loop.project)
+        stepping.pace.is_whole = request.whole_batches
+        return stepping
+
+    def make_calling(self, number: int, host: BasePeer, loop: LoopLink) -> CallDriver:
+        def count(before: Totals, now: Totals) -> None:
+            steps, loss = max(now.steps - before.steps, 0), None if math.isnan(now.loss) else now.loss
+            loop.count(steps, now.samples - before.samples, now.seconds - before.seconds, loss)
+
+        options = Options(self._min_peers, not self._request.full_precision)
+        has_checkpoints = self._request.checkpoint is not None
+        replica = Replica(Log(spare_bytes=LOG_BYTES if has_checkpoints else 0))
+        member = Member(host.peer, options, host=self._number, is_copy=number > 0, replica=replica)
+        calling = CallDriver(
+            member,
+            host.transport,
+            self._callings,
+            host.control.neighbors.addresses,
+            count,
+            PlanEvents(host.peer, host.control.spans),
+        )
+        if has_checkpoints and not number:
+            calling.use_checkpoints(CallCheckpoints(self._request, _seed_of(host.config)))
+        return calling
+
+
+def _seed_of(config: Config) -> int:
+    """Return the number that all machines of a run have in its name."""
+    return int(config.run.rpartition("-")[2], 16)
+
+
+def _report_others(host: BasePeer, loop: LoopLink, before: int) -> None:
+    """Send the number of other machines to the loop, now and whenever it changes. before: the number that the loop has."""
+    now = max(host.num_ready() - 1, 0)
+    if loop.stepping.steps.plan is not None:  # then it has a link to each of them, and a lost one does not count
+        now = min(now, len(loop.stepping.steps.links))
+    if now != before:
+        loop.send(Others(now))
+    if host.state in ("starting", "ready", "training"):
+        asyncio.get_running_loop().call_later(COUNT_SECONDS, _report_others, host, loop, now)
+
+
+def options_of(request: ClusterRequest, number: int) -> Mapping[str, object]:
+    """Return the options for the peer of a loop."""
+    is_local = all(is_loopback(address.rpartition(":")[0]) for address in request.addresses)
+    return {
+        "preset": request.preset or ("local" if is_local else "lan"),
+        "task": SCRIPT,
+        "algorithm": SHARED_BATCH,
+        "batch_size": 1,
+        "chunks": 1,
+        "min_peers": 1,
+        "metrics_port": page_port(request.metrics_port, number),
+        "log_level": "error",
+        **{name: request.options[name] for name in OF_LOGS if name in request.options},
+    }

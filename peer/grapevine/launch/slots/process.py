@@ -1,0 +1,162 @@
+"""Start a peer in its slot, for all commands: with the gRPC transport, and an HTTP server for the web page and the metrics."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import signal
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
+from typing import Final, TypeVar
+
+import torch
+
+from grapevine.assembly.parts import BAD_INPUT
+from grapevine.daemon.base_peer import BasePeer, BoundPorts
+from grapevine.daemon.peer import Peer
+from grapevine.daemon.peer_parts import warm_up
+from grapevine.daemon.shared_batches.loop_link import LoopLink
+from grapevine.daemon.sharing_peer import SharingPeer
+from grapevine.launch.slots.start import Slot
+from grapevine.members.deadlines import PRESETS
+from grapevine.monitoring.tracing import open_tracing
+from grapevine.options.config import Config
+from grapevine.options.scenario import Scenario
+from grapevine.security.keyring import Keyring, is_local
+from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
+from grapevine.system.logs import configure_logs
+from grapevine.training.gradient_process import lower_priority
+from grapevine.transport.grpc import GrpcTransport
+from grapevine.transport.grpc_channel import listen_error
+from grapevine.transport.message_stream import SlowNetwork
+
+try:
+    import resource
+except ImportError:  # on Windows
+    resource = None  # type: ignore[assignment]
+
+P = TypeVar("P", bound=Peer)
+
+#: How many files and sockets a peer allows its process to open. A link needs up to five. So with the usual limit of 1024, a peer could have
+#: only about 190 neighbours on one machine.
+OPEN_FILES: Final = 65_536
+#: How many files a process has open, as measured. FILES: without connections. FILES_OF_A_LINK: more for each neighbour to which a peer is
+#: connected. FILES_OF_A_CHILD: more for each peer that the launcher has started.
+FILES, FILES_OF_A_LINK, FILES_OF_A_CHILD = 30, 4, 4
+
+
+def raise_file_limit() -> None:
+    """Raise the limit for open files of this process as far as the system allows, up to OPEN_FILES."""
+    if resource is None:
+        return
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, OPEN_FILES)
+    if soft != resource.RLIM_INFINITY and soft < wanted:
+        with suppress(OSError, ValueError):  # some systems allow less than their hard limit
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+
+
+def check_open_files(links: int, children: int = 0) -> None:
+    """Raise ConfigError if this process or one of its children needs more files than the system lets it open. links: the neighbours of the
+    peer that has the most of them. children: the peers that this process starts."""
+    raise_file_limit()
+    if resource is None:
+        return
+    needed = FILES + max(FILES_OF_A_LINK * links, FILES_OF_A_CHILD * children)
+    allowed, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if allowed != resource.RLIM_INFINITY and allowed < needed:
+        raise ConfigError(
+            f"this process may open {allowed} files, but needs about {needed}; raise the limit (ulimit -n), or run fewer peers"
+        )
+
+
+@asynccontextmanager
+async def open_peer(slot: Slot, make_peer: Callable[..., P]) -> AsyncIterator[P]:
+    """Build a peer and its network, and serve its web page and its metrics inside a `with` block. The block calls `Peer.run`.
+
+    make_peer: gets the arguments of `Peer`. All errors are raised as Fatal."""
+    config, peer = slot.config, slot.number
+
+    def make_transport(host: Peer) -> GrpcTransport:
+        return _make_transport(slot, host, _slow_network(host.parts.scenario, config.seed + peer))
+
+    _prepare_process(config)
+    async with AsyncExitStack() as opened:
+        try:
+            host = make_peer(config, peer, make_transport, begins=slot.begins)
+            opened.push_async_callback(host.close)
+            check_open_files(len(host.parts.schedule.links(0, peer)))
+            warm_up(config, host.parts)
+        except BAD_INPUT as error:
+            raise Fatal(ExitCode.CONFIG, str(error)) from None
+        if host.parts.trainer_kind == "process" and config.algorithm != "shared-batch" and host.parts.task is not None:
+            lower_priority()  # with shared-batch or a script, the trainers wait for this process
+        kill = getattr(signal, "SIGKILL", signal.SIGTERM)  # on Windows, SIGTERM has the same effect
+        for crash in host.parts.scenario.crash:
+            if crash.peer == peer:
+                events = asyncio.get_running_loop()
+                host.on_start.append(partial(events.call_later, crash.at, os.kill, os.getpid(), kill))
+        async with _serving_web(config, host, slot.keyring):
+            yield host
+
+
+@asynccontextmanager
+async def open_sharing_peer(slot: Slot, script: LoopLink) -> AsyncIterator[SharingPeer]:
+    """Do the same as `open_peer` for a script that shares its calls or splits its loader. Raises Fatal and ConfigError."""
+    _prepare_process(slot.config)
+    spans = open_tracing(slot.config, slot.number)
+    try:
+        host = SharingPeer(
+            slot.config, slot.number, partial(_make_transport, slot), script, begins=slot.begins, spans=spans
+        )
+        check_open_files(len(host.schedule.links(0, slot.number)))
+        async with _serving_web(slot.config, host, slot.keyring):
+            yield host
+    finally:
+        if spans is not None:
+            await spans.close()
+
+
+def _prepare_process(config: Config) -> None:
+    configure_logs(config.log_format, config.log_level, config.peer)
+    raise_file_limit()
+    torch.set_num_threads(1)
+
+
+def _make_transport(slot: Slot, host: BasePeer, network: SlowNetwork | None = None) -> GrpcTransport:
+    credentials, timeout = slot.keyring.credentials(slot.number), PRESETS[slot.config.preset].least
+    return GrpcTransport(
+        host.identity, slot.config.listen, service=host, credentials=credentials, timeout=timeout, network=network
+    )
+
+
+def _slow_network(scenario: Scenario, seed: int) -> SlowNetwork | None:
+    network = scenario.network
+    return None if network is None else SlowNetwork(network.latency, network.jitter, network.bandwidth, seed)
+
+
+@asynccontextmanager
+async def _serving_web(config: Config, host: BasePeer, keyring: Keyring) -> AsyncIterator[None]:
+    """Serve the web page and the metrics of a peer inside a `with` block, if it has a port for them. Raises Fatal if that is in use."""
+    if config.metrics_port < 0:
+        yield
+        return
+    from grapevine.monitoring.web.server import (
+        WebServer,
+    )  # imported here, as it takes 0.3 s and the launcher does not need it
+
+    address = config.listen.rpartition(":")[0] or "127.0.0.1"
+    web = WebServer(host.monitor, host.metrics, () if is_local(config.listen) else keyring.read_tokens())
+    try:
+        port = await web.start(address, config.metrics_port)
+    except OSError:
+        why = listen_error(f"{address}:{config.metrics_port}")
+        advice = "; try another --metrics-port" if why.errno == errno.EADDRINUSE else ""
+        raise Fatal(ExitCode.PORT, f"peer {host.peer} can't serve metrics: {why.strerror}{advice}") from None
+    host.bound = BoundPorts(host.peer, "", port)
+    try:
+        yield
+    finally:
+        await web.stop()

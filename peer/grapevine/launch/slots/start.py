@@ -1,0 +1,385 @@
+"""Find the place (slot) of a peer in a run, for all commands. process.py then starts the peer there.
+
+`up` and `peer` have the slots in their options. `join`, `run` and `grapevine.join` search one: they request an invitation from any peer of
+the run, which contains its options, the addresses of the peers and the empty slots."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import time
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final, NamedTuple, TypeVar
+
+from grapevine.launch.addresses import (
+    address_here,
+    address_to_listen_at,
+    can_listen,
+    check_address,
+    is_here,
+    is_used,
+    own_host,
+    page_port,
+)
+from grapevine.launch.slots.former_slots import former_slots
+from grapevine.launch.slots.known_peers import recall
+from grapevine.members.records import SLOT_KEPT_SECONDS
+from grapevine.options.config import SCRIPT, Config, flag, is_alike, options_of_run, validated
+from grapevine.security.certificates import names_in, peer_name
+from grapevine.security.keyring import Keyring, find_keyring, keyring_for, keyrings_for
+from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal, SlotTaken
+from grapevine.transport.client import CONNECT_SECONDS, NotAdmitted, PeerUnreachable, connect
+from grapevine.wire.gossip_pb2 import STATE_DRAINING, Invitation, StatusReply
+
+T = TypeVar("T")
+#: How many seconds the new machine waits for the answer of the peer.
+ANSWER_SECONDS = 5.0
+#: How long a script waits for the machine that starts the run, and the pause between two attempts, in seconds.
+WAIT_SECONDS, RETRY_SECONDS = 600.0, 0.25
+#: If no machine has answered after so many seconds, a line informs the user about possible reasons.
+SILENT_SECONDS: Final = 10.0
+#: The other addresses are asked, all at the same time, if the first one has given no invitation within so many seconds.
+HEAD_START_SECONDS: Final = 0.2
+#: How long the first machine waits before it begins a new run, if a process accepts connections at a known address but does not answer.
+PAUSED_SECONDS: Final = 30.0
+#: A search takes at most so many addresses from other peers.
+MAX_HINTS: Final = 256
+
+
+class Slot(NamedTuple):
+    """The place of a peer in a run, and everything that is needed to start this peer.
+
+    number: the id of the peer. keyring: the keys for the connections to the others. addresses: the known addresses of the peers, by id.
+    begins: whether the peer may begin the training together with others; otherwise it waits for peers that already train."""
+
+    number: int
+    config: Config
+    keyring: Keyring
+    addresses: Mapping[int, str]
+    begins: bool = True
+
+    def address(self, bound: str) -> str:
+        """Return the address at which others reach the peer. bound: where it listens. If its address has port 0, it uses any free port."""
+        host, _, port = self.addresses.get(self.number, bound).rpartition(":")
+        return f"{host}:{bound.rpartition(':')[2] if port == '0' else port}"
+
+    def address_book(self, bound: str) -> Mapping[int, str]:
+        """Return the addresses of all peers, by id."""
+        return {**self.addresses, self.number: self.address(bound)}
+
+
+def configured_slot(config: Config) -> Slot:
+    """Return the slot that the options of `grapevine peer` describe. Raise ConfigError."""
+    peer = config.peer
+    if peer is None:
+        raise ConfigError("--peer: set the id of this peer, from 0 to peers-1, with --peer, GRAPEVINE_PEER or RANK")
+    if len(config.addresses) != config.peers:
+        raise ConfigError(
+            f"--address: {len(config.addresses)} addresses for {config.peers} peers; set HOST:PORT of every peer, in the order of ids"
+        )
+    for address in config.addresses:
+        check_address(address)
+        if config.addresses.count(address) > 1:
+            raise ConfigError(f"--address: two peers have the address {address}; each needs its own")
+    if "listen" not in config.model_fields_set and peer < config.peers:
+        config = config.model_copy(update={"listen": address_to_listen_at(config.addresses[peer])})
+    keyring = keyring_for(
+        [*config.addresses, config.listen], find_keyring(config.certificates, config.secret_file, os.environ)
+    )
+    return Slot(peer, config, keyring, dict(enumerate(config.addresses)))
+
+
+def local_slot(config: Config, peer: int, keyring: Keyring) -> Slot:
+    """Return the slot of a peer of `grapevine up`. It listens on any free port, and gets the addresses of the others later. The launcher
+    handles the target loss and the report."""
+    own = {
+        "peer": peer,
+        "listen": config.listen.rpartition(":")[0] + ":0",
+        "metrics_port": page_port(config.metrics_port, peer),
+        "target_loss": None,
+        "report": None,
+    }
+    # A peer has all options set, so a machine that joins it gets the same defaults.
+    return Slot(peer, Config.model_validate_json(config.model_copy(update=own).model_dump_json()), keyring, {})
+
+
+@dataclass
+class SlotSearch:
+    """Finds slots in a run for the peers of this process.
+
+    addresses: those of peers of the run. chosen: the secret or certificates that the user has set. notify: shows a sentence to the user.
+    on_taken: called if another machine has taken a slot first.
+
+    new_run: only for scripts, the options of a new run. A script also asks the peers that it has known before a restart. If none answers,
+    it begins a new run if the first address belongs to this machine, and otherwise waits. So only one machine can begin a run.
+    listen: where the connections to the first address arrive, if a router passes them on."""
+
+    addresses: Sequence[str]
+    chosen: Keyring | None
+    notify: Callable[[str], None] = lambda sentence: None
+    on_taken: Callable[[int], None] = lambda slot: None
+    new_run: Mapping[str, object] | None = None
+    listen: str | None = None
+    _tried: set[int] = field(default_factory=set)
+    _hints: dict[str, str] = field(default_factory=dict)  # address -> the run that a peer had there; "": any run
+    _finding: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+    async def run(self, own: Mapping[str, object], run_peer: Callable[[Slot], Awaitable[T]]) -> T:
+        """Call `run_peer` with a slot, and with another one if the peer can't keep it. own: the options of this machine. Raise Fatal or
+        ConfigError."""
+        until = time.monotonic() + WAIT_SECONDS
+        while True:
+            async with self._finding:
+                slot = await self.find(own)
+            try:
+                return await run_peer(slot)
+            except SlotTaken:
+                self.on_taken(slot.number)
+            except Fatal as fatal:
+                if self.new_run is None or not _has_run_changed(slot, fatal) or time.monotonic() > until:
+                    raise
+                self.release(slot)
+                await asyncio.sleep(RETRY_SECONDS)
+
+    def release(self, slot: Slot) -> None:
+        """Let a later search find this slot again."""
+        self._tried.discard(slot.number)
+
+    async def is_first(self) -> bool:
+        """Return whether this machine would begin the run."""
+        here = await asyncio.to_thread(lambda: self.listen or address_to_listen_at(self.addresses[0]))
+        return await self._is_free(here)
+
+    def add_hint(self, address: str) -> bool:
+        """Ask the peer at this address too, from now on. Return whether the hint is new."""
+        if is_new := self._hints.get(address) != "" and len(self._hints) < MAX_HINTS:
+            self._hints[address] = ""
+        return is_new
+
+    async def find(self, own: Mapping[str, object]) -> Slot:
+        """Return a slot that this process has not tried. own: the options of this machine."""
+        first, *others = self.addresses
+        if self.new_run is None:
+            return take_slot(first, await request_invitation(first, keyrings_for(first, self.chosen)), self._tried, own)
+        known = recall(first)
+        self._hints = dict.fromkeys(known.addresses, known.run) | self._hints
+        began, has_advised = time.monotonic(), False
+        while True:
+            here = await asyncio.to_thread(lambda: self.listen or address_to_listen_at(first))
+            # If a router passes connections on to this machine, the machine itself may not be able to use the address of the router.
+            near = [address_here(here, here.rpartition(":")[2])] if self.listen else []
+            is_own = await self._is_free(here)
+            found = await self._ask_all(others if is_own else [*near, *self.addresses])
+            if isinstance(found, _Found):
+                place = Place(first, here if is_own else None)
+                return await asyncio.to_thread(take_slot, *found, self._tried, own, place)
+            seconds = time.monotonic() - began
+            if is_own and seconds >= found.patience:
+                config = validated({**self.new_run, **own, "listen": here})
+                return Slot(0, config, keyrings_for(first, self.chosen)[0], {0: first})
+            if seconds > SILENT_SECONDS and not has_advised:
+                has_advised = True
+                self.notify(found.sentence if found.patience else f"{found.sentence}. {_advice(first)}")
+            if seconds > WAIT_SECONDS:
+                waited = f"no machine of the cluster has answered within {WAIT_SECONDS:g} s"
+                raise Fatal(ExitCode.ABSENT, f"{waited}: {found.sentence}")
+            await asyncio.sleep(RETRY_SECONDS)
+
+    async def _is_free(self, here: str) -> bool:
+        """Return whether this process can listen at the first address. The name of a container is unknown while the container is down. So
+        an unknown name is only an error if there is no other address to ask."""
+        try:
+            return await asyncio.to_thread(can_listen, here)
+        except Fatal as error:
+            if error.code is ExitCode.ABSENT and (self.addresses[1:] or self._hints):
+                return False
+            raise
+
+    async def _ask_all(self, given: Sequence[str]) -> _Found | _NotFound:
+        """Ask at these addresses and at all hints. Return the first invitation in this order, or else the best reason to wait."""
+        hints = [each for each in self._hints if each not in (*given, *self.addresses)]
+        asking = [
+            asyncio.create_task(self._ask(each, HEAD_START_SECONDS if i else 0.0, is_hint=each in hints))
+            for i, each in enumerate((*given, *hints))
+        ]
+        reasons = []
+        try:
+            for task in asking:
+                if isinstance(result := await task, _Found):
+                    return result
+                reasons.append(result)
+        finally:
+            for task in asking:
+                task.cancel()
+            await asyncio.gather(*asking, return_exceptions=True)
+        return max(reasons, key=lambda each: each.patience, default=_NotFound(""))
+
+    async def _ask(self, address: str, delay: float, *, is_hint: bool) -> _Found | _NotFound:
+        """Request an invitation after a delay. is_hint: the user has not given the address, so anything may be there by now."""
+        await asyncio.sleep(delay)
+        began = time.monotonic()
+        try:
+            keyrings = keyrings_for(self.addresses[0] if is_hint else address, self.chosen)
+            answer = await request_invitation(address, keyrings)
+        except PeerUnreachable as error:
+            if isinstance(error, NotAdmitted) and not is_hint:
+                raise
+            host, _, port = address.rpartition(":")
+            is_slow = time.monotonic() - began > CONNECT_SECONDS / 2
+            if is_slow and await asyncio.to_thread(is_used, host, port):
+                return _NotFound(f"the process at {address} does not answer; it may be paused", PAUSED_SECONDS)
+            return _NotFound(error.sentence)
+        status, invitation = answer.status, answer.invitation
+        is_same_cluster = not set(self.addresses).isdisjoint(invitation.addresses[:1])
+        if is_hint and not (status.task == SCRIPT and (is_same_cluster or self._hints[address] in ("", status.run))):
+            return _NotFound(f"the peer at {address} belongs to another run")
+        if status.task == SCRIPT and (invitation.is_joining or status.state == STATE_DRAINING):
+            new = dict.fromkeys(filter(None, invitation.addresses), status.run).keys() - self._hints.keys()
+            self._hints |= dict.fromkeys(sorted(new)[: max(MAX_HINTS - len(self._hints), 0)], status.run)
+            patience = WAIT_SECONDS if invitation.is_joining or new else 0.0
+            return _NotFound(f"the peer at {address} is about to join or to leave its run", patience)
+        return _Found(address, answer)
+
+
+class _Found(NamedTuple):
+    address: str
+    answer: InvitationAnswer
+
+
+class _NotFound(NamedTuple):
+    """Why an address gave no invitation. patience: a run may still live there, so no new one begins for so many seconds of the search."""
+
+    sentence: str
+    patience: float = 0.0
+
+
+class Place(NamedTuple):
+    """Where a script joins. first: the first address of `--join`. listen: where it listens to have this address; None if it can't."""
+
+    first: str
+    listen: str | None = None
+
+
+def _has_run_changed(slot: Slot, fatal: Fatal) -> bool:
+    """Return whether a peer has failed because another process took its port first, or because its run ended before the peer trained."""
+    return fatal.code is ExitCode.ABSENT or (fatal.code is ExitCode.PORT and not can_listen(slot.config.listen))
+
+
+def _advice(first: str) -> str:
+    """Return what the user can do if no machine answers at the first address, as sentences."""
+    host, _, port = first.rpartition(":")
+    if is_here(host):
+        problem = f"Another program of this machine uses port {port}, so choose another port"
+    else:
+        problem = "Start the machine that has this address"
+    return (
+        f"{problem}. If a router, a container or that program passes connections on to this machine, add --listen 0.0.0.0:PORT here, with "
+        "the port at which they arrive"
+    )
+
+
+class InvitationAnswer(NamedTuple):
+    """The answer of a peer to the request for an invitation. keyring: the secret or certificates that the peer accepted."""
+
+    keyring: Keyring
+    status: StatusReply
+    invitation: Invitation
+
+
+async def request_invitation(address: str, keyrings: Sequence[Keyring]) -> InvitationAnswer:
+    """Request an invitation to a run from the peer at this address. Try the keyrings (secrets or certificates) until the peer accepts one.
+    Raise PeerUnreachable."""
+    refusal = PeerUnreachable(f"there is no secret for the peer at {address}")
+    for keyring in keyrings:
+        try:
+            # Machines that are switched off must not delay the search for long.
+            client, status = await connect(address, [keyring], ANSWER_SECONDS, connect_seconds=CONNECT_SECONDS)
+            try:
+                return InvitationAnswer(keyring, status, await client.invitation(ANSWER_SECONDS))
+            finally:
+                await client.close()
+        except NotAdmitted as refused:
+            refusal = refused
+    raise refusal
+
+
+def take_slot(
+    address: str, answer: InvitationAnswer, tried: set[int], own: Mapping[str, object], place: Place | None = None
+) -> Slot:
+    """Return a slot in the run of the peer at this address, and add it to `tried`. Raise Fatal if there is none.
+
+    answer: what this peer has answered. tried: the slots that this machine has or could not get. own: the options that the user has set for
+    this machine. place: only for a script. It takes the slot and the port of an earlier process of this machine, so of two processes that
+    restart together only one gets them. Otherwise it uses the port of the run if that is free, so one firewall rule is enough.
+    After a restart of all machines, it takes a slot for which it has checkpoints."""
+    is_script = place is not None
+    if is_script and answer.status.task != SCRIPT:
+        what = f"train the task {answer.status.task!r}, not a script; to join them: grapevine join {address}"
+        raise Fatal(ExitCode.REFUSED, f"the peers at {address} {what}")
+    if not is_script and answer.status.task == SCRIPT:
+        what = f"run a script; to join them: grapevine run --join {address} SCRIPT"
+        raise Fatal(ExitCode.REFUSED, f"the peers at {address} {what}")
+    addresses, former = list(answer.invitation.addresses), list[int]()
+    if place is not None:
+        former = former_slots(answer.invitation, place.first.rpartition(":")[2], place.listen and place.first)
+    folder = own.get("checkpoint") if is_script else None
+    saved = [
+        slot for slot in answer.invitation.empty_slots if folder and any(Path(str(folder), f"peer-{slot}").glob("*"))
+    ]
+    # A peer that has just started has no record of the first one yet. A second process with that slot would begin a run of its own.
+    is_taken = is_script and 0 not in (*former, *answer.invitation.lost_slots)
+    number = _next_slot(address, answer, tried | {0} if is_taken else tried, [*former, *saved])
+    tried.add(number)
+    others = {i: each for i, each in enumerate(addresses) if each and i != number}
+    host, _, port = str(own.get("listen", ":0")).rpartition(":")
+    if place is not None and place.listen is not None:
+        listen, addresses[number] = place.listen, place.first
+    else:
+        if host in ("", "0.0.0.0", "[::]"):
+            host = own_host(address, *others.values())
+        if place is not None:
+            wanted = (addresses[number] if number in former else place.first).rpartition(":")[2]
+            port = wanted if not is_used(host, wanted) and can_listen(f"{host}:{wanted}") else port
+        listen = addresses[number] = f"{host}:{port}"
+    # Take only the options of the run from the other peer, and not those of its machine. It must not decide which files this process
+    # writes.
+    of_run = options_of_run(json.loads(answer.invitation.options))
+    if is_script:
+        _check_alike(address, validated(of_run), own)
+    config = validated({"listen": listen, **of_run, **own, "addresses": addresses})
+    return Slot(number, config, answer.keyring, others | {number: addresses[number]}, begins=not is_script)
+
+
+def _check_alike(address: str, run: Config, own: Mapping[str, object]) -> None:
+    """Raise Fatal if a script has another value for an option that must be equal on all peers."""
+    theirs = run.model_dump(mode="json")
+    for name in sorted(
+        own.keys() & theirs.keys() - {"task"}, key=lambda name: (name != "algorithm", name != "partition", name)
+    ):
+        if is_alike(name) and own[name] != theirs[name]:
+            what = f"has {flag(name)} {theirs[name]}, not {own[name]}; start all machines with the same options"
+            raise Fatal(ExitCode.REFUSED, f"the run at {address} {what}")
+
+
+def _next_slot(address: str, answer: InvitationAnswer, tried: set[int], former: Sequence[int]) -> int:
+    """Return the first former or empty slot that this machine has not tried. With certificates, it can only take the one that they name."""
+    empty = [slot for slot in dict.fromkeys((*former, *answer.invitation.empty_slots)) if slot not in tried]
+    if not empty:
+        raise Fatal(ExitCode.REFUSED, no_slot(address, answer))
+    if answer.keyring.certificates is not None:
+        names = names_in(answer.keyring.certificates.certificate)
+        own = [slot for slot in empty if peer_name(slot) in names]
+        if not own:
+            reason = f"the certificate is for {', '.join(names)}, but only these slots are empty"
+            raise Fatal(ExitCode.REFUSED, f"{reason}: {', '.join(map(str, empty))}")
+        empty = own
+    return empty[0]
+
+
+def no_slot(address: str, answer: InvitationAnswer) -> str:
+    """Return the error message for a run that a new machine can't join, because all its slots are taken."""
+    hint = f"a new machine can join when a peer has left, or {SLOT_KEPT_SECONDS:g} s after a peer was lost"
+    return f"all {answer.status.num_peers} slots of the run at {address} are taken; {hint}"

@@ -1,0 +1,221 @@
+"""Start, watch and stop the processes of a cluster on this machine, one for each peer. Each peer listens on a free port and reports it to
+the launcher, which then sends all addresses to all peers."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from multiprocessing.process import BaseProcess
+from typing import Any
+
+from grapevine.assembly.parts import make_schedule, parameter_server_of
+from grapevine.daemon.peer import GOODBYE_SECONDS, TRAINER_SECONDS
+from grapevine.launch.slots.start import local_slot
+from grapevine.launch.tasks.child import Channel, child_main
+from grapevine.launch.tasks.forkserver import context
+from grapevine.options.config import Config
+from grapevine.protocols.gossip.algorithm import remedy
+from grapevine.security.keyring import Keyring, new_keyring
+from grapevine.system.exit_codes import ExitCode, Fatal
+from grapevine.system.logs import event
+from grapevine.transport.base import READ_SECONDS
+from grapevine_topology import solutions
+
+log = logging.getLogger("grapevine.cluster")
+
+#: How many seconds a peer that trains has to stop, before the launcher kills it. A stopping peer may wait until its trainer has finished a
+#: chunk, until its neighbours have announced their exit, and until a neighbour has read its data. Closing the connections and ending the
+#: process takes about 3 s more. The limit is twice the sum, because all peers share the cores of this machine.
+STOP_SECONDS = 2 * (TRAINER_SECONDS + GOODBYE_SECONDS + READ_SECONDS + 3.0)
+#: How many seconds a peer has to stop if it does not train yet. The limit is low, because a peer that loads its data does not react to
+#: messages, and has no results that could be lost.
+STOP_SECONDS_BEFORE_TRAINING = 1.0
+#: How many seconds the launcher waits for an error message when no peer answers requests any more. A peer that fails first closes its
+#: connections, and then sends the error message.
+ERROR_SECONDS = 5.0
+#: How many seconds the launcher waits until the system has ended the processes that it killed.
+KILL_SECONDS = 5.0
+#: How many seconds the launcher waits before it checks again whether a process has ended that has closed its connection.
+EXIT_SECONDS = 0.01
+
+
+@dataclass(slots=True)
+class Child:
+    """The process of one peer, and what it has reported to the launcher. Each message of the peer has the name of a field.
+
+    ready_at: the (monotonic) time at which the peer began to train. resumed: a text about the earlier run that the peer continues.
+    integers: the integer buffers of its model by name. ended: the process has ended, and all its messages were read. overdue: the launcher
+    killed the process, because it did not stop in time."""
+
+    peer: int
+    process: BaseProcess
+    end: socket.socket
+    channel: Channel | None = None
+    watching: asyncio.Task[None] | None = None
+    address: str = ""
+    metrics_port: int = -1
+    ready_at: float | None = None
+    resumed: str = ""
+    summary: Mapping[str, Any] | None = None
+    integers: Mapping[str, Any] = field(default_factory=dict)
+    fatal: Fatal | None = None
+    ended: bool = False
+    overdue: bool = False
+
+    @property
+    def died(self) -> bool:
+        """Whether the process has ended without a summary of its training, because it was killed or failed."""
+        return self.ended and self.summary is None
+
+    @property
+    def cause_of_death(self) -> str:
+        if self.fatal is not None:
+            return self.fatal.sentence
+        if self.overdue:
+            return "did not stop in time, and was killed"
+        code = self.process.exitcode
+        return f"killed by signal {-code}" if code is not None and code < 0 else f"exit code {code}"
+
+
+@dataclass(slots=True)
+class Launcher:
+    """The processes of all peers. `changed` is set whenever one sends a message or ends."""
+
+    config: Config
+    keyring: Keyring = field(default_factory=new_keyring)
+    children: list[Child] = field(default_factory=list)
+    changed: asyncio.Event = field(default_factory=asyncio.Event)
+    _stopping: bool = False
+
+    def spawn(self, cancelled: Callable[[], bool] = lambda: False) -> list[Child]:
+        """Start the processes of all peers and return them. This blocks until the fork server has imported torch. cancelled: called after
+        each start; if it returns True, kill the started processes and return."""
+        processes = context(self.config)
+        solved = solutions(make_schedule(self.config))  # computed once here, and not by each peer
+        children: list[Child] = []
+        for peer in range(self.config.peers):
+            ours, theirs = socket.socketpair()
+            slot = local_slot(self.config, peer, self.keyring)
+            process = processes.Process(target=child_main, args=(slot, theirs, solved), name=f"grapevine-peer-{peer}")
+            process.start()
+            theirs.close()
+            children.append(Child(peer, process, ours))
+            if cancelled():
+                for child in children:
+                    child.process.kill()
+                break
+        return children
+
+    def add(self, child: Child) -> None:
+        """Add a started process to the cluster, and handle its messages."""
+        self.children.append(child)
+        child.watching = asyncio.create_task(self._watch(child), name=f"process of peer {child.peer}")
+
+    async def send_addresses(self) -> None:
+        """Wait until every peer accepts connections, then send all addresses to each peer. Raise Fatal if a peer fails. There is no time
+        limit, because a peer first loads its data."""
+        await self._until(lambda: self._have("address"))
+        self._send("addresses", [child.address for child in self.children])
+
+    async def wait_until_ready(self) -> float:
+        """Wait until every peer trains. Return the (monotonic) time at which the last peer began. Raise Fatal if a peer fails, or after
+        --start-timeout."""
+        seconds = self.config.start_timeout + 10.0
+        if not await self._until(lambda: self._have("ready_at"), seconds):
+            raise Fatal(ExitCode.ABSENT, f"not every peer is ready after {seconds:g} s; raise --start-timeout")
+        return max(child.ready_at or 0.0 for child in self.children)
+
+    @property
+    def summaries(self) -> list[Mapping[str, Any]]:
+        """The summaries of all peers that have ended regularly."""
+        return [child.summary for child in self.children if child.summary is not None]
+
+    def lost(self) -> dict[int, str]:
+        """Return the cause of death of each peer that died, by its id."""
+        return {child.peer: child.cause_of_death for child in self.children if child.died}
+
+    def check(self) -> None:
+        """Raise Fatal if a peer failed, or if the algorithm can't continue without a peer that died."""
+        fatal = [f for child in self.children if (f := child.fatal) is not None and f.code is not ExitCode.LOST]
+        if fatal:
+            raise min(fatal, key=lambda f: f.code is ExitCode.ABSENT)
+        server = parameter_server_of(self.config)
+        for child in self.children:
+            training = child.ready_at is not None  # then the others begin too, even if they have not reported it yet
+            if child.died and (
+                child.peer == server or not training or sum(not other.died for other in self.children) < 2
+            ):
+                message = f"peer {child.peer} died ({child.cause_of_death})"
+                if child.peer == server and training:
+                    message += f"; {remedy(self.config.algorithm, 'its parameter server')}"
+                raise Fatal(ExitCode.LOST, message)
+
+    async def stop(self, reason: str, seconds: float = STOP_SECONDS, *, is_complete: bool = False) -> None:
+        """Stop all peers, and kill those that do not end in time. A second call does no harm. is_complete: whether the training has reached
+        its goal."""
+        self._stopping = True
+        if any(child.ready_at is None and not child.ended for child in self.children):
+            seconds = min(seconds, STOP_SECONDS_BEFORE_TRAINING)
+        self._send("stop", {"reason": reason, "is_complete": is_complete})
+        if not await self._until(self._all_ended, seconds):
+            self.kill()
+            await self._until(self._all_ended, KILL_SECONDS)
+        watching = [child.watching for child in self.children if child.watching is not None]
+        for task in watching:
+            task.cancel()
+        await asyncio.gather(*watching, return_exceptions=True)
+
+    async def wait_for_error(self) -> None:
+        """Call this when no peer answers any more. If an error message arrives that explains why, raise it as Fatal."""
+        await self._until(lambda: any(child.fatal for child in self.children) or self._all_ended(), ERROR_SECONDS)
+        self.check()
+
+    def _all_ended(self) -> bool:
+        return all(child.ended for child in self.children)
+
+    def kill(self) -> None:
+        for child in self.children:
+            if child.process.pid is not None and child.process.is_alive():
+                child.overdue = True
+                child.process.kill()
+
+    async def _until(self, condition: Callable[[], bool], seconds: float | None = None) -> bool:
+        """Return whether the condition becomes true in time."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                while not condition():
+                    self.changed.clear()
+                    await self.changed.wait()
+        return condition()
+
+    def _have(self, field: str) -> bool:
+        """Return whether all peers have reported this. Raise Fatal if a peer has failed."""
+        self.check()
+        return all(getattr(child, field) for child in self.children)
+
+    def _send(self, kind: str, content: object) -> None:
+        for child in self.children:
+            if child.channel is not None:
+                child.channel.send(kind, content)
+
+    async def _watch(self, child: Child) -> None:
+        """Handle the messages of a process until it has ended."""
+        child.channel = await Channel.open(child.end)
+        try:
+            async for kind, content in child.channel.messages():
+                setattr(child, kind, Fatal(ExitCode(content[0]), content[1]) if kind == "fatal" else content)
+                self.changed.set()
+            while child.process.is_alive():  # noqa: ASYNC110  # not every event loop can wait for a process
+                await asyncio.sleep(EXIT_SECONDS)
+        finally:
+            await child.channel.close()
+        child.ended = True
+        was_cancelled = self._stopping and child.ready_at is None
+        if child.died and not was_cancelled and (child.fatal is None or child.fatal.code is ExitCode.LOST):
+            died = event("peer-died", about=child.peer, reason=child.cause_of_death)
+            log.warning("peer %d died (%s)", child.peer, child.cause_of_death, extra=died)
+        self.changed.set()

@@ -1,0 +1,124 @@
+"""Measure the training loss of a running cluster: fetch the models of all peers over gRPC, and evaluate their mean."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+import torch
+from torch import Tensor
+
+from grapevine.launch.tasks.results import loss_of
+from grapevine.monitoring.report.observation import Observation, consensus_distance, model_of
+from grapevine.system.event_loop import Background, IsCancelled
+from grapevine.training.evaluate import Evaluator
+from grapevine.transport.client import PeerClient, PeerUnreachable
+from grapevine.wire.gossip_pb2 import StatusReply
+
+#: How many seconds a peer has to send its model.
+FETCH_SECONDS = 10.0
+
+
+@dataclass(slots=True)
+class Observer:
+    """Fetches the models of all peers of a cluster, and evaluates their mean.
+
+    clients: the connections to all peers, in the order of their ids. models [n, d]: the newest complete model of each peer, in the same
+    order; the row of a peer that never answered has no meaning. ready_at: the (monotonic) time at which training began.
+    answered: the peers that sent their model in the last `fetch`; the mean is over them. statuses: the newest status of each peer.
+    shares_batches: whether all peers make the same steps. Then only the peer with the most steps counts as answered; others may be late."""
+
+    clients: Sequence[PeerClient]
+    models: Tensor
+    ready_at: float
+    parameter_server: int | None = None
+    shares_batches: bool = False
+    answered: list[int] = field(default_factory=list)
+    _reached: list[int] = field(default_factory=list)
+    curve: list[Observation] = field(default_factory=list)
+    statuses: list[StatusReply | None] = field(default_factory=list)
+    #: For each peer, how many of its last status requests in a row got no answer.
+    unanswered: Counter[int] = field(default_factory=Counter)
+    _incoming: Tensor = field(init=False)
+
+    def __post_init__(self) -> None:
+        self._incoming = torch.empty_like(self.models)
+
+    async def fetch(self, timeout: float = FETCH_SECONDS) -> tuple[float, float]:
+        """Fetch the models of all peers that answer. Raise PeerUnreachable if no peer answers.
+
+        Return how many seconds after the beginning of the training the models were fetched, and the mean round of the peers. If there is a
+        parameter server, the second value is the round of the parameter server."""
+        fetched_at = [0.0] * len(self.clients)
+
+        async def fetch(i: int) -> int:
+            if i < len(self.statuses) and self.statuses[i] is None:
+                # Request no model until the peer answers a status request again.
+                raise PeerUnreachable(f"peer {i} does not answer")
+            round = await self.clients[i].snapshot(self._incoming[i], timeout=timeout)
+            # Copied only when it is complete, so `models` never has a part of a model.
+            self.models[i].copy_(self._incoming[i])
+            fetched_at[i] = time.monotonic()
+            return round
+
+        answers = await asyncio.gather(*map(fetch, range(len(self.clients))), return_exceptions=True)
+        rounds = {i: answer for i, answer in enumerate(answers) if isinstance(answer, int)}
+        failures = [answer for answer in answers if isinstance(answer, BaseException)]
+        unexpected = [failure for failure in failures if not isinstance(failure, PeerUnreachable)]
+        if unexpected or not rounds:
+            raise (unexpected or failures)[0]
+        self._reached = list(rounds)
+        if self.shares_batches:
+            newest = max(rounds, key=lambda i: (rounds[i], -i))
+            rounds = {newest: rounds[newest]}
+        self.answered = list(rounds)
+        server = self.parameter_server
+        mean_round = sum(rounds.values()) / len(rounds) if server not in rounds else rounds[server]
+        return max(fetched_at) - self.ready_at, mean_round
+
+    async def observe(self, evaluator: Evaluator, background: Background) -> Observation:
+        """Fetch all models, evaluate their mean on the background thread, and add the result to the curve.
+
+        Raise PeerUnreachable if no peer answers, and Fatal if the code of the task fails."""
+        seconds, mean_round = await self.fetch()
+        models, answered = self.models, self.answered
+
+        def evaluate(cancelled: IsCancelled) -> tuple[float, float]:
+            rows = models[answered]
+            mean = model_of(rows, answered, self.parameter_server)
+            return loss_of(evaluator, mean, cancelled), consensus_distance(rows, mean)
+
+        loss, distance = await background.run(evaluate)
+        samples = sum(status.samples for status in self.statuses if status is not None)
+        seen = Observation(seconds, mean_round, loss, distance, samples)
+        self.curve.append(seen)
+        return seen
+
+    def final_models(self) -> dict[int, Tensor]:
+        """Return the model [d] of each peer that answered the last fetch. If the peers share their batches, all have the newest one."""
+        if self.shares_batches:
+            return dict.fromkeys(self._reached, self.models[self.answered[0]])
+        return {peer: self.models[peer] for peer in self.answered}
+
+    def mean(self) -> Tensor | None:
+        """Return the model of the run, a vector [d], as of the last fetch: the model of the parameter server if there is one, otherwise
+        the mean of the peers' models. Return None before the first fetch."""
+        if not self.answered:
+            return None
+        return model_of(self.models[self.answered], self.answered, self.parameter_server)
+
+    async def refresh_statuses(self) -> None:
+        """Fetch the status of each peer. The status of a peer that does not answer is None."""
+
+        async def request(client: PeerClient) -> StatusReply | None:
+            try:
+                return await client.status(timeout=2.0)
+            except PeerUnreachable:
+                return None
+
+        self.statuses = list(await asyncio.gather(*(request(client) for client in self.clients)))
+        for peer, status in enumerate(self.statuses):
+            self.unanswered[peer] = 0 if status is not None else self.unanswered[peer] + 1

@@ -1,0 +1,154 @@
+"""The results of a task, for `up`, `peer` and `join`: the target loss, the experiment tracker, the final model and the report.
+
+With `run`, the script itself decides when it ends, and what it writes."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor
+
+from grapevine.monitoring.report.model_file import NotSaved, open_model_file
+from grapevine.monitoring.report.report import open_report, write_report
+from grapevine.monitoring.report.trackers import CLOSE_SECONDS, Tracker, open_tracker
+from grapevine.monitoring.terminal.console import Reporter
+from grapevine.options.config import Config
+from grapevine.system.event_loop import IsCancelled
+from grapevine.system.exit_codes import ExitCode, Fatal
+from grapevine.training.devices import device_of_peer
+from grapevine.training.evaluate import Cancelled, Evaluator
+from grapevine.training.task import Task, build_model
+
+
+class Results:
+    """The results of a run or of one peer, and the files for them. The constructor opens the files, so that an invalid path is reported at
+    once, and raises ConfigError. Use this object in a `with` block.
+
+    peer_config: the options for the peers, with the file for the model, which their web pages name. fatal: the error that ended the run.
+    seconds_to_target: after how many seconds of training the target loss was reached. model_path: the written model."""
+
+    def __init__(self, config: Config, reporter: Reporter) -> None:
+        self.config = config
+        self.fatal: Fatal | None = None
+        self.seconds_to_target: float | None = None
+        self.model_path: Path | None = None
+        self._reporter = reporter
+        self._report_path: Path | None = None
+        self._why_no_model = ""
+        self._tracker: Tracker | None = None
+        self._lock = threading.Lock()
+        with ExitStack() as opened:
+            self._report_file = opened.enter_context(open_report(config) or nullcontext())
+            try:
+                self._model_file = open_model_file(config)
+            except NotSaved as reason:
+                self._model_file, self._why_no_model = None, str(reason)
+            if self._model_file is not None:
+                opened.callback(self._model_file.close)
+            self._opened = opened.pop_all()
+        self.peer_config = config.model_copy(update={"save": self._model_file and self._model_file.path})
+
+    def __enter__(self) -> Results:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self, seconds: float = CLOSE_SECONDS) -> None:
+        """Close the files. seconds: how long the tracker may need for its last values."""
+        with self._opened:
+            if self._tracker is not None:
+                with suppress(KeyboardInterrupt):  # the user does not want to wait for it
+                    self._tracker.close(seconds)
+
+    def prepare(self, task: Task) -> None:
+        """Reserve the space for the model on the disk. Raise ConfigError."""
+        if self._model_file is not None:
+            self._model_file.prepare(build_model(task, self.config.seed))
+
+    def connect(self, peer: int | None = None) -> None:
+        """Connect to the tracker. peer: as in `open_tracker`. Raise ConfigError."""
+        self._tracker = open_tracker(self.config, peer)
+
+    def track(self, values: Mapping[str, float | None], step: int) -> None:
+        """Send values to the tracker, if there is one."""
+        if self._tracker is not None:
+            self._tracker.log(values, step)
+
+    def check_target(self, loss: float, seconds: float) -> str:
+        """If a loss after so many seconds of training reaches the target, return the reason for the end of the run, else no text."""
+        target = self.config.target_loss
+        if target is None or not loss <= target:  # the loss may be NaN
+            return ""
+        self.seconds_to_target = seconds
+        return f"target loss {target:g} reached"
+
+    def save_model(self, task: Task, vector: Tensor, integers: Mapping[str, Any], facts: Mapping[str, object]) -> None:
+        """Write the final model, unless the user does not want it, or an earlier call has written it. The arguments are those of
+        `ModelFile.save`. Any thread may call this method."""
+        with self._lock:
+            if self._model_file is None or self.model_path is not None:
+                return
+            try:
+                self._model_file.save(task, vector, integers, facts)
+                self.model_path = self._model_file.path
+            except NotSaved as reason:
+                self._why_no_model = str(reason)
+            except Fatal as error:
+                self.fatal = self.fatal or error
+
+    def write_report(self, report: dict[str, Any]) -> None:
+        if self._report_file is None:
+            return
+        try:
+            write_report(report, self._report_file)
+            self._report_path = self._report_file.path
+        except Fatal as error:
+            self.fatal = self.fatal or error
+
+    def explain_missing_model(self) -> None:
+        """Print why the model is not saved, unless the user has seen the reason already."""
+        reason, self._why_no_model = self._why_no_model, ""
+        if reason:
+            self._reporter.emit(reason, "no-model", reason=reason)
+
+    def announce(self) -> None:
+        """Print which files were written, after the summary of a run. If an error has ended the run, raise it."""
+        if (path := self._report_path) is not None:
+            self._reporter.emit(f"report: {path}", "report", style="dim", path=str(path))
+        if self.model_path is not None:
+            self._reporter.model(self.model_path)
+        else:
+            self.explain_missing_model()
+        if self.fatal is not None:
+            raise self.fatal
+
+
+@contextmanager
+def code_of_task(when: str = "a model was evaluated") -> Iterator[None]:
+    """A context that converts each error to a Fatal which says that the task failed, and when."""
+    try:
+        yield
+    except Cancelled:
+        raise
+    except Exception as error:
+        raise Fatal(ExitCode.TASK, f"the task failed when {when}: {type(error).__name__}: {error}") from error
+
+
+def make_evaluator(config: Config, task: Task) -> Evaluator:
+    """Return the object that evaluates the models of a run. Raise Fatal if the code of the task fails."""
+    device = device_of_peer(config.device, config.peer or 0)
+    with code_of_task():
+        evaluator = Evaluator(task, config.seed, config.eval_samples, device)
+        evaluator.warm_up()
+    return evaluator
+
+
+def loss_of(evaluator: Evaluator, model: Tensor, cancelled: IsCancelled) -> float:
+    """Return the loss of a model [d]. Raise Fatal if the code of the task fails."""
+    with code_of_task():
+        return evaluator.loss(model, cancelled)

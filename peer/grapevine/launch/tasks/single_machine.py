@@ -1,0 +1,99 @@
+"""Train a model as one machine alone would, for a comparison with the cluster. The model, data, seed and learning rate are the same.
+
+This training runs in the launcher. It computes as many batches as the fastest peer would in the same time if it never had to wait. So the
+comparison is fair even if the peers share the processors of this computer."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import Final
+
+from grapevine.assembly.parts import make_model, make_optimizer
+from grapevine.launch.tasks.results import code_of_task, loss_of
+from grapevine.monitoring.report.observation import Observation
+from grapevine.options.config import Config
+from grapevine.system.event_loop import IsCancelled
+from grapevine.training.chunk import LocalGradientWorker
+from grapevine.training.data import SampleStream, partition_dataset
+from grapevine.training.evaluate import Cancelled, Evaluator
+from grapevine.training.task import Task
+from grapevine.wire.gossip_pb2 import StatusReply
+
+#: While the peers train, this training may use so many seconds of processor time between two evaluations of the cluster. So it hardly slows
+#: the peers down. If the time is too short, the loss curve of the single machine ends before that of the cluster.
+STEP_SECONDS: Final = 0.1
+#: After the end of the run, the single machine may train for so many seconds to reach the loss of the cluster.
+CATCH_UP_SECONDS: Final = 5.0
+#: After the end of the run, the loss of the single machine is evaluated whenever its number of batches has grown by this factor.
+CATCH_UP_FACTOR: Final = 1.1
+
+
+class SingleMachine:
+    """The training of one machine alone. speed: how many batches per second the emulated machine computes."""
+
+    def __init__(self, config: Config, task: Task) -> None:
+        data = task.train_data()
+        self._losses: list[tuple[int, float]] = []  # (number of batches, loss after them)
+        self.speed = 0.0
+        self._batch_size = config.batch_size
+        self._stream = SampleStream(
+            partition_dataset(task, data, 1, seed=config.seed)[0], config.seed, 0, config.batch_size
+        )
+        self._gradient_worker = LocalGradientWorker(task, make_model(config, task), data)
+        model = make_model(config, task)
+        self._x = model.vector
+        self._optimizer = make_optimizer(config, task, model, self._x)
+        self._batches = 0
+
+    @property
+    def curve(self) -> list[Observation]:
+        """The loss of the single machine over time. Each time is the number of batches divided by `speed`, and not measured."""
+        if not self.speed:
+            return []
+        size = self._batch_size
+        return [Observation(n / self.speed, n, loss, 0.0, n * size) for n, loss in self._losses]
+
+    def match_fastest(self, peers: Iterable[StatusReply | None]) -> None:
+        """Set the speed of the emulated machine to that of the fastest peer. The time in which a peer waits does not count."""
+        speeds = [
+            peer.samples_started / (peer.seconds * (1 - peer.idle_fraction) * self._batch_size)
+            for peer in peers
+            if peer is not None and peer.seconds > 0 and peer.idle_fraction < 1
+        ]
+        self.speed = max(speeds, default=self.speed)
+
+    def train_until(self, evaluator: Evaluator, seconds: float, cancelled: IsCancelled) -> None:
+        """Compute the batches that the emulated machine completes within `seconds` since the start, and add the new loss to the curve."""
+        if not self._losses:
+            self._observe(evaluator, cancelled)
+        enough_at = time.thread_time() + STEP_SECONDS
+        self._train(seconds * self.speed, lambda: cancelled() or time.thread_time() > enough_at)
+        self._observe(evaluator, cancelled)
+
+    def catch_up(self, evaluator: Evaluator, loss: float, cancelled: IsCancelled) -> None:
+        """Continue until the loss of the single machine is at most `loss`, which the cluster has reached, or for CATCH_UP_SECONDS."""
+        enough_at = time.monotonic() + CATCH_UP_SECONDS
+
+        def enough() -> bool:
+            return cancelled() or time.monotonic() > enough_at
+
+        while self._losses and self._losses[-1][1] > loss and not enough():
+            self._train(max(self._batches + 1, CATCH_UP_FACTOR * self._batches), enough)
+            self._observe(evaluator, enough)
+
+    def _train(self, batches: float, enough: Callable[[], bool]) -> None:
+        """Train until `batches` batches were computed since the start, or `enough` returns True. Raise Fatal if the code of the task
+        fails."""
+        while self._batches + 1 <= batches and not enough():
+            with code_of_task("one machine trained alone"):
+                self._gradient_worker.load(self._x)
+                batch = self._gradient_worker.compute(self._stream.next(), self._stream.seed)
+            if batch.finite:
+                self._optimizer.step(batch.gradient, self._batches * self._batch_size, 1 / batch.num_samples)
+            self._batches += 1
+
+    def _observe(self, evaluator: Evaluator, cancelled: IsCancelled) -> None:
+        with suppress(Cancelled):
+            self._losses.append((self._batches, loss_of(evaluator, self._x, cancelled)))

@@ -1,0 +1,438 @@
+"""Run a cluster on this machine for `grapevine up`: load the data, start the peers, train, and write the report and the model."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import threading
+import time
+import webbrowser
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import cache, partial
+from typing import Any, Final, NoReturn, TypeVar
+
+import torch
+from torch import nn
+
+from grapevine.assembly.parts import (
+    BAD_INPUT,
+    make_optimizer,
+    make_real_scenario,
+    make_schedule,
+    make_shares,
+    make_stragglers,
+    make_wire,
+    parameter_server_of,
+)
+from grapevine.daemon.base_peer import STOP_REQUESTED
+from grapevine.daemon.checkpointing import check_checkpoints
+from grapevine.launch.addresses import address_here, check_page_ports, page_address
+from grapevine.launch.slots.process import check_open_files
+from grapevine.launch.tasks.launcher import Launcher
+from grapevine.launch.tasks.observer import Observer
+from grapevine.launch.tasks.results import Results, make_evaluator
+from grapevine.launch.tasks.single_machine import SingleMachine
+from grapevine.monitoring.evaluation import pause_after
+from grapevine.monitoring.report.observation import Observation
+from grapevine.monitoring.report.report import Run, make_report, totals, with_data_shares
+from grapevine.monitoring.terminal.console import mention_default
+from grapevine.monitoring.terminal.live import ProgressView, describe, reason_of
+from grapevine.monitoring.tracing import check_tracing
+from grapevine.options.config import Config
+from grapevine.security.keyring import Keyring, new_keyring, shared_with_user
+from grapevine.system.event_loop import Background, Interrupted, IsCancelled, Signals, first_of, unless_stopped
+from grapevine.system.exit_codes import ExitCode, Fatal
+from grapevine.system.own_process import exit_at_once
+from grapevine.system.torch_internals import BatchNorm
+from grapevine.training.devices import device_of_peer
+from grapevine.training.evaluate import Evaluator
+from grapevine.training.flat import FlatModel
+from grapevine.training.task import Task, build_model, check_task, load_task
+from grapevine.transport.client import PeerClient, PeerUnreachable
+from grapevine.wire.gossip_pb2 import State
+
+log = logging.getLogger("grapevine.run")
+
+T = TypeVar("T")
+#: With fewer samples at a time, the statistics of BatchNorm are so inexact that the model gets much worse.
+MIN_NORMED_SAMPLES: Final = 8
+#: Browsers that run in the terminal, by their names in the standard library. They would cover the output of the command.
+TEXT_BROWSERS: Final = {"www-browser", "links", "elinks", "lynx", "w3m"}
+#: How many seconds pass between two requests for the status of a peer.
+STATUS_SECONDS: Final = 0.5
+#: If a peer does not answer so many status requests in a row, the launcher ends the run without waiting for it.
+MAX_UNANSWERED = 5
+#: The reason for the end of a run if all peers stopped by themselves, and not because the launcher stopped them.
+LIMIT: Final = "the limit of rounds or seconds was reached"
+#: After so many seconds, the user sees why the launcher waits. The time until each further message is twice as long.
+LONG_WAIT: Final = 5.0
+#: After the user has stopped the run, the evaluation of the final models ends after so many seconds.
+FINAL_EVALUATION_SECONDS: Final = 5.0
+#: After the user has stopped the run, the peers have so many seconds to send their final models.
+FINAL_FETCH_SECONDS: Final = 5.0
+
+
+def check(config: Config, before_loading: Callable[[], None] = lambda: None) -> tuple[Task, int]:
+    """Check all options and load the data sets. Return the task, which keeps them, and the number of elements of the model's vector. Raise
+    Fatal if an option is invalid. before_loading: called after the checks that need no data."""
+    try:
+        check_page_ports(config.metrics_port, config.peers)
+        check_tracing(config)
+        schedule = make_schedule(config)
+        check_open_files(max(len(schedule.links(0, peer)) for peer in range(config.peers)), config.peers)
+        make_wire(config)
+        make_stragglers(config, make_real_scenario(config))
+        task = load_task(config.task, check=False)
+        before_loading()
+        # Loading a data set may take minutes, so the launcher does this only once.
+        for name in ("train_data", "test_data"):
+            setattr(task, name, cache(getattr(task, name)))
+        make_shares(config, task, check_task(task))
+        module = build_model(task, config.seed)
+        _check_batch_norm(config, module)
+        model = FlatModel(module)
+        make_optimizer(config, task, model, model.vector)
+        check_checkpoints(config, model.layout.fingerprint())
+        return task, model.vector.numel()
+    except BAD_INPUT as error:
+        raise Fatal(ExitCode.CONFIG, str(error)) from None
+
+
+def _check_batch_norm(config: Config, module: nn.Module) -> None:
+    samples = config.batch_size // config.chunks
+    is_divided = config.chunks > 1 and not config.method.shares_batches
+    if is_divided and samples < MIN_NORMED_SAMPLES and any(isinstance(layer, BatchNorm) for layer in module.modules()):
+        log.warning(
+            "BatchNorm gets only %d samples at a time, which makes the model worse; add --chunks 1 to compute whole batches",
+            samples,
+        )
+
+
+class LocalRun:
+    """One run of `grapevine up`. The order of the methods is the order of the run: load, start, train, finish.
+
+    keyring: the secret or certificates of the cluster; None creates a new secret. open_page: open the page of peer 0 in the browser. alone:
+    also train one machine alone, and compare it with the cluster."""
+
+    def __init__(
+        self,
+        results: Results,
+        view: ProgressView,
+        *,
+        keyring: Keyring | None = None,
+        open_page: bool = False,
+        alone: bool = False,
+    ) -> None:
+        self.config = results.config
+        self.results = results
+        self.view = view
+        self.launcher = Launcher(results.peer_config, keyring or new_keyring())
+        self.stop = asyncio.Event()
+        self._open_page = open_page
+        self._compares = alone
+        self._alone: SingleMachine | None = None
+        self._background = Background()
+        self._save: Callable[[], None] = lambda: None  # writes the newest model
+
+    # signals
+
+    def request_stop(self, sign: str) -> None:
+        self.view.show_status(f"stopping after {sign}; press ctrl-C again to end at once")
+        self.stop.set()
+
+    def end_at_once(self) -> None:
+        """Kill all peers, save the newest model, and end this process."""
+        self.launcher.kill()
+        with suppress(Exception):
+            self.view.__exit__(None, None, None)  # shows the cursor of the terminal again
+            self._save()
+            if self.results.model_path is not None:
+                self.view.note(f"ended at once; the newest model is in {self.results.model_path}")
+            self.results.close(seconds=1.0)
+        exit_at_once(ExitCode.INTERRUPTED)
+
+    # load and start
+
+    async def run(self) -> dict[str, Any]:
+        """Run the cluster until it reaches the target loss or a limit, or until a signal or an error stops it. Write its model and its
+        report, and return the report. Raise Fatal or Interrupted if the run ends before training."""
+        config, launcher = self.config, self.launcher
+        torch.set_num_threads(1)
+        with Signals(self.request_stop, self.end_at_once), shared_with_user(launcher.keyring), self.view:
+            loading = self._show_wait(
+                self._background.run(self._load), lambda: f"loading the data of task {config.task}"
+            )
+            task, num_elements = await unless_stopped(self.stop, loading)
+            mention_default(config)
+            self.view.emit(describe(config), "start", style="dim", run=config.run, peers=config.peers)
+            self.results.explain_missing_model()
+            self.view.show_status(f"starting {config.peers} peers ...")
+            started_at = time.monotonic()
+            for child in await unless_stopped(self.stop, self._background.run(launcher.spawn)):
+                launcher.add(child)
+            evaluator = asyncio.ensure_future(self._background.run(lambda _: make_evaluator(config, task)))
+            try:
+                return await self._run_started(task, num_elements, evaluator, started_at)
+            finally:
+                evaluator.cancel()
+                await launcher.stop("the cluster stops")
+
+    async def _run_started(
+        self, task: Task, num_elements: int, evaluator: asyncio.Future[Evaluator], started_at: float
+    ) -> dict[str, Any]:
+        """Train, stop the peers, and write the results, after the processes of the peers have been started."""
+        config, launcher, results = self.config, self.launcher, self.results
+        ready_at = await unless_stopped(self.stop, self._wait_until_training())
+        mine = launcher.keyring.credentials()
+        observer = Observer(
+            [PeerClient(child.address, mine) for child in launcher.children],
+            torch.zeros(config.peers, num_elements),
+            ready_at,
+            parameter_server_of(config),
+            shares_batches=config.method.shares_batches,
+        )
+        self._save = partial(self._save_model, task, observer)
+        reason = await self.train(observer, evaluator)
+        wall_seconds = time.monotonic() - ready_at
+        if why_slow := reason_of(observer.statuses):
+            self.view.note(why_slow)
+        self.view.show_status("stopping the peers ...")
+        await launcher.stop(reason, is_complete=results.seconds_to_target is not None)
+        results.fatal = fatal = results.fatal or _final_error(launcher)
+        run = Run(
+            config=config,
+            error=fatal.sentence if fatal is not None else None,
+            seconds_to_target=results.seconds_to_target,
+            wall_seconds=wall_seconds,
+            start_seconds=ready_at - started_at,
+            stop_reason=reason if fatal is not None else _stop_reason(reason, config, launcher),
+            curve=observer.curve,
+            summaries=launcher.summaries,
+            models=observer.final_models(),
+            lost=launcher.lost(),
+            alone=self._curve_alone(),
+        )
+        await asyncio.to_thread(self._save)
+        report = await self._evaluated(run, evaluator)
+        results.track({"test accuracy": report["test_accuracy"], **report["metrics"]}, report["rounds"] or 0)
+        results.write_report(report)
+        return report
+
+    def _load(self, _: IsCancelled) -> tuple[Task, int]:
+        """Check all options, load the data, and prepare the results. Return what `check` returns."""
+        task, num_elements = check(self.config, self.results.connect)
+        device_of_peer(self.config.device, 0)
+        self.results.prepare(task)
+        if self._compares:
+            self._alone = SingleMachine(self.config, task)
+        return task, num_elements
+
+    async def _wait_until_training(self) -> float:
+        """Wait until all peers train. Return the (monotonic) time at which the last peer began to train."""
+        launcher, config = self.launcher, self.config
+
+        def loaded() -> str:
+            return f"{sum(bool(child.address) for child in launcher.children)} of {config.peers} peers have loaded their data"
+
+        await self._show_wait(launcher.send_addresses(), loaded)
+        self._show_page()
+        ready_at = await self._show_wait(launcher.wait_until_ready(), lambda: "the peers connect to each other")
+        if resumed := launcher.children[0].resumed:
+            self.view.note(f"the run continues in {resumed}")
+            self._alone = None  # one machine alone can't continue an earlier run, so there is no comparison
+        first = launcher.children[0].address
+        self.view.ready(address_here(first, first.rpartition(":")[2]))
+        return ready_at
+
+    async def _show_wait(self, work: Coroutine[Any, Any, T], explain: Callable[[], str]) -> T:
+        """Wait for `work`, and return its result. If this takes long, show the user regularly the reason, which `explain` returns."""
+        began, working, pause = time.monotonic(), asyncio.ensure_future(work), LONG_WAIT
+        try:
+            while not (await asyncio.wait({working}, timeout=pause))[0]:
+                seconds = time.monotonic() - began
+                self.view.show_status(f"{explain()} ({seconds:.0f} s) ...")
+                pause = seconds
+            return working.result()
+        finally:
+            working.cancel()
+
+    def _show_page(self) -> None:
+        """Print the address of the web page of peer 0, and open the page in the browser if the user wants that."""
+        port = self.launcher.children[0].metrics_port
+        if port <= 0:
+            return
+        url = page_address(self.config.listen, port, self.launcher.keyring)
+        self.view.note(f"page of peer 0: {url}")
+        if self._open_page:
+            why = "no browser could be opened; open the page yourself"
+            open_in_browser(url, partial(asyncio.get_running_loop().call_soon_threadsafe, self.view.note, why))
+
+    # train
+
+    async def train(self, observer: Observer, evaluator: Awaitable[Evaluator]) -> str:
+        """Evaluate the mean model and refresh the statuses of the peers until the training ends. Return the reason for the report. An error
+        is stored in the results and not raised, so that the run still writes its report."""
+        try:
+            return await unless_stopped(
+                self.stop, first_of(self._observe(observer, evaluator), self._keep_statuses(observer))
+            )
+        except Interrupted:
+            with suppress(PeerUnreachable):  # fetch the final models, because those of the last evaluation may be old
+                await observer.fetch(FINAL_FETCH_SECONDS)
+            return "interrupted"
+        except Fatal as fatal:
+            self.results.fatal = fatal
+            return fatal.sentence
+        finally:
+            await asyncio.gather(*(client.close() for client in observer.clients))
+
+    async def _observe(self, observer: Observer, evaluator: Awaitable[Evaluator]) -> str:
+        # Do not cancel the evaluator together with this coroutine, because `_evaluated` still needs it.
+        config, ready = self.config, await asyncio.shield(evaluator)
+        while True:
+            self.launcher.check()
+            finished = self._all_finished(observer)
+            began, busy = time.monotonic(), time.process_time()
+            try:
+                seen = await observer.observe(ready, self._background)
+            except PeerUnreachable as error:
+                await self.launcher.wait_for_error()
+                raise Fatal(ExitCode.LOST, str(error)) from None
+            self._show(observer)
+            known = {"train loss": seen.loss, "consensus distance": seen.consensus_distance}
+            self.results.track({**known, "samples": seen.samples, "seconds": seen.seconds}, int(seen.rounds))
+            if self._alone is not None:
+                self._alone.match_fastest(observer.statuses)
+            if reached := self.results.check_target(seen.loss, seen.seconds):
+                return reached
+            if finished:
+                return LIMIT
+            if self._alone is not None:
+                await self._compare(partial(self._alone.train_until, ready, seen.seconds))
+            await asyncio.sleep(pause_after(time.monotonic() - began, time.process_time() - busy, config.eval_every))
+
+    async def _compare(self, train: Callable[[IsCancelled], None]) -> None:
+        """Let one machine train alone. If this fails, the run continues without the comparison. Raise Interrupted."""
+        try:
+            await unless_stopped(self.stop, self._background.run(train))
+        except Fatal as failed:
+            self._alone = None
+            self.view.note(f"{failed.sentence}; the run continues without the comparison")
+
+    async def _keep_statuses(self, observer: Observer) -> NoReturn:
+        while True:
+            await observer.refresh_statuses()
+            self.launcher.check()  # `_observe` checks this too, but not while it evaluates a model, which may take long
+            self._show(observer)
+            await asyncio.sleep(STATUS_SECONDS)
+
+    def _curve_alone(self) -> Sequence[Observation]:
+        return self._alone.curve if self._alone is not None else ()
+
+    def _show(self, observer: Observer) -> None:
+        self.view.show(observer.curve, observer.statuses, self._curve_alone())
+
+    def _all_finished(self, observer: Observer) -> bool:
+        """Return whether all running peers have finished their training. Peers that have not answered for a long time are ignored."""
+        if not observer.statuses:
+            return False
+        running = [child.peer for child in self.launcher.children if not child.ended]
+        statuses = [observer.statuses[peer] for peer in running if observer.unanswered[peer] < MAX_UNANSWERED]
+        return all(status is not None and status.state == State.STATE_FINISHED for status in statuses)
+
+    # finish
+
+    def _save_model(self, task: Task, observer: Observer) -> None:
+        """Write the newest model of the cluster. Do nothing if the peers have not sent one yet."""
+        vector = observer.mean()
+        if vector is None:
+            return
+        found = totals(with_data_shares(self.launcher.summaries, self.config), self.config)
+        # If the peers were killed, these values are None.
+        facts = {name: found[name] for name in ("rounds", "samples") if found[name] is not None}
+        # The integer buffers are those of one peer, because a mean of integers is no integer.
+        integers = {child.peer: child.integers for child in self.launcher.children if child.integers}
+        owner = observer.answered[0] if observer.shares_batches else observer.parameter_server
+        chosen = owner if owner in integers else min(integers, default=0)
+        self.results.save_model(task, vector, integers.get(chosen, {}), facts)
+
+    async def _evaluated(self, run: Run, evaluator: asyncio.Future[Evaluator]) -> dict[str, Any]:
+        """Evaluate the final models and return the report. If the user stops the run, the evaluation ends within FINAL_EVALUATION_SECONDS,
+        and the report has null for the missing values."""
+        await asyncio.wait({evaluator}, timeout=FINAL_EVALUATION_SECONDS)
+        ready = evaluator.result() if evaluator.done() and evaluator.exception() is None else None
+        until = math.inf
+
+        def enough() -> bool:
+            nonlocal until
+            if until == math.inf and self.stop.is_set():
+                until = time.monotonic() + FINAL_EVALUATION_SECONDS
+            return time.monotonic() > until
+
+        if ready is not None:
+            if self._alone is not None and run.error is None and run.curve and not self.stop.is_set():
+                self.view.show_status("training one machine alone, for the comparison ...")
+                loss = max(min(seen.loss for seen in run.curve), self.config.target_loss or 0.0)
+                with suppress(Interrupted):
+                    await self._compare(partial(self._alone.catch_up, ready, loss))
+                run = replace(run, alone=self._curve_alone())
+            making = self._background.run(lambda _: make_report(run, ready, enough))
+            evaluating = asyncio.ensure_future(self._show_wait(making, lambda: "evaluating the final models"))
+            with suppress(Interrupted):
+                await unless_stopped(self.stop, asyncio.shield(evaluating))
+            await asyncio.wait({evaluating}, timeout=FINAL_EVALUATION_SECONDS + 1.0)  # the code of the task may hang
+            if evaluating.done():
+                return evaluating.result()
+            evaluating.cancel()
+        return make_report(run, None)
+
+
+def _stop_reason(reason: str, config: Config, launcher: Launcher) -> str:
+    """Return the reason for the report. If the launcher's reason is LIMIT, signals to single peers may have ended the run instead."""
+    if reason != LIMIT:
+        return reason
+    server = parameter_server_of(config)
+    signalled = {
+        child.peer: child.summary["stop_reason"].removeprefix(STOP_REQUESTED)
+        for child in launcher.children
+        if child.summary is not None and child.summary["stop_reason"].startswith(STOP_REQUESTED)
+    }
+    for peer, sign in signalled.items():
+        if peer == server:
+            return f"peer {peer} was stopped ({sign}), and {config.algorithm} needs its parameter server"
+    if len(signalled) == len(launcher.children):
+        return f"all peers were stopped ({next(iter(signalled.values()))})"
+    return reason
+
+
+def open_in_browser(url: str, failed: Callable[[], object]) -> threading.Thread:
+    """Open a web page in the user's browser, on a new thread, because this may block until the browser is closed. failed: called on that
+    thread if no graphical browser is available."""
+
+    def work() -> None:
+        try:
+            browser = webbrowser.get()
+            opened = getattr(browser, "name", "") not in TEXT_BROWSERS and browser.open(url)
+        except (webbrowser.Error, OSError):
+            opened = False
+        if not opened:
+            with suppress(RuntimeError):  # the event loop may be closed already
+                failed()
+
+    thread = threading.Thread(target=work, name="grapevine-browser", daemon=True)
+    thread.start()
+    return thread
+
+
+def _final_error(launcher: Launcher) -> Fatal | None:
+    """Return the error that the peers reported when they ended, None if they reported no error."""
+    try:
+        launcher.check()
+    except Fatal as fatal:
+        return fatal
+    if not launcher.summaries:
+        return Fatal(ExitCode.LOST, "no peer reported how it ended")
+    return None

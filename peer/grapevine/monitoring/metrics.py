@@ -1,0 +1,552 @@
+"""Declare every Prometheus metric of a peer: its name, type, meaning and labels, and how to read its value.
+
+Some figures of the peer are metrics too; monitoring/report/figures.py declares them. Metrics without a function `read` are counted by
+`PeerMetrics` (prometheus_metrics.py). `python bench/metrics_page.py` writes docs/reference/metrics.md from the declarations.
+
+Each value of a label needs memory in Prometheus. So the values must be fixed names or ids of peers, and no free text.
+"""
+
+from __future__ import annotations
+
+import math
+import platform
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field, fields
+from typing import Any, Final
+
+import torch
+
+from grapevine.assembly.parts import in_effect
+from grapevine.members.absence import Absence
+from grapevine.members.records import State
+from grapevine.members.script_status import LIMITS, STATES, TIME_PARTS, ScriptStatus
+from grapevine.monitoring.evaluation import Evaluation
+from grapevine.monitoring.report.figures import CLOSE_REASONS, Measured, PeerSummary
+from grapevine.monitoring.report.totals import Exchanges, Totals
+from grapevine.options.config import Config
+from grapevine.protocols.gossip.broadcast import Broadcast
+from grapevine.protocols.gossip.coordination import Coordination, Status
+from grapevine.system.version import __version__
+from grapevine.training.evaluate import EvaluationResult
+from grapevine.transport.base import Traffic, Transport
+from grapevine_topology import Schedule
+
+
+@dataclass(frozen=True, slots=True)
+class MeteredPeer:
+    """The parts of a running peer from which its metrics are read. No method takes a lock, so Prometheus never waits for the training.
+
+    trainer: what computes the gradients. With `--trainer auto`, this is what the peer has chosen.
+    broadcast: the links for messages to all peers, if the algorithm has such messages.
+    state: returns the state of the peer.
+    measure: returns the measurements for the figures of the peer, which `figures` declares.
+    deadline: returns how many seconds the peer waits for the vector of a neighbour.
+    fates: the number of computed chunks, by what happened to them, for instance "finished" or "redone".
+    evaluation: evaluates the model at regular intervals, if the user wants this.
+    script: returns the status of the script, or None if the peer runs a task.
+    is_elastic: whether any number of machines may take part, so that none is missing."""
+
+    config: Config
+    schedule: Schedule
+    trainer: str
+    coordination: Coordination
+    broadcast: Broadcast | None
+    totals: Totals
+    exchanges: Exchanges
+    state: Callable[[], str]
+    measure: Callable[[], Measured]
+    deadline: Callable[[int], float]
+    transport: Transport
+    fates: Mapping[str, int]
+    evaluation: Evaluation | None
+    figures: type[PeerSummary] = PeerSummary
+    script: Callable[[], ScriptStatus | None] = lambda: None
+    is_elastic: bool = False
+
+    @property
+    def neighbors(self) -> tuple[int, ...]:
+        return self.schedule.links(self.coordination.round, self.coordination.peer)
+
+    @property
+    def traffic(self) -> Mapping[int, Traffic]:
+        return self.transport.traffic()
+
+    @property
+    def evaluated(self) -> tuple[int, EvaluationResult] | None:
+        """The number of finished rounds at the latest evaluation, and its result. None if there is none."""
+        return None if self.evaluation is None else self.evaluation.newest
+
+
+#: A number, or for each value of the labels a number. None: the metric is absent. A summary has pairs (sum of the values, their number).
+Values = float | tuple[float, int] | Mapping[Any, float | tuple[float, int]] | None
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Metric:
+    """The declaration of one metric.
+
+    name: the name in queries, which ends with the unit and, for counters, `_total`. labels: an explanation of the values of each label, by
+    the name of the label. read: returns the present values. first: the values of the label that are exported from the start with the value
+    0. Prometheus would not see an increase if a counter first appeared with the value 1. buckets: the upper bounds of the buckets of a
+    histogram, without +Inf. is_summary: whether the metric has the sum and the number of the observed values."""
+
+    name: str
+    help: str
+    labels: Mapping[str, str] = field(default_factory=dict)
+    read: Callable[[MeteredPeer], Values] | None = None
+    first: tuple[object, ...] = ()
+    buckets: tuple[float, ...] = ()
+    is_summary: bool = False
+
+    @property
+    def kind(self) -> str:
+        """The type that Prometheus knows. An info metric is always 1, and has the information in its labels."""
+        if self.name.endswith(("_total", "_info")):
+            return "counter" if self.name.endswith("_total") else "info"
+        return "summary" if self.is_summary else "histogram" if self.buckets else "gauge"
+
+
+def metrics_of(figures: type[PeerSummary]) -> list[Metric]:
+    """Return the metrics that this table of figures declares."""
+
+    def declare(name: str, meaning: str, source: Callable[[Measured], float]) -> Metric:
+        def read(peer: MeteredPeer) -> float | None:
+            value = source(peer.measure())
+            return None if math.isnan(value) else value
+
+        return Metric(name, meaning, read=read)
+
+    shown = (figure.metadata for figure in fields(figures) if figure.metadata["metric"])
+    return [declare(figure["metric"], figure["meaning"], figure["source"]) for figure in shown]
+
+
+def _chosen(state: str, among: Iterable[str]) -> dict[str, float]:
+    """Return 1 for the current state, and 0 for each other one."""
+    return {other: float(other == state) for other in among}
+
+
+_ROUND_SECONDS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 100.0)
+_LAG_SECONDS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
+_NEIGHBOR: Final = {"neighbor": "id of a neighbour"}
+_SITE: Final = {"site": "id of the peer of that site"}
+CLOSED_KINDS: Final = ("new", "known", "stale", "future", "own")
+DROPS: Final = (
+    *("truncated", "tag", "length", "dtype", "range", "size", "order", "duplicate", "stale"),
+    *("late", "control", "closed", "member", "early", "message", "oversized", "local", "token", "silent"),
+)
+#: The reasons for a refused connection, in addition to the options that can differ. A remote peer can send any text as the reason. All
+#: other texts are counted as "other".
+REFUSALS: Final = (
+    *("run", "num_peers", "fingerprint", "peer", "hello", "protocol", "duplicate", "certificate", "data", "secret"),
+    "other",
+)
+#: The labels that every value has. Without them, values of different peers could not be told apart: Prometheus itself adds only the
+#: address, and later peers may use the same address.
+EVERYWHERE: Final = {"run": "name of the run (--run)", "peer": "id of the scraped peer"}
+OPTIONS: Final = ("algorithm", "topology", "task", "closing", "in_flight", "weighting", "wire_dtype", "trainer")
+
+ACTIVITIES: Final = ("computing", "waiting", "exchanging", "mixing", "other")
+
+
+def _options(peer: MeteredPeer) -> Values:
+    options = in_effect(peer.config).model_copy(update={"trainer": peer.trainer})
+    return {(options.peers, *(getattr(options, name) for name in OPTIONS)): 1}
+
+
+def _samples(peer: MeteredPeer) -> Values:
+    samples = peer.measure().samples
+    return {
+        "applied": peer.totals.samples,
+        **{fate: getattr(samples, fate) for fate in ("redone", "nonfinite", "dropped", "abandoned")},
+    }
+
+
+def _waited(peer: MeteredPeer) -> Values:
+    waited = {"waiting": peer.totals.waited_for, "exchanging": peer.exchanges.waited}
+    return {
+        (other, activity): seconds.get(other, 0.0)
+        for activity, seconds in waited.items()
+        for other in {*peer.neighbors, *seconds}
+    }
+
+
+def _peers(peer: MeteredPeer) -> Values:
+    numbers = Counter(map(peer.coordination.status, range(peer.config.peers)))
+    if peer.is_elastic:
+        del numbers[Status.ABSENT]
+    return {status: numbers[status] for status in Status}
+
+
+def _of_script(read: Callable[[ScriptStatus], Values]) -> Callable[[MeteredPeer], Values]:
+    """Return the function that reads a metric which only scripts have."""
+    return lambda peer: None if (script := peer.script()) is None else read(script)
+
+
+def _recomputed(peer: MeteredPeer) -> Values:
+    script = peer.script()
+    return None if script is None else dict.fromkeys(peer.coordination.members.held, 0) | dict(script.recomputed)
+
+
+def _of_sites(read: Callable[[Absence], float]) -> Callable[[MeteredPeer], Values]:
+    """Return the function that reads a metric with a value for each site. Only scripts with private data have it."""
+
+    def values(peer: MeteredPeer) -> Values:
+        if peer.config.partition != "own" or (script := peer.script()) is None:
+            return None
+        return dict.fromkeys(range(peer.config.peers), 0.0) | {each.site: read(each) for each in script.missing}
+
+    return values
+
+
+#: All metrics by section.
+SECTIONS: Final[dict[str, list[Metric]]] = {"Training": metrics_of(PeerSummary)}
+
+SECTIONS["What runs"] = [
+    Metric(
+        "grapevine_build_info",
+        "The versions of this peer's software",
+        {"version": "version of Grapevine", "python": "version of Python", "torch": "version of PyTorch"},
+        read=lambda peer: {(__version__, platform.python_version(), torch.__version__): 1},
+    ),
+    Metric(
+        "grapevine_run_info",
+        "The options of the run",
+        {
+            "peers": "number of peers",
+            **{name: f"--{name.replace('_', '-')}" for name in OPTIONS},
+            "trainer": "what computes the gradients: thread or process",
+        },
+        read=_options,
+    ),
+    Metric(
+        "grapevine_state",
+        "1 for the current state of this peer, 0 for the other states",
+        {
+            "state": "starting, ready, training, resting, finished, draining. Ready: the peer waits for the start of the training. "
+            "Resting: the other peers make the steps without this one, because that is faster. Finished: its last round is over, but it "
+            "still answers other peers. Draining: it closes its connections and exits"
+        },
+        read=lambda peer: _chosen(peer.state(), (*(state.name.lower() for state in State), "resting")),
+    ),
+]
+
+SECTIONS["Scripts"] = [
+    Metric(
+        "grapevine_script_info",
+        "Where the script of this peer runs",
+        {"host": "name of the computer", "device": "where the trained parameters are; absent before the first step"},
+        read=_of_script(lambda script: {(script.host, script.device): 1}),
+    ),
+    Metric(
+        "grapevine_script_state",
+        "1 for the current state of the script, 0 for the other states",
+        {"state": f"{', '.join(STATES)}. The guide on monitoring explains them"},
+        read=_of_script(lambda script: _chosen(script.state, STATES)),
+    ),
+    Metric(
+        "grapevine_script_part_ratio",
+        "Which part of the largest call of the model, or of each batch, this peer computes. 1 on all peers: they share nothing",
+        read=_of_script(lambda script: script.part),
+    ),
+    Metric(
+        "grapevine_script_gain_limit",
+        "1 for the largest limit of grapevine_gain_ratio, 0 for the others. All are 0 if the gain is at least 75 % of the number of peers",
+        {"limit": ", ".join(f"{name} ({text})" for name, text in LIMITS.items())},
+        read=_of_script(lambda script: _chosen(script.limit, LIMITS)),
+    ),
+    Metric(
+        "grapevine_script_seconds_total",
+        "Where the time of the script has gone. The parts add up to the time since the start of its command. Only with shared calls",
+        {"part": ", ".join(f"{name} ({text})" for name, text in TIME_PARTS.items())},
+        read=_of_script(lambda script: dict(script.time_parts) or None),
+    ),
+    Metric(
+        "grapevine_script_recomputed_rows_total",
+        "Rows that this peer has computed for another one, which was late, lost or wrong",
+        {"owner": "id of that peer"},
+        read=_recomputed,
+    ),
+    Metric(
+        "grapevine_script_progress_ratio",
+        "Which part of the training is done. Only with Trainer, Lightning, Ignite, or a tqdm bar around the steps",
+        read=_of_script(lambda script: script.progress if script.counter else None),
+    ),
+    Metric(
+        "grapevine_script_remaining_seconds",
+        "An estimate of the seconds until the end of the training, from its recent progress",
+        read=_of_script(lambda script: None if math.isnan(script.seconds_left) else script.seconds_left),
+    ),
+    Metric(
+        "grapevine_script_site_absence_seconds",
+        "Duration of the present absence of a site's data from the training; 0 while it takes part. Only with --partition own",
+        _SITE,
+        read=_of_sites(lambda absence: absence.last_seconds if absence.cause else 0.0),
+    ),
+    Metric(
+        "grapevine_script_site_missing_seconds_total",
+        "Seconds in which the training has gone on without the data of a site. Only with --partition own",
+        _SITE,
+        read=_of_sites(lambda absence: absence.seconds),
+    ),
+    Metric(
+        "grapevine_script_site_missing_steps_total",
+        "Steps that the training has made without the data of a site. Only with --partition own",
+        _SITE,
+        read=_of_sites(lambda absence: absence.steps),
+    ),
+]
+
+SECTIONS["Rounds"] = [
+    Metric(
+        "grapevine_rounds_total",
+        "Finished rounds, by the reason why they ended. Quota: this peer finished its batch. Word: a message of another peer ended the "
+        "round. Quorum, deadline, barrier: the policy of --closing ended it. Missed: the model did not arrive, so this peer computed "
+        "nothing. Gradient: the parameter server of async-sgd applied a gradient. Timeout: the round took longer than --round-timeout",
+        {"reason": ", ".join(CLOSE_REASONS)},
+        read=lambda peer: {reason: peer.totals.rounds_by_reason[reason] for reason in CLOSE_REASONS},
+    ),
+    Metric(
+        "grapevine_rounds_closed_first_total",
+        "Finished rounds, by the peer that was the first to finish its batch",
+        {"closer": "id of that peer, which can be this one"},
+        read=lambda peer: dict.fromkeys((peer.coordination.peer, *peer.neighbors), 0) | peer.totals.closed_by,
+    ),
+    Metric(
+        "grapevine_round_age_seconds",
+        "How many seconds ago the last round of this peer ended",
+        read=lambda peer: max(peer.measure().seconds - peer.totals.last_round_ended, 0.0),
+    ),
+    Metric("grapevine_round_seconds", "Seconds from the start of a round to its end", buckets=_ROUND_SECONDS),
+    Metric(
+        "grapevine_matchings_activated_total",
+        "Rounds in which a matching was active. Matchings are groups of edges that matcha activates together",
+        {"matching": "number of the matching"},
+    ),
+]
+
+SECTIONS["Work"] = [
+    Metric(
+        "grapevine_chunks_total",
+        "Computed chunks (parts of a batch), by the use of their gradients",
+        {
+            "fate": "finished, carried, redone, nonfinite. Finished: the gradient of the chunk was used in the round in which its "
+            "computation began. Carried: used in a later round. Redone: dropped, and computed again. Nonfinite: dropped, because the loss "
+            "or the gradient is NaN or infinite"
+        },
+        read=lambda peer: {fate: peer.fates.get(fate, 0) for fate in ("finished", "carried", "redone", "nonfinite")},
+    ),
+    Metric(
+        "grapevine_samples_total",
+        "Computed samples, and whether their gradients were used",
+        {
+            "fate": "applied, redone, nonfinite, dropped, abandoned. Applied: the gradient has changed the model. Redone, nonfinite: as "
+            "in grapevine_chunks_total. Dropped: the parameter server did not use it. Abandoned: the training ended first"
+        },
+        read=_samples,
+    ),
+    Metric(
+        "grapevine_staleness_updates",
+        "Age of each gradient when it changes the model, as the number of model updates since its computation began",
+        buckets=(0.0, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0),
+    ),
+    Metric(
+        "grapevine_eval_loss",
+        "Mean loss of this peer's model on the test set. Needs --metrics-eval-every",
+        read=lambda peer: peer.evaluated and peer.evaluated[1].loss,
+    ),
+    Metric(
+        "grapevine_eval_accuracy_ratio",
+        "Accuracy of this peer's model on the test set, if the task measures accuracy. Needs --metrics-eval-every",
+        read=lambda peer: peer.evaluated and peer.evaluated[1].accuracy,
+    ),
+    Metric(
+        "grapevine_eval_metric",
+        "A value that `evaluate` of the task returns for this peer's model. Needs --metrics-eval-every",
+        {"metric": "name of the task's own metric"},
+        read=lambda peer: peer.evaluated and peer.evaluated[1].metrics,
+    ),
+    Metric(
+        "grapevine_eval_round",
+        "How many rounds this peer had finished at the last evaluation",
+        read=lambda peer: peer.evaluated and peer.evaluated[0],
+    ),
+    Metric(
+        "grapevine_evaluation_seconds",
+        "Duration of each evaluation in seconds",
+        read=lambda peer: None if peer.evaluation is None else peer.evaluation.seconds,
+        is_summary=True,
+    ),
+    Metric(
+        "grapevine_neighbor_distance",
+        "Distance of this peer's model x_i to those of its neighbours x_j, before they are averaged: sqrt(mean ||x_j - x_i||^2). Only "
+        "with algorithms that average models, such as dpsgd",
+        read=lambda peer: peer.totals.neighbor_distance,
+    ),
+]
+
+SECTIONS["Time"] = [
+    Metric(
+        "grapevine_activity_seconds_total",
+        "Seconds that this peer spent on each activity in its finished rounds",
+        {
+            "activity": "computing, waiting, exchanging, mixing, other. Waiting: the batch of this peer is finished, but the round is "
+            "open. Exchanging: the round is closed, but data of neighbours is missing. Mixing: the algorithm combines models. Other: the "
+            "remaining time"
+        },
+        read=lambda peer: {activity: getattr(peer.totals, f"seconds_{activity}") for activity in ACTIVITIES},
+    ),
+    Metric(
+        "grapevine_trainer_seconds_total",
+        "Seconds in which this peer computed gradients, and in which it did not",
+        {"state": "computing, idle"},
+        read=lambda peer: {"computing": peer.measure().computing, "idle": peer.measure().idle},
+    ),
+    Metric(
+        "grapevine_idle_ratio",
+        "Share of the training time in which this peer computed no gradients",
+        read=lambda peer: peer.measure().idle_fraction,
+    ),
+    Metric(
+        "grapevine_exchange_wait_seconds",
+        "Seconds of each round in which this peer waited for the data of its neighbours, after the round had closed",
+        buckets=_ROUND_SECONDS,
+    ),
+    Metric(
+        "grapevine_waited_seconds_total",
+        "Seconds that this peer waited for others, by the peer that was the last to finish",
+        {
+            "waited_for": "id of that peer",
+            "activity": "waiting (until that peer finished its batch) or exchanging (until its data arrived)",
+        },
+        read=_waited,
+    ),
+    Metric(
+        "grapevine_loop_lag_seconds",
+        "Seconds by which this peer reacts late to messages, because its event loop is busy. Measured ten times a second",
+        buckets=_LAG_SECONDS,
+    ),
+]
+
+SECTIONS["Neighbours and membership"] = [
+    Metric(
+        "grapevine_neighbor_info",
+        "How this peer and a neighbour send vectors to each other",
+        {**_NEIGHBOR, "data_plane": "grpc (over the network) or local (through shared memory)"},
+        read=lambda peer: {(j, peer.traffic[j].data_plane): 1 for j in peer.neighbors if j in peer.traffic},
+    ),
+    Metric(
+        "grapevine_neighbor_state",
+        "1 for the current state of a neighbour from the view of this peer, 0 for the other states",
+        {
+            **_NEIGHBOR,
+            "state": "alive, suspect, left, absent. Suspect: the neighbour can't be reached or did not answer in time. Left: it has "
+            "finished. Absent: it has never started",
+        },
+        read=lambda peer: {
+            (j, state): now
+            for j in peer.neighbors
+            for state, now in _chosen(peer.coordination.status(j), Status).items()
+        },
+    ),
+    Metric(
+        "grapevine_neighbor_round_trip_seconds",
+        "Seconds until a neighbour answers a message, measured every 5 s. Absent while the neighbour does not answer",
+        _NEIGHBOR,
+        read=lambda peer: {
+            j: link.round_trip_seconds
+            for j in peer.neighbors
+            if (link := peer.traffic.get(j)) is not None and not math.isnan(link.round_trip_seconds)
+        },
+    ),
+    Metric(
+        "grapevine_neighbor_sent_bytes_total",
+        "Bytes that this peer has sent to a neighbour",
+        _NEIGHBOR,
+        read=lambda peer: {j: link.bytes_sent for j, link in peer.traffic.items()},
+    ),
+    Metric(
+        "grapevine_neighbor_received_bytes_total",
+        "Bytes that this peer has received from a neighbour",
+        _NEIGHBOR,
+        read=lambda peer: {j: link.bytes_received for j, link in peer.traffic.items()},
+    ),
+    Metric(
+        "grapevine_neighbor_exchange_seconds",
+        "Duration of each exchange with a neighbour in seconds, without dropped exchanges",
+        _NEIGHBOR,
+        read=lambda peer: {j: (peer.exchanges.seconds.get(j, 0.0), peer.exchanges.number[j]) for j in peer.traffic},
+        is_summary=True,
+    ),
+    Metric(
+        "grapevine_neighbor_deadline_seconds",
+        "How many seconds after the end of a round this peer drops the exchange with a slow neighbour",
+        _NEIGHBOR,
+        read=lambda peer: {j: peer.deadline(j) for j in peer.neighbors},
+    ),
+    Metric(
+        "grapevine_neighbor_messages_behind",
+        "Messages that a neighbour has not confirmed yet. 0 with other algorithms than relay",
+        _NEIGHBOR,
+        read=lambda peer: {
+            j: 0 if peer.broadcast is None else peer.broadcast.messages_behind(j) for j in peer.neighbors
+        },
+    ),
+    Metric(
+        "grapevine_neighbor_missed_payloads_total",
+        "Dropped exchanges with a neighbour, by reason",
+        {
+            **_NEIGHBOR,
+            "reason": "deadline, declined, stale, suspect, left, absent, link_down, corrupt, outlier, restarted. Deadline: the neighbour "
+            "was too slow. Declined: it cancelled the exchange. Stale: it was in a later round. Suspect, left: see "
+            "grapevine_neighbor_state. Absent: it does not have the model yet. Link_down: there was no connection. Corrupt: its data was "
+            "damaged or not finite. Outlier: the two models differ too much",
+        },
+    ),
+    Metric(
+        "grapevine_neighbor_late_payloads_total",
+        "Vectors of a neighbour that arrived after the end of their exchange",
+        _NEIGHBOR,
+        read=lambda peer: {j: link.late_payloads for j, link in peer.traffic.items()},
+    ),
+    Metric(
+        "grapevine_peers",
+        "Number of peers in each state, from the view of this peer. It counts itself as alive",
+        {"state": "as in grapevine_neighbor_state"},
+        read=_peers,
+    ),
+    Metric(
+        "grapevine_closed_words_total",
+        "Received messages that a peer has finished a round, by kind. New: can end the current round. Known: repeated. Stale: about an "
+        "earlier round. Future: about a round far ahead. Own: about this peer",
+        {"kind": ", ".join(CLOSED_KINDS)},
+        first=CLOSED_KINDS,
+    ),
+    Metric(
+        "grapevine_refused_links_total",
+        "Refused connections to other peers, by reason",
+        {
+            "field": "run, num_peers, secret, protocol, fingerprint, peer, certificate, duplicate, hello, data, other, or the name of an "
+            "option. Run, num_peers, secret, protocol, options: the peers have different values. Fingerprint: they have different models. "
+            "Peer, certificate: the id is wrong. Duplicate: another process has this id. Hello, data: the other peer sent invalid data"
+        },
+        first=REFUSALS,
+    ),
+    Metric(
+        "grapevine_dropped_messages_total",
+        "Dropped messages and refused clients, by reason",
+        {"reason": f"{', '.join(DROPS)}. The file peer/grapevine/transport/README.md explains them"},
+        first=DROPS,
+    ),
+    Metric(
+        "grapevine_http_answers_total",
+        "HTTP responses on the metrics port: scrapes, pages and errors",
+        {
+            "status": "200, 400 (not HTTP), 401 (no read token), 403 (foreign host name or site), 404, 405, 503 (too many connections), "
+            "or another status"
+        },
+        first=(200, 400, 401, 403, 404, 405, 503),
+    ),
+]
+
+METRICS: Final = tuple(metric for section in SECTIONS.values() for metric in section)

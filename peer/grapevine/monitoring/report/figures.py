@@ -1,0 +1,259 @@
+"""The table of the figures of a peer, for instance its training loss.
+
+`PeerSummary` declares each figure once: its name, type, meaning and source, and where it is shown. The report, `grapevine status --json`,
+`/state`, the metrics and the documentation read this table. After a change, run `python bench/metrics_page.py`.
+
+This module does not import torch, because `grapevine status` needs none.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Container, Mapping, Sequence
+from dataclasses import dataclass, field, fields
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+if TYPE_CHECKING:
+    from grapevine.monitoring.report.totals import Totals
+    from grapevine.training.accumulator import Samples
+
+T = TypeVar("T")
+
+#: The reasons that end a round (`CloseReason`), each with a text that can follow the word "because".
+CLOSE_REASONS: Final = {
+    "quota": "this peer finished its batch",
+    "word": "another peer finished first",
+    "quorum": "enough neighbours finished",
+    "deadline": "its time limit was reached",
+    "barrier": "all peers finished",
+    "missed": "no model arrived",
+    "gradient": "a gradient arrived",
+    "timeout": "there was no progress",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Measured:
+    """The measurements of a real or simulated peer, from which its figures are computed.
+
+    seconds: how long it has trained. computing, idle: how long its trainer has computed gradients, and how long it has not.
+    samples_of_workers: only for a parameter server: for each worker, how many of its samples have changed the model.
+    gain: how many times as fast as the fastest machine alone all machines make the steps. 0: the peers do not share their batches."""
+
+    peer: int
+    stop_reason: str
+    seconds: float
+    totals: Totals
+    samples: Samples
+    computing: float
+    idle: float
+    bytes_sent: int
+    bytes_received: int
+    samples_of_workers: Mapping[int, int]
+    gain: float = 0.0
+
+    @property
+    def exchanging(self) -> float:
+        """For how many seconds the trainer was idle because of exchanges. It can also compute during an exchange."""
+        return min(self.totals.seconds_exchanging, self.idle)
+
+    @property
+    def mixing(self) -> float:
+        """For how many seconds the trainer was idle because of the computations of the algorithm."""
+        return min(self.totals.seconds_mixing, self.idle - self.exchanging)
+
+    @property
+    def idle_fraction(self) -> float | None:
+        """The share of the time in which the trainer was idle. None if this peer has no trainer."""
+        return self.idle / (self.computing + self.idle) if self.computing + self.idle else None
+
+
+def figure(
+    meaning: str,
+    source: Callable[[Measured], T],
+    *,
+    report: bool = True,
+    status: str = "",
+    state: str = "",
+    metric: str = "",
+) -> T:
+    """Declare a figure in `PeerSummary`.
+
+    source: returns the value. report: whether the report has the figure. status, state, metric: the name of the figure in
+    `grapevine status --json`, in `/state` and in the metrics; empty if it is not there. A metric is a counter if its name ends with _total.
+    Only numbers can be metrics. A new figure in `status` or `state` must be a number too, because the messages have no own field for it."""
+    shown = {"report": report, "status": status, "state": state, "metric": metric}
+    declared: T = field(metadata={"meaning": meaning, "source": source, **shown})
+    return declared
+
+
+@dataclass(frozen=True, slots=True)
+class PeerSummary:
+    """The figures of one peer over its whole training."""
+
+    peer: int = figure("Id of the peer", lambda of: of.peer, status="peer")
+    pid: int = figure("Id of its process", lambda of: os.getpid(), status="pid")
+    cpu_seconds: float = figure("Processor time of its process", lambda of: time.process_time())
+    stop_reason: str = figure("Why it stopped", lambda of: of.stop_reason)
+    seconds: float = figure(
+        "Duration of the training so far, in seconds",
+        lambda of: of.seconds,
+        status="seconds",
+        state="seconds",
+        metric="grapevine_training_seconds_total",
+    )
+    round: int = figure(
+        "Number of the current round of this peer, counted from 0",
+        lambda of: of.totals.round,
+        status="round",
+        metric="grapevine_round",
+    )
+    rounds: int = figure("Rounds that its process has finished", lambda of: of.totals.rounds)
+    rounds_dropped: int = figure(
+        "Rounds in which the samples of this peer were not used", lambda of: of.totals.rounds_dropped
+    )
+    chunks: int = figure(
+        "Number of chunks whose gradients are in the model", lambda of: of.totals.chunks, status="chunks_finished"
+    )
+    samples: int = figure(
+        "Samples whose gradients are in the model", lambda of: of.totals.samples, status="samples", state="samples"
+    )
+    weight: float = figure(
+        "How much the data of this peer has changed the model, counted in batches", lambda of: of.totals.weight
+    )
+    samples_started: int = figure(
+        "Samples whose computation began: the sum of `samples`, `samples_redone`, `samples_nonfinite`, `samples_dropped` and "
+        "`samples_abandoned`, when the peer has stopped",
+        lambda of: of.samples.started,
+        status="samples_started",
+    )
+    samples_redone: int = figure(
+        "Samples that were computed again (`--in-flight redo`)", lambda of: of.samples.redone, status="samples_redone"
+    )
+    samples_nonfinite: int = figure(
+        "Samples that were dropped because of NaN or infinite gradients",
+        lambda of: of.samples.nonfinite,
+        status="samples_nonfinite",
+    )
+    samples_dropped: int = figure(
+        "Samples that the parameter server did not use, because they came too late", lambda of: of.samples.dropped
+    )
+    samples_abandoned: int = figure(
+        "Samples that were not used yet when the peer stopped",
+        lambda of: of.samples.abandoned,
+        status="samples_abandoned",
+    )
+    samples_of_workers: Mapping[str, int] = figure(
+        "For the parameter server of `async-sgd`: number of samples from each worker",
+        lambda of: {str(worker): number for worker, number in sorted(of.samples_of_workers.items())},
+    )
+    train_loss: float = figure(
+        "Mean training loss of this peer in its last 32 rounds",
+        lambda of: of.totals.train_loss,
+        status="train_loss",
+        state="train_loss",
+        metric="grapevine_train_loss",
+    )
+    neighbor_distance: float = figure(
+        "Distance between its model and the models of its neighbours in the last round",
+        lambda of: of.totals.neighbor_distance or 0.0,
+        status="consensus_distance",
+        state="neighbor_distance",
+    )
+    seconds_computing: float = figure(
+        "Time in which the peer computed gradients", lambda of: of.computing, status="seconds_computing"
+    )
+    seconds_idle: float = figure("The remaining time", lambda of: of.idle)
+    seconds_exchanging: float = figure("Time in which it waited for data", lambda of: of.totals.seconds_exchanging)
+    seconds_mixing: float = figure("Time in which it combined models", lambda of: of.totals.seconds_mixing)
+    idle_waiting: float = figure(
+        "Idle time of the trainer until other peers finished their batches",
+        lambda of: of.idle - of.exchanging - of.mixing,
+        report=False,
+        status="seconds_waiting",
+    )
+    idle_exchanging: float = figure(
+        "Idle time of the trainer during exchanges", lambda of: of.exchanging, report=False, status="seconds_exchanging"
+    )
+    idle_mixing: float = figure(
+        "Idle time of the trainer while models were combined",
+        lambda of: of.mixing,
+        report=False,
+        status="seconds_mixing",
+    )
+    idle_fraction: float = figure(
+        "Share of the time in which it computed no gradients",
+        lambda of: of.idle_fraction or 0.0,
+        status="idle_fraction",
+    )
+    finished_fraction: float = figure(
+        "Share of its batches that it computed", lambda of: of.totals.finished_fraction, status="finished_fraction"
+    )
+    max_staleness: int = figure(
+        "Greatest staleness of a gradient",
+        lambda of: of.totals.max_staleness,
+        status="max_staleness",
+        state="max_staleness",
+    )
+    staleness: Mapping[str, int] = figure(
+        "Number of chunks for each staleness",
+        lambda of: {str(updates): chunks for updates, chunks in sorted(of.totals.staleness.items())},
+    )
+    rounds_by_reason: Mapping[str, int] = figure(
+        "Number of rounds for each reason why a round ended",
+        lambda of: dict(of.totals.rounds_by_reason),
+        status="rounds_by_reason",
+        state="closed_rounds",
+    )
+    edges_lost: Mapping[str, int] = figure(
+        "Number of dropped exchanges for each reason", lambda of: dict(of.totals.edges_lost)
+    )
+    rounds_alone: int = figure(
+        "For how many rounds this peer has trained alone, because all its exchanges were dropped",
+        lambda of: of.totals.rounds_alone,
+        report=False,
+        status="rounds_alone",
+        state="rounds_alone",
+        metric="grapevine_rounds_alone",
+    )
+    gain: float = figure(
+        "How many times as fast as the fastest machine alone the peers make the steps. 0: they do not share their batches",
+        lambda of: of.gain,
+        status="gain",
+        state="gain",
+        metric="grapevine_gain_ratio",
+    )
+    bytes_sent: int = figure("Bytes that it sent to other peers", lambda of: of.bytes_sent, status="bytes_sent")
+    bytes_received: int = figure(
+        "Bytes that came from other peers", lambda of: of.bytes_received, status="bytes_received"
+    )
+    timeline: Sequence[Sequence[float]] = figure(
+        "Four times for each of the first 300 rounds: when it began, when the peer finished its batch, when the round closed, and when it "
+        "ended",
+        lambda of: list(of.totals.timeline),
+    )
+
+    @classmethod
+    def of(cls, measured: Measured) -> PeerSummary:
+        return cls(**{declared.name: declared.metadata["source"](measured) for declared in fields(cls)})
+
+    @classmethod
+    def shown_in(cls, place: str, measured: Measured) -> dict[str, Any]:
+        """Return the figures that a place shows, with the names that they have there. place: "status", "state" or "metric"."""
+        places = (declared.metadata for declared in fields(cls) if declared.metadata[place])
+        return {shown[place]: shown["source"](measured) for shown in places}
+
+    def as_dict(self) -> dict[str, object]:
+        """Return the figures that the report shows."""
+        # This is faster than dataclasses.asdict, which would copy the timeline.
+        return {declared.name: getattr(self, declared.name) for declared in fields(self) if declared.metadata["report"]}
+
+
+def with_further(figures: Mapping[str, Any], known: Container[str]) -> dict[str, Any]:
+    """Return figures as the fields of a message or a record. Those without a field of their own are in its map `further`. known: the names
+    of the fields."""
+    return {
+        **{name: value for name, value in figures.items() if name in known},
+        "further": {name: value for name, value in figures.items() if name not in known},
+    }

@@ -1,0 +1,118 @@
+"""Save the final model of a run as a safetensors file (docs/guides/own-task.md).
+
+The tensors have the names and shapes of the model's `state_dict()`. So `model.load_state_dict(load_file(path))` loads the file.
+"""
+
+from __future__ import annotations
+
+import itertools
+import logging
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from grapevine.checkpoints.packing import DTYPES, pack
+from grapevine.options.config import Config
+from grapevine.system.exit_codes import ConfigError
+from grapevine.system.logs import event
+from grapevine.system.output import FileInUse, NoSpace, OutputFile
+from grapevine.system.version import __version__
+from grapevine.training.flat import FlatModel
+from grapevine.training.task import Task, build_model
+
+log = logging.getLogger("grapevine.run")
+
+OPTION = "--save"
+#: How many bytes to reserve in the file for the description of one tensor, and for the metadata.
+HEADER_BYTES = 512
+
+
+class NotSaved(Exception):
+    """The model can't be saved. The message is one sentence with the reason."""
+
+
+class ModelFile:
+    """The file for the final model. It is opened at the start of the run, so that the user learns at once if the path is invalid."""
+
+    def __init__(self, file: OutputFile, config: Config, *, is_chosen: bool = True) -> None:
+        self.path = file.path
+        self._file = file
+        self._config = config
+        self._is_chosen = is_chosen
+
+    def prepare(self, module: nn.Module) -> None:
+        """Reserve the space on the disk. Raise ConfigError if the file format does not support a value of the model, or if the disk is
+        full. If the user did not choose the path, a full disk is only a warning, and `save` tries again."""
+        try:
+            self._file.reserve(sum(tensor.nbytes + HEADER_BYTES for tensor in _state(module).values()) + HEADER_BYTES)
+        except NoSpace as full:
+            if self._is_chosen:
+                raise ConfigError(f"{full}; free some space, choose another file, or use {OPTION} none") from None
+            log.warning("the final model may be lost: %s", full, extra=event("no-space", path=str(self.path)))
+
+    def save(self, task: Task, vector: Tensor, integers: Mapping[str, Any], facts: Mapping[str, object]) -> None:
+        """Write the model to the file. Raise NotSaved if the model contains NaN or infinite values, or if it was never trained. Raise Fatal
+        if the file can't be written.
+
+        vector [d]: the parameters and float buffers. integers: the integer buffers by name. Buffers that are missing here keep the values
+        of a new model. facts: metadata for the file."""
+        if facts.get("rounds") == 0:
+            raise NotSaved(f"the model is not saved, because no round was finished; {self.path} is unchanged")
+        if not torch.isfinite(vector).all():
+            raise NotSaved(
+                f"the model is not saved, because it contains NaN or infinite values; {self.path} is unchanged"
+            )
+        model = FlatModel(build_model(task, self._config.seed))
+        model.vector.copy_(vector)
+        tensors = _state(model.module)
+        for name, value in integers.items():
+            tensors[name].copy_(torch.as_tensor(value))
+        config = self._config
+        metadata = {"format": "pt", "grapevine": __version__, "task": config.task, "algorithm": config.algorithm}
+        metadata |= {"run": config.run, "peers": str(config.peers), "seed": str(config.seed)}
+        metadata |= {name: str(value) for name, value in facts.items()}
+        self._file.write(pack(tensors, metadata).numpy().data)
+
+    def close(self) -> None:
+        """Close the file, so that other runs can write to it. A second call does no harm."""
+        self._file.close()
+
+
+def _state(module: nn.Module) -> Mapping[str, Tensor]:
+    """Return the `state_dict()` of a model. Raise ConfigError if the file format does not support a value in it."""
+    state: dict[str, object] = module.state_dict()
+    tensors = {name: value for name, value in state.items() if isinstance(value, Tensor)}
+    wrong = dict.fromkeys(state.keys() - tensors.keys(), "not a tensor")
+    wrong |= {name: str(value.dtype) for name, value in tensors.items() if value.dtype not in DTYPES}
+    if wrong:
+        name = min(wrong)
+        raise ConfigError(
+            f"{OPTION}: the file format does not support {name!r} in state_dict() of the model ({wrong[name]}); use {OPTION} none"
+        )
+    return tensors
+
+
+def open_model_file(config: Config) -> ModelFile | None:
+    """Open the file for the final model. Return None with `--save none`.
+
+    If the user chose a file, raise ConfigError if it can't be written or if another run writes it. Otherwise the file gets a default name
+    in the chosen folder or in the current one. If another run writes a file of this name, the next number is appended. Raise NotSaved if
+    the folder can't be written.
+    """
+    folder = config.save if config.save is not None and config.save.is_dir() else Path()
+    if config.save is not None and folder != config.save:
+        return None if str(config.save) == "none" else ModelFile(OutputFile(OPTION, config.save), config)
+    name = "grapevine-model" if config.peer is None else f"grapevine-model-peer-{config.peer}"
+    for number in itertools.count(1):
+        path = folder / (f"{name}.safetensors" if number == 1 else f"{name}-{number}.safetensors")
+        try:
+            return ModelFile(OutputFile(OPTION, path), config, is_chosen=False)
+        except FileInUse:
+            continue
+        except ConfigError as error:
+            reason = str(error).removeprefix(f"{OPTION}: ")
+            raise NotSaved(f"the final model will not be saved: {reason}; choose a path with {OPTION}") from None
+    raise AssertionError("there is always a next number")

@@ -1,0 +1,153 @@
+"""Add up the measurements of a peer's rounds and exchanges. Its figures (figures.py) and its metrics show these totals. The training does
+not depend on them."""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from dataclasses import dataclass, field
+
+from grapevine.protocols.gossip.round import RoundReport
+
+#: For so many rounds, a peer stores when each activity began. `grapevine compare` draws these times.
+TIMELINE_ROUNDS = 300
+#: The training loss is the mean of so many rounds.
+LOSS_ROUNDS = 32
+
+
+@dataclass(slots=True)
+class Exchanges:
+    """The time that a peer has spent on exchanges since its start, by neighbour.
+
+    seconds, number: the duration and the number of the successful exchanges. waited: how many seconds the rounds of this peer waited for
+    data after they were closed. The time of a round counts for the neighbour whose exchange ended last."""
+
+    seconds: dict[int, float] = field(default_factory=dict)
+    number: Counter[int] = field(default_factory=Counter)
+    waited: dict[int, float] = field(default_factory=dict)
+
+    def add(self, peer: int, seconds: float) -> None:
+        """Add a successful exchange with the neighbour `peer` to the totals. seconds: how long it took."""
+        self.seconds[peer] = self.seconds.get(peer, 0.0) + seconds
+        self.number[peer] += 1
+
+
+@dataclass(slots=True)
+class Totals:
+    """The totals of one peer over all rounds since its process began.
+
+    - quota: the number of chunks in a full round.
+    - first_round: the number of the first round of this process. It is not 0 if the peer was restarted.
+    - rounds: the number of rounds that this process has finished.
+    - last_round_ended: the end of the last one, in seconds of training.
+    - weight: how strongly the data of this peer has influenced the model, as a number of full batches.
+    - rounds_alone: for how many rounds the peer has trained alone, because all its exchanges were dropped. Rounds without an exchange do
+      not count, and exchanges with neighbours that have left the run do not count either.
+    - neighbor_distance: the distance between its model and those of its neighbours in the last exchange, None before the first one.
+    - closed_by: for each peer, how many rounds it was the first to close.
+    - waited_for: for each peer, how many seconds this peer waited until it had finished its batches.
+    - seconds_computing, seconds_waiting, seconds_exchanging, seconds_mixing, seconds_other: the parts of the whole time until the end of
+      the last round. seconds_in_rounds: the same time without the pauses between the rounds.
+    """
+
+    quota: int
+    first_round: int = 0
+    rounds: int = 0
+    last_round_ended: float = 0.0
+    chunks: int = 0
+    samples: int = 0
+    weight: float = 0.0
+    rounds_dropped: int = 0
+    max_staleness: int = 0
+    neighbor_distance: float | None = None
+    rounds_alone: int = 0
+    rounds_by_reason: Counter[str] = field(default_factory=Counter)
+    edges_lost: Counter[str] = field(default_factory=Counter)
+    lost_by_neighbor: Counter[int] = field(default_factory=Counter)
+    staleness: Counter[int] = field(default_factory=Counter)
+    closed_by: Counter[int] = field(default_factory=Counter)
+    waited_for: dict[int, float] = field(default_factory=dict)
+    seconds_computing: float = 0.0
+    seconds_waiting: float = 0.0
+    seconds_exchanging: float = 0.0
+    seconds_mixing: float = 0.0
+    seconds_other: float = 0.0
+    seconds_in_rounds: float = 0.0
+    timeline: list[tuple[float, float, float, float]] = field(default_factory=list)
+    round_seconds: deque[float] = field(default_factory=lambda: deque(maxlen=32))
+    _losses: deque[tuple[int, float, int]] = field(default_factory=lambda: deque(maxlen=LOSS_ROUNDS))
+    _rounds_cut_off: int = 0
+    #: (number of rounds, the value of `typical_round_seconds` for them).
+    _typical: tuple[int, float] = field(default=(0, 0.0), compare=False)
+
+    def add(self, report: RoundReport) -> None:
+        self.rounds += 1
+        self.chunks += report.num_chunks
+        self.samples += report.num_samples
+        self.weight += report.weight
+        self.rounds_dropped += report.dropped > 0
+        if any(report.staleness):
+            self.max_staleness = max(self.max_staleness, *report.staleness)
+            self.staleness.update(report.staleness)
+        elif report.staleness:
+            self.staleness[0] += len(report.staleness)
+        if report.neighbor_distance is not None:
+            self.neighbor_distance = report.neighbor_distance
+        self.rounds_by_reason[report.close_reason] += 1
+        self.closed_by[report.closed_by] += 1
+        if report.num_received:
+            self.rounds_alone = 0
+        elif any(reason != "left" for reason in report.lost.values()):
+            self.rounds_alone += 1
+        if report.lost:
+            self.edges_lost.update(report.lost.values())
+            self.lost_by_neighbor.update(report.lost.keys())
+        # A peer that returns has skipped rounds, so the length of the queue is not enough.
+        while self._losses and self._losses[0][0] <= report.round - LOSS_ROUNDS:
+            self._losses.popleft()
+        self._losses.append((report.round, report.loss_sum, report.num_samples))
+        self._add_times(report)
+
+    def count_alone(self, is_alone: bool) -> None:
+        """Record whether a peer that shares its batches has made the last round alone, because it has lost all other machines."""
+        self.rounds_alone = self._rounds_cut_off = self._rounds_cut_off + 1 if is_alone else 0
+
+    def _add_times(self, report: RoundReport) -> None:
+        began, total, computing, accumulating, exchanging, mixing = report.timing
+        waiting, ended = max(accumulating - computing, 0.0), began + total  # rounding can make a difference negative
+        self.seconds_in_rounds += total
+        self.seconds_computing += computing
+        self.seconds_waiting += waiting
+        self.seconds_exchanging += exchanging
+        self.seconds_mixing += mixing
+        self.seconds_other += max(ended - self.last_round_ended - accumulating - exchanging - mixing, 0.0)
+        self.last_round_ended = ended
+        for peer in report.waited_for:
+            self.waited_for[peer] = self.waited_for.get(peer, 0.0) + waiting / len(report.waited_for)
+        self.round_seconds.append(total)
+        if len(self.timeline) < TIMELINE_ROUNDS:
+            self.timeline.append((began, began + computing, began + accumulating, ended))
+
+    @property
+    def round(self) -> int:
+        """The current round of this peer, counted from 0."""
+        return self.first_round + self.rounds
+
+    @property
+    def train_loss(self) -> float:
+        """The mean training loss of this peer over its last 32 rounds. NaN before the first round has ended."""
+        recent = list(self._losses)
+        samples = sum(n for _, _, n in recent)
+        return sum(loss for _, loss, _ in recent) / samples if samples else float("nan")
+
+    @property
+    def finished_fraction(self) -> float:
+        """The number of chunks whose gradients were used, divided by the number of chunks in full rounds."""
+        return self.chunks / (self.rounds * self.quota) if self.rounds else 0.0
+
+    @property
+    def typical_round_seconds(self) -> float:
+        """The median length of the last 32 rounds in seconds. 0 before the first round has ended."""
+        if self._typical[0] != self.rounds:
+            recent = sorted(self.round_seconds)
+            self._typical = self.rounds, recent[len(recent) // 2]
+        return self._typical[1]

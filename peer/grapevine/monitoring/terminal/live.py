@@ -1,0 +1,368 @@
+"""Show a running cluster, as a live table or as lines, and the summary at the end of a run."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict
+from statistics import fmean
+from typing import Any, Self, TypeAlias
+
+from rich.console import Console, Group
+from rich.live import Live
+from rich.panel import Panel
+from rich.spinner import Spinner
+from rich.table import Table
+from rich.text import Text
+
+from grapevine.monitoring.report.observation import Observation
+from grapevine.monitoring.terminal.console import Reporter
+from grapevine.monitoring.terminal.table import Row, Screen, by_reason, format_bytes, on_topology, update_rows
+from grapevine.options.config import Config
+from grapevine.protocols.gossip.algorithms import ALGORITHMS
+from grapevine.wire.gossip_pb2 import StatusReply
+
+#: The loss of a model over time.
+Curve: TypeAlias = Sequence[Observation]
+#: If more peers than this were lost, the summary explains only the losses of the first ones.
+MAX_LOST = 3
+#: How often a line or a JSON event shows the progress.
+EVERY_SECONDS = 2.0
+#: If the evaluation of the loss takes longer than this, `ProgressView` prints a line without the loss. So the user sees that the run
+#: continues.
+SILENT_SECONDS = 10.0
+BLOCKS = " ▁▂▃▄▅▆▇█"
+#: The text with which the model is described if the run has a parameter server.
+SERVER_MODEL = "the parameter server's model"
+ALONE = "one machine"
+
+
+class ProgressView(Reporter):
+    """Shows the progress of a run every two seconds: as a line in a file or a pipe, or as a JSON event."""
+
+    def __init__(self, console: Console, config: Config) -> None:
+        super().__init__(console)
+        self._config = config
+        self._next = 0.0
+        self._shown_at = math.inf
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exc: object) -> None:
+        return None
+
+    def note(self, sentence: str) -> None:
+        """Print a sentence that stays visible."""
+        self.emit(sentence, "said", style="dim")
+
+    def show_status(self, sentence: str) -> None:
+        """Show a sentence about what the launcher does now. The next call may replace the sentence."""
+        self.note(sentence)
+
+    def ready(self, address: str) -> None:
+        """Show that all peers train. address: that of one of them, for clients on this machine."""
+        peers = self._config.peers
+        hint = "" if self.as_json else f"; to watch them in another terminal: grapevine top {address}"
+        self.emit(f"{peers} peers train{hint}", "ready", style="dim", address=address, peers=peers)
+        self._shown_at = time.monotonic()
+
+    def show(self, curve: Curve, statuses: Sequence[StatusReply | None], alone: Curve = ()) -> None:
+        """Show the loss of the cluster and the statuses of its peers. alone: the loss of one machine that trains alone."""
+        answering = [status for status in statuses if status is not None]
+        if not curve or curve[-1].seconds < self._next:
+            self._show_without_loss(answering)
+            return
+        seen = curve[-1]
+        self._next = seen.seconds + EVERY_SECONDS
+        self._shown_at = time.monotonic()
+        line = f"{seen.seconds:7.1f} s  round {seen.rounds:6.0f}  loss {seen.loss:7.4f}"
+        facts = {**asdict(seen), "idle_fraction": None, "answering": len(answering)}
+        if not self._config.method.shares_batches:  # otherwise all peers have the same model
+            line += f"  consensus distance {seen.consensus_distance:7.4f}"
+        if answering:
+            facts["idle_fraction"] = idle = fmean(status.idle_fraction for status in answering)
+            line += f"  idle {idle:4.0%}"
+        if gain := gain_of(answering):
+            line += f"  {gain:.1f} times as fast as one"
+        if alone:
+            facts |= {"seconds_alone": alone[-1].seconds, "loss_alone": alone[-1].loss}
+            line += f"  one machine alone {alone[-1].loss:7.4f} after {alone[-1].seconds:.1f} s"
+        self.emit(line, "progress", **facts)
+
+    def _show_without_loss(self, statuses: Sequence[StatusReply]) -> None:
+        if not statuses or time.monotonic() < self._shown_at + SILENT_SECONDS:
+            return
+        self._shown_at = time.monotonic()
+        mean_round = sum(status.round for status in statuses) / len(statuses)
+        seconds = max(status.seconds for status in statuses)
+        self.note(f"{seconds:7.1f} s  round {mean_round:6.0f}  evaluating the loss ...")
+
+    def show_summary(self, report: Mapping[str, Any]) -> None:
+        """Print the summary of a run, or log all values of the report that describe the whole run."""
+        if not self.as_json:
+            self.console.print(summary(report, self._config.target_loss))
+            return
+        facts: dict[str, Any] = {
+            name: value for name, value in report.items() if isinstance(value, bool | int | float | str | None)
+        }
+        ended = report["error"] or report["stop_reason"]
+        self.emit(f"the run ended after {report['wall_seconds']:.1f} s: {ended}", "summary", **facts)
+
+
+def reason_of(statuses: Sequence[StatusReply | None]) -> str:
+    """Return a sentence about why the speed-up is far below the number of peers. Empty if it is not."""
+    reason = _busiest(statuses).gain_reason
+    return reason and f"the speed-up is not higher because {reason}"
+
+
+def gain_of(statuses: Sequence[StatusReply | None]) -> float:
+    """Return how many times as fast as the fastest machine alone the peers make their steps. 0: unknown."""
+    return _busiest(statuses).further.get("gain", 0.0)
+
+
+def _busiest(statuses: Sequence[StatusReply | None]) -> StatusReply:
+    return max(
+        filter(None, statuses), key=lambda of: _rank(of.further.get("gain", 0.0), of.samples), default=StatusReply()
+    )
+
+
+def _rank(gain: float, samples: int) -> tuple[bool, int]:
+    """Return how well a peer measures the gain. One that rests reports 1, and a small part has much overhead."""
+    return gain > 1, samples
+
+
+class LiveView(ProgressView):
+    """Shows a table of the peers in the terminal, and updates it four times a second."""
+
+    def __init__(self, console: Console, config: Config) -> None:
+        super().__init__(console, config)
+        self._rows: dict[int, Row] = {}
+        self._live = Live(
+            Spinner("dots", Text("loading ...", style="dim")), console=console, refresh_per_second=4, transient=True
+        )
+
+    def __enter__(self) -> Self:
+        self._live.__enter__()
+        return self
+
+    def __exit__(self, *exc: object) -> None:
+        self._live.__exit__(None, None, None)
+
+    def show_status(self, sentence: str) -> None:
+        self._live.update(Spinner("dots", Text(sentence, style="dim")))
+
+    def show(self, curve: Curve, statuses: Sequence[StatusReply | None], alone: Curve = ()) -> None:
+        update_rows(self._rows, dict(enumerate(statuses)))
+        header = progress_text(self._config, curve, alone)
+        if gain := gain_of(statuses):
+            header.append(f"\n{len(statuses)} machines: {gain:.1f} times as fast as the fastest one alone")
+        if reason := reason_of(statuses):
+            header.append(f"\n{reason}", style="dim")
+        self._live.update(Screen(header, self._rows.values()))
+
+
+def describe(config: Config) -> str:
+    """Return one line with the most important options of a run."""
+    words = {"barrier": "blocking", "first": "non-blocking", "none": "non-blocking"}
+    how = words.get(config.closing, f"non-blocking ({config.closing})")
+    stragglers = f", stragglers {' '.join(config.straggler)}" if config.straggler else ""
+    scenario = f", scenario {config.scenario}" if config.scenario != "none" else ""
+    wire = f", {config.wire_dtype} on the wire" if config.wire_dtype not in (None, "fp32") else ""
+    where = f"{config.peers} peers, {config.algorithm} {on_topology(config.topology)}, {how}"
+    if config.method.shares_batches:
+        where = f"{config.peers} peers share batches of {config.step_samples} samples"
+    return f"{where}{wire}{scenario}{stragglers}, task {config.task}"
+
+
+def headline(config: Config, curve: Curve, alone: Curve = ()) -> Text:
+    """Return a line with the most important options of the run, followed by the text of `progress_text`."""
+    return Text(describe(config) + "\n", style="dim").append_text(progress_text(config, curve, alone))
+
+
+def progress_text(config: Config, curve: Curve, alone: Curve = ()) -> Text:
+    """Return a line with the time, the loss and the loss curve of the cluster, and one on the same axes for the machine `alone`."""
+    if not curve:
+        return Text("evaluating the loss ...", style="not dim")
+    name, points = model_name(config.algorithm), [*curve, *alone]
+    target = f"  target {config.target_loss:g}" if config.target_loss is not None else ""
+    width = max(len(name), len(ALONE)) if alone else 0
+    text = _progress_line(name.ljust(width), curve, points).append(target)
+    if alone:
+        text.append("\n").append_text(_progress_line(ALONE.ljust(width), alone, points))
+    return text
+
+
+def _progress_line(name: str, curve: Curve, points: Curve) -> Text:
+    """points: the points of all curves that have the same axes."""
+    text = Text(style="not dim")
+    text.append(f"{curve[-1].seconds:6.1f} s  ", style="bold")
+    text.append(f"loss of {name} ")
+    text.append(f"{curve[-1].loss:.4f} ", style="bold")
+    return text.append(_sparkline(curve, points), style="cyan")
+
+
+def model_name(algorithm: str) -> str:
+    """Return the name of the model that is the result of a run, as in "the mean model"."""
+    kind = ALGORITHMS[algorithm]
+    return "the model" if kind.shares_batches else SERVER_MODEL if kind.has_parameter_server else "the mean model"
+
+
+def _sparkline(curve: Curve, points: Curve, width: int = 26) -> str:
+    """Draw a curve as one line of block characters, on a logarithmic scale. points: those of all curves with the same axes."""
+    logs = [math.log(seen.loss) for seen in points if math.isfinite(seen.loss) and seen.loss > 0]
+    low, high = min(logs, default=0.0), max(logs, default=0.0)
+    last = max(seen.seconds for seen in points) or 1.0
+    blocks = {
+        int((width - 1) * seen.seconds / last): BLOCKS[1 + round(7 * (math.log(seen.loss) - low) / (high - low or 1.0))]
+        for seen in curve
+        if math.isfinite(seen.loss) and seen.loss > 0
+    }
+    line = ""
+    for column in range(max(blocks, default=-1) + 1):
+        line += blocks.get(column, line[-1:] or " ")
+    return line
+
+
+def summary(report: Mapping[str, Any], target: float | None) -> Panel:
+    """Return the summary of a report (docs/reference/report.md), without its error, which is printed to standard error."""
+    table = Table(box=None, show_header=False, padding=(0, 1))
+    table.add_column(style="dim")
+    table.add_column(justify="right", style="bold")
+    table.add_column(style="dim")
+    seconds, error = report["seconds_to_target"], report["error"]
+    if target is not None:
+        reached = f"{seconds:.1f} s" if seconds is not None else "not reached"
+        table.add_row("target loss", reached, f"to {target:g}, from the moment the last peer was ready")
+    ended = "" if error is not None else f"; {report['stop_reason']}"
+    table.add_row(
+        "wall time", f"{report['wall_seconds']:.1f} s", f"after {report['start_seconds']:.1f} s to start{ended}"
+    )
+    for row in (*_lost(report), *_work(report), *_models(report), *_costs(report)):
+        table.add_row(*row)
+    style = "red" if error is not None else "green" if target is None or seconds is not None else "yellow"
+    shown = Group(table, Text(f"\n {gain}", style="bold")) if (gain := gain_text(report)) else table
+    return Panel.fit(shown, title="grapevine", title_align="left", border_style=style)
+
+
+#: A row of the summary: a name, a value and an explanation.
+SummaryRow: TypeAlias = tuple[str, str | Text, str | Text]
+
+
+def _lost(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
+    """Yield the number of lost peers, with the reasons for the first of them."""
+    lost = [f"peer {peer}: {how.removeprefix(f'peer {peer}: ')}" for peer, how in report["lost"].items()]
+    more = len(lost) - MAX_LOST
+    others = [f"and {more} other{'s' if more > 1 else ''}"] if more > 0 else []
+    if lost:
+        number = Text(f"{len(lost)} of {report['config']['peers']}", style="red")
+        yield "peers lost", number, Text("\n".join([*lost[:MAX_LOST], *others]))
+
+
+def _work(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
+    if not report["peers"]:
+        return
+    kind, full = ALGORITHMS[report["config"]["algorithm"]], "of all peers"
+    if kind.has_rounds:
+        how = f"closed {by_reason(report['rounds_by_reason'])}"
+        full = f"{report['finished_fraction']:.0%} of the samples in full rounds"
+    elif kind.shares_batches:
+        how = "steps that the peers made together"
+    else:
+        how = "of the peer with the most rounds"
+    yield "rounds", known(report["rounds"]), how
+    yield "samples", f"{report['samples']:,}", full
+    has_common_data = kind.shares_batches and report["config"]["partition"] == "iid"
+    if report["least_share"] is not None and not has_common_data:
+        which = f"weight of peer {report['least_share_peer']}'s data in the updates, relative to an equal share"
+        yield "least share", f"{report['least_share']:.0%}", which
+    if report["wasted_fraction"]:  # with backup workers, the parameter server drops the gradients that arrive last
+        yield (
+            "wasted share",
+            f"{report['wasted_fraction']:.1%}",
+            "of all gradients were dropped, because they were late",
+        )
+
+
+def _models(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
+    config = report["config"]
+    name = model_name(config["algorithm"])
+    servers = [row for row in report["peers"] if row["peer"] == config.get("head")]
+    if name == SERVER_MODEL and (not servers or servers[0]["consensus_distance"] is None):
+        name = "mean of the workers; the parameter server died"
+    if report["train_loss"] is None and report["stop_reason"] == "interrupted":
+        yield "train loss", known(None), "interrupted before it was evaluated"
+    if report["train_loss"] is not None:
+        yield "train loss", f"{report['train_loss']:.4f}", f"{name}, {_share_of(report, 'train', 'training')}"
+    if report["test_accuracy"] is not None:
+        yield "test accuracy", f"{report['test_accuracy']:.1%}", f"{name}, {_share_of(report, 'test', 'test')}"
+    has_one_model = ALGORITHMS[config["algorithm"]].shares_batches
+    if report["worst_peer_test_accuracy"] is not None and not has_one_model:
+        yield "", f"{report['worst_peer_test_accuracy']:.1%}", "worst peer"
+    for metric, value in report["metrics"].items():
+        yield metric, f"{value:.4g}", name
+    if report["consensus_distance"] is not None and not has_one_model:
+        yield "consensus distance", f"{report['consensus_distance']:.4f}", "between the peers' models"
+
+
+def _share_of(report: Mapping[str, Any], name: str, adjective: str) -> str:
+    """Return a text that says on how many samples the models were evaluated. name: "train" or "test", as in the report."""
+    evaluated, available = report[f"evaluated_{name}_samples"], report[f"{name}_samples"]
+    return f"whole {adjective} set" if evaluated == available else f"{evaluated:,} of {available:,} {adjective} samples"
+
+
+def _costs(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
+    if report["peers"]:
+        yield "idle share", f"{report['idle_fraction']:.1%}", "of the trainers' time"
+        if ALGORITHMS[report["config"]["algorithm"]].has_rounds or report["max_staleness"]:
+            yield "gradient age", known(report["max_staleness"]), "updates at most"
+        yield "bytes sent", format_bytes(report["bytes_sent"]), "by all peers"
+
+
+def gain_text(report: Mapping[str, Any]) -> str:
+    """Return how much time the cluster saved against its fastest machine alone (`up --alone`), and what the slowest peer contributed."""
+    samples = {row["peer"]: row["samples"] for row in report["peers"] if row["samples_started"]}
+    total = sum(samples.values())
+    if len(samples) < 2 or not total:
+        return ""
+    least = min(samples, key=lambda peer: samples[peer])
+    contributed = f"peer {least} contributed {samples[least] / total:.0%} of the samples"
+    loss, seconds, alone = (report[f"compared_{name}"] for name in ("loss", "seconds", "seconds_alone"))
+    if (
+        loss is None
+        and ALGORITHMS[report["config"]["algorithm"]].shares_batches
+        and (gain := speed_up(report)) is not None
+    ):
+        return f"{len(samples)} machines: {gain:.1f} times as fast as the fastest one alone; {contributed}"
+    if loss is None:
+        return f"{contributed}, the least of {len(samples)} peers"
+    gained = "saved" if seconds <= alone else "lost"
+    return (
+        f"{len(samples)} machines {gained} {duration(abs(alone - seconds))} against the fastest one alone; {contributed}\n"
+        f" loss {loss:.3g} after {duration(seconds)} instead of {duration(alone)}"
+    )
+
+
+def speed_up(report: Mapping[str, Any]) -> float | None:
+    """Return how many times as fast as the fastest peer alone all peers together are. None if it is not known.
+
+    Real peers measure this. The steps of simulated ones consist only of gradients and messages, so it follows from their samples."""
+    if measured := max(report["peers"], key=lambda row: _rank(row.get("gain", 0.0), row["samples"])).get("gain"):
+        return float(measured)
+    rates = [row["samples"] / row["seconds_computing"] for row in report["peers"] if row["seconds_computing"]]
+    if not any(rates) or not report["wall_seconds"]:
+        return None
+    return float(report["samples"] / report["wall_seconds"] / max(rates))
+
+
+def duration(seconds: float) -> str:
+    """Return a duration as text: 0.8 s, 42 s or 1 min 40 s."""
+    if seconds < 9.95:
+        return f"{seconds:.1f} s"
+    minutes, rest = divmod(round(seconds), 60)
+    return f"{minutes} min {rest} s" if minutes else f"{rest} s"
+
+
+def known(value: object) -> str:
+    return "–" if value is None else str(value)

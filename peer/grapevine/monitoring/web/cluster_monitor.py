@@ -1,0 +1,351 @@
+"""Collects the data that the web page of a peer shows: the records of all peers, the event log, and the loss curve. Returns them as JSON.
+
+The training does not use this data. Everything runs on the event loop. Once a second, or less often in a large cluster, a peer publishes
+new statistics in its own record. Four times a second, it sends changed records to its neighbours, also those of other peers. Urgent changes
+are sent at once, but not by this module.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from grapevine.assembly.parts import in_effect
+from grapevine.members.digest import NUMBERS, Digest, publish_every
+from grapevine.members.records import Held, NewRecord
+from grapevine.members.script_status import ScriptStatus, representative, rows_computed_again
+from grapevine.monitoring.report.event_log import Event, EventLog
+from grapevine.monitoring.report.recent_rounds import LossCurve, RecentRounds, loss_point, mean_loss
+from grapevine.options.config import SCRIPT, Config
+from grapevine.protocols.gossip.coordination import Coordination, Status
+from grapevine.protocols.gossip.round import RoundReport
+from grapevine.wire.gossip_pb2 import Neighbor
+from grapevine_topology import Schedule
+
+#: The pause between two messages with records that are not urgent.
+SEND_SECONDS = 0.25
+#: The loss curve ignores a peer whose newest record is older than this number of publishing intervals. It also ignores peers that are lost
+#: or have left.
+FORGET_AFTER = 5.0
+#: A peer counts as lost if its newest record is so many times as old as the usual interval between two records.
+SILENT_INTERVALS = 6.0
+#: Exchanges that were dropped for these reasons cause no event, because the log has other events about the peer.
+KNOWN_REASONS = ("suspect", "left", "link_down")
+#: The state contains at most this many peers: this peer, its neighbours, then the peers with the lowest ids.
+MAX_PEERS = 256
+#: The state contains the edges of the graph only if there are at most this many.
+MAX_EDGES = 2048
+#: How many events an update contains: the latest ones. If a browser misses several updates, its event log can have a gap.
+RECENT_EVENTS = 20
+#: Peers publish their records at regular intervals. A record counts as old if it is older than this number of intervals.
+OLD_AFTER = 3.0
+
+
+class PeerEnd(NamedTuple):
+    """The end of a peer's training. how: "finished", "stopped" or "failed". reason: a text for the user."""
+
+    how: str
+    reason: str
+
+
+class ClusterMonitor:
+    """The data about the whole cluster that one peer has. `full_state` and `state_update` return them as JSON.
+
+    digest: returns the present statistics of this peer.
+    links: returns the status of its links.
+    every: how many seconds pass between two records of a peer.
+    about: the options of the run.
+    evaluation: returns the results of the latest evaluation of this peer's model on the test set, by name.
+    parts: returns which part of each batch every peer computes, if the peers share their batches. Peers without a part rest.
+    reason: returns why the peers are not much faster together than one of them, or an empty text.
+    end: returns how the training of this peer has ended, or None before that.
+    """
+
+    def __init__(
+        self,
+        peer: int,
+        config: Config,
+        schedule: Schedule,
+        digest: Callable[[], Digest],
+        links: Callable[[], Sequence[Neighbor]] = list,
+    ) -> None:
+        self.peer = peer
+        self.num_peers = config.peers
+        self.every = publish_every(config.peers)
+        options = in_effect(config)
+        self.about: Mapping[str, str] = {
+            **{
+                name: str(getattr(options, name))
+                for name in ("run", "algorithm", "topology", "closing", "task", "wire_dtype")
+            },
+            "model": "" if config.save is None else str(config.save.absolute()),
+        }
+        self._shares_batches = config.method.shares_batches
+        self.recent_rounds = RecentRounds()
+        self.links = links
+        self.evaluation: Callable[[], Mapping[str, float]] = dict
+        self.parts: Callable[[], Mapping[int, float]] = dict
+        self.reason: Callable[[], str] = str
+        self.end: Callable[[], PeerEnd | None] = lambda: None
+        self._digest = digest
+        self._schedule = schedule
+        self._event_log = EventLog(shares_batches=self._shares_batches)
+        self.events = self._event_log.events
+        self._dropped: Counter[tuple[int, str]] = Counter()  # exchanges since the last check, by neighbour and reason
+        self.curve = LossCurve()
+        self._loop = asyncio.get_running_loop()
+        self._coordination: Coordination | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._publish_at = 0.0
+
+    # start and stop
+
+    def start(self, coordination: Coordination) -> None:
+        """Start to publish the statistics of this peer regularly."""
+        self._coordination = coordination
+        self._tick()
+
+    def stop(self) -> None:
+        """Publish the statistics of this peer for the last time, so that open web pages show them. Then stop."""
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._coordination is not None:
+            self._publish(self._coordination, self.now())
+
+    def now(self) -> float:
+        return self._loop.time()
+
+    # events of this peer
+
+    def round(self, report: RoundReport) -> None:
+        self._dropped.update(report.lost.items())
+
+    def left(self, other: int) -> None:
+        self._note("left", other, f"peer {other} left")
+
+    def restarted(self, other: int) -> None:
+        self._note("back", other, f"peer {other} takes part again after a restart")
+
+    def refused(self, sentence: str) -> None:
+        self._note("refused", None, f"refused: {sentence}")
+
+    def changed(self, changes: Sequence[NewRecord]) -> None:
+        """Add the changes in other peers' records to the event log, for instance that a peer trains now."""
+        at = time.time()
+        for _, member in changes:
+            self._event_log.check_record(member, at, rests=self.rests(member.slot))
+
+    def rests(self, peer: int) -> bool:
+        """Return whether the others make their steps without this peer, because that is faster."""
+        if (held := self.held.get(peer)) is not None and (script := held.member.digest.script) is not None:
+            return script.state == "resting"
+        parts = self.parts()
+        return bool(parts) and peer not in parts
+
+    # data of the web page
+
+    @property
+    def held(self) -> Mapping[int, Held]:
+        """The newest record of each member."""
+        return self._coordination.members.held if self._coordination is not None else {}
+
+    def edges(self) -> Sequence[tuple[int, int]]:
+        return self._schedule.control_graph(self._coordination.round if self._coordination is not None else 0).edges
+
+    def membership(self, peer: int) -> str:
+        """Return how this peer sees another one: "alive", "suspect" (it does not answer), "left", or "absent" (it has not joined yet)."""
+        return str(self._coordination.status(peer) if self._coordination is not None else Status.ABSENT)
+
+    # publishing
+
+    def _tick(self) -> None:
+        assert self._coordination is not None
+        self._timer = self._loop.call_later(SEND_SECONDS, self._tick)
+        now = self.now()
+        if now >= self._publish_at:
+            self._publish_at = now + self.every
+            self._publish(self._coordination, now)
+        self._coordination.send_unsent(now)
+
+    def _publish(self, coordination: Coordination, now: float) -> None:
+        at = time.time()
+        coordination.publish_digest(self._digest(), now)
+        own = coordination.members.own
+        self._event_log.check_record(own, at, rests=self.rests(self.peer))
+        self._check_connections(coordination, now, at)
+        recent = [
+            held.member
+            for j, held in self.held.items()
+            if now - held.published_at < FORGET_AFTER * self.every and self.membership(j) == Status.ALIVE
+        ]
+        self._event_log.check_waiting(recent, at)
+        losses = [member.digest.train_loss for member in recent]
+        if self._shares_batches:  # then all have the same model, and each loss is that of a part of the batches
+            losses = [mean_loss((member.digest.train_loss, member.digest.samples_per_second) for member in recent)]
+        own_loss = own.digest.train_loss
+        point = loss_point(own.digest.seconds, own_loss if math.isfinite(own_loss) else math.nan, losses)
+        if point is not None and (self.curve.latest is None or point.seconds > self.curve.latest.seconds):
+            self.curve.add(point)
+
+    def _check_connections(self, coordination: Coordination, now: float, at: float) -> None:
+        """Add lost peers, broken connections and dropped exchanges to the event log."""
+        others = {j: held for j, held in self.held.items() if j != self.peer}
+        left = {j for j in others if self.membership(j) == Status.LEFT}
+        silent = {j for j, held in others.items() if now - held.published_at > SILENT_INTERVALS * self.every}
+        lost = {j for j in others if self.membership(j) == Status.SUSPECT} | silent - left
+        graph = self._schedule.control_graph(coordination.round)
+        broken = {
+            (min(i, j), max(i, j))
+            for i, held in self.held.items()
+            for j in held.member.broken_links
+            if j in graph.neighbors(i)
+        }
+        alone = {j for j, held in self.held.items() if held.member.digest.is_alone}
+        self._event_log.check_connections(lost, left, alone, broken, at)
+        for (other, why), times in self._dropped.items():
+            if other not in lost | left and why not in KNOWN_REASONS:
+                text = f"an exchange with peer {other} was dropped: {why.replace('_', ' ')}"
+                self._event_log.add("edge", other, text, at, times)
+        self._dropped.clear()
+
+    def _note(self, kind: str, other: int | None, text: str) -> None:
+        self._event_log.add(kind, other, text, time.time())
+
+
+def full_state(monitor: ClusterMonitor) -> str:
+    """Return the complete state of the cluster as JSON. `/state` returns it, and each event stream begins with it."""
+    about = {
+        **monitor.about,
+        "peer": monitor.peer,
+        "num_peers": monitor.num_peers,
+        "old_after": OLD_AFTER * monitor.every,
+    }
+    curve = monitor.curve.points + ([monitor.curve.latest] if monitor.curve.latest is not None else [])
+    current = _current(monitor, monitor.events)
+    return _to_json({"about": about, **current, "curve": [list(map(_number, point)) for point in curve]})
+
+
+def state_update(monitor: ClusterMonitor) -> str:
+    """Return an update of the state as JSON: the state without the options of the run, old events and the old part of the loss curve.
+
+    An update does not depend on the update before it, so a browser can miss some.
+    """
+    events = list(monitor.events)[-RECENT_EVENTS:]
+    latest = monitor.curve.latest
+    return _to_json({**_current(monitor, events), "point": None if latest is None else list(map(_number, latest))})
+
+
+def _current(monitor: ClusterMonitor, events: Iterable[Event]) -> dict[str, Any]:
+    """Return the values that are both in the complete state and in an update."""
+    now, held = monitor.now(), monitor.held
+    edges = monitor.edges()
+    shown, parts, end = _shown(monitor, edges), monitor.parts(), monitor.end()
+    reasons: Counter[str] = Counter()
+    for member, _ in held.values():
+        reasons.update(member.digest.closed_rounds)
+    return {
+        "at": round(time.time(), 3),
+        "end": None if end is None else end._asdict(),
+        "peers": [_row(monitor, held[i], now, parts.get(i)) if i in held else _unknown_row(monitor, i) for i in shown],
+        "edges": [edge for edge in edges if edge[0] in shown and edge[1] in shown] if len(edges) <= MAX_EDGES else [],
+        "links": [_link(link) for link in monitor.links()],
+        "evaluation": {name: _number(value) for name, value in monitor.evaluation().items()},
+        "reasons": dict(reasons),
+        "gain_reason": monitor.reason(),
+        **(_of_scripts(monitor, now) if monitor.about["task"] == SCRIPT else {}),
+        "events": [
+            {"id": e.id, "number": e.number, "at": round(e.at, 3), "kind": e.kind, "text": e.text, "times": e.times}
+            for e in events
+        ],
+    }
+
+
+def _of_scripts(monitor: ClusterMonitor, now: float) -> dict[str, Any]:
+    """Return the status that stands for the whole run, and the rows of each peer that others had to compute."""
+    scripts = {j: script for j, held in monitor.held.items() if (script := held.member.digest.script) is not None}
+    chosen = representative(
+        (held.member.digest.seconds, scripts[j])
+        for j, held in monitor.held.items()
+        if j in scripts and (j == monitor.peer or now - held.published_at < FORGET_AFTER * monitor.every)
+    )
+    return {"script": chosen and _script(chosen), "computed_again": rows_computed_again(scripts.values())}
+
+
+def _script(script: ScriptStatus) -> dict[str, Any]:
+    numbers = {name: _number(value) for name, value in script._asdict().items() if isinstance(value, float)}
+    tables = {"recomputed": dict(script.recomputed), "time_parts": dict(script.time_parts)}
+    missing = [{**each._asdict(), "text": each.sentence(has_ended=script.state == "ended")} for each in script.missing]
+    return {**script._asdict(), **numbers, **tables, "missing": missing}
+
+
+def _shown(monitor: ClusterMonitor, edges: Sequence[tuple[int, int]]) -> dict[int, None]:
+    """Choose the peers that the state contains, at most MAX_PEERS. Return their ids in ascending order, as the keys of a dict.
+
+    Any number of machines can join a run of scripts, so it has no missing peers."""
+    if monitor.about["task"] == SCRIPT and len(monitor.held) <= MAX_PEERS:
+        return dict.fromkeys(sorted(monitor.held))
+    if monitor.num_peers <= MAX_PEERS:
+        return dict.fromkeys(range(monitor.num_peers))
+    near = {monitor.peer, *(i + j - monitor.peer for i, j in edges if monitor.peer in (i, j))}
+    rest = (i for i in range(monitor.num_peers) if i not in near)
+    chosen = [*sorted(near), *(i for i, _ in zip(rest, range(MAX_PEERS), strict=False))][:MAX_PEERS]
+    return dict.fromkeys(sorted(chosen))
+
+
+def _unknown_row(monitor: ClusterMonitor, peer: int) -> dict[str, Any]:
+    return {"peer": peer, "age": None, "membership": monitor.membership(peer)}
+
+
+def _row(monitor: ClusterMonitor, held: Held, now: float, part: float | None) -> dict[str, Any]:
+    member, age = held.member, max(now - held.published_at, 0.0)
+    digest = member.digest
+    if member.slot == monitor.peer:  # this peer's own data are always current
+        if digest.waits_for:
+            digest = digest._replace(waits_seconds=digest.waits_seconds + age)
+        age = 0.0
+    return {
+        **{name: _number(value) for name, value in digest.further.items()},
+        "peer": member.slot,
+        "age": _number(age),
+        "membership": monitor.membership(member.slot),
+        "state": member.state.name.lower(),
+        "round": member.round,
+        "part": None if part is None else _number(part),
+        **{name: _number(getattr(digest, name)) for name in NUMBERS},
+        "closed_rounds": dict(digest.closed_rounds),
+        "broken_links": list(member.broken_links),
+        "waited_for": _pairs(digest.waited_for),
+        "closed_by": _pairs(digest.closed_by),
+        "waits_for": list(digest.waits_for),
+        **({} if digest.script is None else {"script": _script(digest.script)}),
+    }
+
+
+def _link(link: Neighbor) -> dict[str, Any]:
+    return {
+        "peer": link.peer,
+        "round_trip": _number(link.round_trip_seconds),
+        "sent": link.bytes_sent,
+        "received": link.bytes_received,
+        "behind": link.messages_behind if link.HasField("messages_behind") else None,
+    }
+
+
+def _pairs(shares: Mapping[int, float]) -> list[list[float | None]]:
+    return [[peer, _number(share)] for peer, share in shares.items()]
+
+
+def _number(value: float) -> float | None:
+    """Return a number with six digits. Return None for NaN and infinity, because JSON has no such numbers."""
+    if isinstance(value, int):
+        return value
+    return float(f"{value:.6g}") if math.isfinite(value) else None
+
+
+def _to_json(state: Mapping[str, Any]) -> str:
+    return json.dumps(state, separators=(",", ":"), allow_nan=False)

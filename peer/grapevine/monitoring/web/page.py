@@ -1,0 +1,55 @@
+"""Returns the web page of a peer as one response: HTML, style and script. The page loads nothing from other addresses, so it also works
+without the internet.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import json
+from dataclasses import fields
+from functools import cache
+from importlib import resources
+from typing import NamedTuple
+
+from grapevine.members.digest import ALONE_ROUNDS, MAX_SHARES, Digest
+from grapevine.members.script_status import PROBLEMS, STATES, TIME_PARTS
+from grapevine.monitoring.report.figures import CLOSE_REASONS, PeerSummary
+
+
+class Page(NamedTuple):
+    """policy: the Content-Security-Policy. It allows only the page's own script and style, and requests only to the peer."""
+
+    html: bytes
+    policy: str
+
+
+@cache
+def load_page() -> Page:
+    folder = resources.files("grapevine.monitoring.web")
+    html, style, script = (folder.joinpath(f"page.{kind}").read_text("utf-8") for kind in ("html", "css", "js"))
+    script = script.replace("/*constants*/null", json.dumps(_constants()))
+    policy = (
+        f"default-src 'none'; style-src '{_digest(style)}'; script-src '{_digest(script)}'; connect-src 'self'; img-src data:; "
+        "base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+    )
+    return Page(html.replace("/*style*/", style).replace("/*script*/", script).encode(), policy)
+
+
+def _constants() -> dict[str, object]:
+    """Return the constants of the script that are also in the Python code. FURTHER has the names of the figures in `/state` for which the
+    script has no column of its own."""
+    shown = (figure.metadata["state"] for figure in fields(PeerSummary))
+    return {
+        "REASONS": CLOSE_REASONS,
+        "MAX_WAITS": MAX_SHARES,
+        "ALONE_ROUNDS": ALONE_ROUNDS,
+        "STATES": STATES,
+        "TIME_PARTS": TIME_PARTS,
+        "PROBLEMS": PROBLEMS,
+        "FURTHER": [name for name in shown if name and name not in (*Digest._fields, "gain")],
+    }
+
+
+def _digest(source: str) -> str:
+    return "sha256-" + base64.b64encode(hashlib.sha256(source.encode()).digest()).decode()

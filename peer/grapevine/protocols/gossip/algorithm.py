@@ -1,0 +1,369 @@
+"""The interface of a distributed training algorithm, and the operations on vectors that several algorithms use.
+
+Each algorithm implements one paper in one file of algorithms/. docs/contributing/add-an-algorithm.md lists the steps to add one."""
+
+from __future__ import annotations
+
+import enum
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from types import MappingProxyType
+from typing import Any, ClassVar, NamedTuple, Protocol, TypeAlias
+
+import torch
+from torch import Tensor
+
+from grapevine.options.methods import NO_OPTIONS, HasParameterServer, Options
+from grapevine.protocols.gossip.broadcast import Broadcast
+from grapevine.protocols.gossip.effects import Accumulated, Effects
+from grapevine.protocols.gossip.outliers import Outliers
+from grapevine.wire.compression import FP32, WireFormat, pieces
+from grapevine_topology import FixedSchedule, RoundPlan, Schedule, Topology, star
+
+
+class Delivery(enum.StrEnum):
+    """Which lost messages an algorithm tolerates without wrong results."""
+
+    FRESHEST = "freshest"  # a vector may be lost or late, because the next one replaces it
+    EDGE_ATOMIC = "edge_atomic"  # an exchange between two neighbours counts on both ends or on neither
+    EVERY_MESSAGE = "every_message"  # no vector may be lost; otherwise the round is repeated
+
+
+class Optimizer(Protocol):
+    """The optimizer that changes the model of a peer with the gradients."""
+
+    def step(self, gradient: Tensor, samples_clock: int, scale: float = 1.0) -> None:
+        """Make one step with the mean gradient scale * gradient [d]. The method may overwrite `gradient`."""
+
+    def learning_rate(self, samples_clock: int) -> float:
+        """Return the learning rate of a plain SGD step. Only for algorithms with `plain_sgd`, as other optimizers have no single one."""
+
+
+@dataclass(slots=True)
+class PeerState:
+    """The state of one peer that an algorithm reads and changes.
+
+    params [d]: the model of this peer, x_i. It changes in place, and only between two effects.
+    optimizer: applies gradients to `params`. With several local steps the trainer makes the steps instead.
+    batch_size: a full round has batch_size * local_steps samples. With shared batches, it is the size of the batch of all peers together.
+    samples_clock: docs/contributing/architecture.md explains how each algorithm counts it.
+    different_data: whether the peers train on different data, as with --partition shards.
+    weighting, wire, consensus_step: the options --weighting, --wire-dtype and --consensus-step. options: those of this algorithm only.
+    steps_locally: whether the trainer makes the steps and returns a displacement, even if `local_steps` is 1.
+    has_script: whether the trainer is a script. Its optimizer is made for one machine, so a ring of one adds no outer momentum.
+    num_params: how many elements of `params` are parameters. None: all.
+    num_elements: the size of the model in a simulation without gradients, where `params` is empty. None: the size of `params`.
+    learning_rate_factor: returns the factor of the learning-rate schedule for a sample clock."""
+
+    peer: int
+    num_peers: int
+    params: Tensor
+    optimizer: Optimizer
+    batch_size: int
+    weighting: str
+    samples_clock: int = 0
+    different_data: bool = False
+    local_steps: int = 1
+    wire: WireFormat = FP32
+    consensus_step: float = 1.0
+    options: Options = NO_OPTIONS
+    steps_locally: bool = False
+    has_script: bool = False
+    num_params: int | None = None
+    num_elements: int | None = None
+    learning_rate_factor: Callable[[int], float] = lambda samples_clock: 1.0
+    _origin: tuple[int, int] = (0, 0)  # the round from which `end_round` counts, and the sample clock at its beginning
+
+    def continue_from(self, round: int, samples_clock: int) -> None:
+        """Set the sample clock for the beginning of a round. `end_round` counts on from here, as earlier rounds may have other sizes."""
+        self._origin, self.samples_clock = (round, samples_clock), samples_clock
+
+    def end_round(self, round: int) -> None:
+        """Advance the sample clock to the end of this round, as if all peers had finished a full batch in each round.
+
+        So the peers of a gossip algorithm compute the same learning rate without a message."""
+        first, clock = self._origin
+        self.samples_clock = clock + (round + 1 - first) * self.num_peers * self.batch_size * self.local_steps
+
+    @property
+    def num_parameters(self) -> int:
+        return self.params.numel() if self.num_params is None else self.num_params
+
+    @property
+    def size_on_wire(self) -> int:
+        return self.params.numel() if self.num_elements is None else self.num_elements
+
+
+class Update(NamedTuple):
+    """The result of one round of one peer.
+
+    accumulated: the samples of this peer that are in the update of the model. dropped: the number of those that it computed in vain.
+    lost: the neighbours whose exchange was dropped, with the reasons. num_received: the number of vectors that were mixed or summed.
+    neighbor_distance: sqrt(mean of ||x_j - x_i||^2) over the received models, before mixing. None if there are none.
+    divisor: the number of batches (weighting `samples`) or of steps (`peers`) by which a sum over all peers was divided."""
+
+    accumulated: Accumulated
+    lost: Mapping[int, str] = MappingProxyType({})
+    num_received: int = 0
+    neighbor_distance: float | None = None
+    dropped: int = 0
+    divisor: float = 1.0
+
+
+RoundGenerator: TypeAlias = Effects[Update]
+
+
+@dataclass(frozen=True, slots=True)
+class ScheduleOptions:
+    """The input of `Algorithm.make_schedule`. own: the options that only this algorithm has.
+
+    varying: the schedule of a topology whose edges change from round to round. `topology` then has the edges of all rounds."""
+
+    topology: Topology
+    seed: int
+    own: Options = NO_OPTIONS
+    varying: Schedule | None = None
+
+
+class RoundBroken(Exception):
+    """The round can't be completed, because a peer was lost. needs: describes the necessary peers in the error message."""
+
+    def __init__(self, peer: int, reason: str, needs: str = "every peer") -> None:
+        super().__init__(f"peer {peer} was lost in the middle of a round ({reason})")
+        self.peer = peer
+        self.reason = reason
+        self.needs = needs
+
+    def sentence(self, algorithm: str) -> str:
+        """Return the error message that ends the run. It also says what the user can do. algorithm: its name."""
+        return f"{self}; {remedy(algorithm, self.needs)}"
+
+
+def remedy(algorithm: str, needs: str) -> str:
+    """Return what the user can do after the loss of a peer that the algorithm needs. dpsgd and matcha continue without any peer."""
+    return f"{algorithm} needs {needs}: restart the run, or use dpsgd or matcha"
+
+
+class Algorithm(ABC):
+    """A distributed training algorithm, from the view of one peer."""
+
+    name: ClassVar[str]
+    delivery: ClassVar[Delivery] = Delivery.EDGE_ATOMIC
+    #: Whether peers send their vectors after they have closed the round. Otherwise a vector proves only that the round before is closed.
+    sends_after_close: ClassVar[bool]
+
+    #: Whether all peers make the same step, with the mean gradient or the mean displacement of all peers.
+    sums_gradients: ClassVar[bool] = False
+
+    #: Whether all peers take part in the same numbered rounds. Otherwise each peer numbers its own rounds and waits for no other peer.
+    has_rounds: ClassVar[bool] = True
+
+    #: Whether all peers make the same steps, and each computes a part of every batch (protocols/shared_batches). They number
+    #: these steps together.
+    shares_batches: ClassVar[bool] = False
+
+    #: Whether the model may change while the trainer computes gradients. The trainer then works on a copy of the model.
+    moves_while_computing: ClassVar[bool] = False
+
+    #: Whether one peer, the parameter server, holds the model and sends it to the others.
+    has_parameter_server: ClassVar[bool] = False
+
+    #: Kinds of --wire-dtype with which this algorithm converges. The first one is the default.
+    wire_dtypes: ClassVar[tuple[str, ...]] = ("fp32",)
+
+    #: Whether mixing keeps the mean of all peers' models, also when exchanges fail as far as `delivery` allows.
+    keeps_mean: ClassVar[bool] = True
+
+    #: How many vectors of the model's size a peer sends to each neighbour in one message.
+    vectors_in_payload: ClassVar[int] = 1
+
+    #: Whether the algorithm converges on a topology whose edges change from round to round (topology/grapevine_topology/varying.py).
+    supports_varying_topology: ClassVar[bool] = False
+
+    #: Whether each step must be plain SGD, x <- x - eta g.
+    plain_sgd: ClassVar[bool] = False
+
+    #: Whether the trainer makes the optimizer steps even with --local-steps 1. Then `Accumulated.displacement` is never None.
+    steps_locally: ClassVar[bool] = False
+
+    #: The attributes (tensors and numbers) that checkpoints contain, and that a joining peer copies from a neighbour. An algorithm must be
+    #: able to compute all other state again from the model, except for that in `edges`.
+    saved_attributes: ClassVar[tuple[str, ...]] = ()
+
+    def __init__(self, state: PeerState) -> None:
+        self.state = state
+        self.options = state.options
+        self.outliers = Outliers()
+        #: Sends the messages of `Publish` to all peers. The host connects it to the links. None if the algorithm does not broadcast.
+        self.broadcast: Broadcast | None = None
+
+    @classmethod
+    def num_shards(cls, num_peers: int, num_elements: int, wire: WireFormat) -> int:
+        """Return into how many parts an algorithm divides the vector of a model before it sends it. num_elements: the size of the model."""
+        return 1
+
+    @classmethod
+    def make_schedule(cls, options: ScheduleOptions) -> Schedule:
+        """Return the neighbours and mixing weights of all rounds. Raises TopologyError if the topology or the options do not suit.
+
+        The default suits algorithms that converge with all symmetric, doubly stochastic mixing weights."""
+        return FixedSchedule(options.topology) if options.varying is None else options.varying
+
+    @abstractmethod
+    def round(self, plan: RoundPlan) -> RoundGenerator:
+        """Run one round, as a generator of effects. Raises RoundBroken if the link to a necessary peer is lost."""
+
+    def edges(self) -> Mapping[Any, Any]:
+        """Return the state that this peer has for each of its neighbours, as nested dicts and lists of tensors and numbers.
+
+        Each neighbour has the counterpart of this state. So a peer can use the state after a restart, but a new peer can't."""
+        return {}
+
+    def restore_edges(self, edges: Mapping[Any, Any]) -> None:  # noqa: B027, most algorithms have none
+        """Continue with the state that `edges` returned before a restart. Raises any exception if it is invalid."""
+
+    def free_memory(self) -> None:  # noqa: B027, most algorithms need none
+        """Free memory that received broadcast messages take, without a change of the model. It is never called while `round` runs."""
+
+    @property
+    def samples_of_workers(self) -> Mapping[int, int]:
+        """For the server of async-sgd: how many samples of each worker are in updates. A worker gets its number only later."""
+        return {}
+
+    def model_to_share(self) -> Tensor:
+        """Return the model [d] that another peer or a checkpoint gets from this peer. The result may share memory with `state.params`."""
+        return self.state.params
+
+    def continue_with(self, model: Tensor) -> None:
+        """Continue from the model [d] of a checkpoint or of another peer. The host has restored the `saved_attributes` before."""
+        self.state.params.copy_(model)
+
+    @property
+    def idle_peers(self) -> frozenset[int]:
+        """The peers that compute no gradients, such as a parameter server. The others do not wait for them at the end of a round."""
+        return frozenset()
+
+    def required_role(self, peer: int) -> str:
+        """Return "" if this peer can continue without that one. Otherwise return a text such as "its parameter server"."""
+        return ""
+
+    def waits_whole_round_for(self, peer: int) -> bool:
+        """Return whether the vector of that peer has time until the time-out of the round, and not only until an adaptive deadline."""
+        return self.delivery is Delivery.EVERY_MESSAGE
+
+    def contribution_scale(self, done: Accumulated) -> float:
+        """Return the factor for the gradient sum of this peer. With weighting `samples`, an unfinished batch gives a smaller step."""
+        if done.num_samples == 0:
+            return 0.0
+        return 1.0 / (self.state.batch_size if self.state.weighting == "samples" else done.num_samples)
+
+
+class ParameterServerAlgorithm(Algorithm):
+    """The base class of the algorithms in which one peer, the parameter server, holds the model and sends it to the others, its workers."""
+
+    options: HasParameterServer
+    delivery = Delivery.FRESHEST
+    has_parameter_server = True
+    keeps_mean = False
+
+    @classmethod
+    def make_schedule(cls, options: ScheduleOptions) -> Schedule:
+        assert isinstance(options.own, HasParameterServer)
+        return FixedSchedule(star(options.topology, options.own.head, cls.name))
+
+    def required_role(self, peer: int) -> str:
+        return f"its parameter server, peer {peer}" if peer == self.options.head else ""
+
+    def round(self, plan: RoundPlan) -> RoundGenerator:
+        return self._server_round(plan) if plan.peer == self.options.head else self._worker_round(plan)
+
+    @abstractmethod
+    def _server_round(self, plan: RoundPlan) -> RoundGenerator: ...
+
+    @abstractmethod
+    def _worker_round(self, plan: RoundPlan) -> RoundGenerator: ...
+
+
+def apply_own(algorithm: Algorithm, done: Accumulated) -> None:
+    """Change the model by the displacement of this peer, or by a step with its gradient."""
+    state = algorithm.state
+    if done.displacement is not None:
+        state.params.add_(done.displacement)
+    elif done.num_samples:
+        state.optimizer.step(done.grad_sum, state.samples_clock, algorithm.contribution_scale(done))
+
+
+def mixing_weights(plan: RoundPlan, received: Mapping[int, object]) -> tuple[float, dict[int, float]]:
+    """Return (the weight of this peer, the weights of the received vectors).
+
+    After a failed exchange, both peers add the weight of the other one to their own. So the matrix stays doubly stochastic."""
+    kept = {j: w for j, w in zip(plan.neighbors, plan.weights, strict=True) if j in received}
+    if len(kept) == len(plan.neighbors):
+        return plan.self_weight, kept
+    returned = sum(w for j, w in zip(plan.neighbors, plan.weights, strict=True) if j not in received)
+    return plan.self_weight + returned, kept
+
+
+def mix_(params: Tensor, self_weight: float, weights: Mapping[int, float], vectors: Mapping[int, Tensor]) -> None:
+    """Replace params [d] by self_weight * params + sum over j of weights[j] * vectors[j], in pieces that fit into the cache.
+
+    The terms are added in the order of the peer numbers, so the result does not depend on the order of arrival."""
+    order = sorted(vectors)
+    for start, stop in pieces(params.numel()):
+        piece = params[start:stop].mul_(self_weight)
+        for j in order:
+            piece.add_(vectors[j][start:stop], alpha=weights[j])
+
+
+def is_finite(vector: Tensor) -> bool:
+    """Return whether all elements of a vector are finite. The sum shows this in one pass, and without memory for booleans."""
+    return not vector.numel() or math.isfinite(float(vector.sum()))
+
+
+def scaled(gradient: Tensor, factor: float) -> Tensor:
+    """Multiply a gradient [d] by a factor in place, and return it."""
+    return gradient.mul_(factor) if factor != 1.0 and gradient.numel() else gradient
+
+
+def zeros(num_elements: int) -> Tensor:
+    return torch.zeros(num_elements, dtype=torch.float32)
+
+
+# numbers of samples, which are sent as float32 elements at the end of a vector
+
+#: float32 represents all integers up to this one exactly. grapevine/assembly/parts.py refuses options with larger rounds.
+MAX_FLOAT32_INTEGER = 1 << 24
+
+
+def read_count(sent: Tensor) -> int | None:
+    """Return the number of samples at the end of a received vector [d + 1]. Return None if it is invalid, or an element is not finite."""
+    return int(sent[-1]) if is_finite(sent) and is_count(float(sent[-1])) else None
+
+
+def is_count(number: float, peers: int = 1) -> bool:
+    """Return whether a received number can be the sum of the samples of so many peers."""
+    return 0 <= number <= peers * MAX_FLOAT32_INTEGER and number.is_integer()
+
+
+def write_clock(clock: int, digits: Tensor) -> None:
+    """Write a number below 2^48 into the first two elements of a float32 vector, as two digits in base 2^24."""
+    digits[0], digits[1] = divmod(clock, MAX_FLOAT32_INTEGER)
+
+
+def read_clock(digits: Tensor) -> int:
+    """Return the number that `write_clock` wrote, or -1 if the digits are invalid."""
+    high, low = float(digits[0]), float(digits[1])
+    if all(digit.is_integer() and 0 <= digit < MAX_FLOAT32_INTEGER for digit in (high, low)):
+        return int(high) * MAX_FLOAT32_INTEGER + int(low)
+    return -1
+
+
+def copy_model(parameter_server: int, sent: Tensor, params: Tensor) -> int:
+    """Copy the model from a message [model | sample clock | ...] of the server into `params`, and return the clock. Raises RoundBroken."""
+    d = params.numel()
+    if is_finite(sent) and (clock := read_clock(sent[d:])) >= 0:
+        params.copy_(sent[:d])
+        return clock
+    raise RoundBroken(parameter_server, "corrupt", needs="its parameter server")

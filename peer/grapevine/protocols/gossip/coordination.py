@@ -1,0 +1,501 @@
+"""The control protocol of one peer. It decides for which peers this one waits, and when its round ends.
+
+The daemon and the simulator pass in each event with the time, and a `Sender` for two kinds of control messages:
+
+- Records (members.py). From the records and its own links, a peer computes which peers take part in a round, and which it can reach.
+- CLOSED messages. Peers forward each of them once, or only the first one of each round if the closing policy needs no others."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import KW_ONLY, InitVar, dataclass, field
+from typing import Any, Final, Protocol
+
+from grapevine.members.deadlines import Suspects
+from grapevine.members.digest import Digest
+from grapevine.members.loop_progress import LoopProgress
+from grapevine.members.records import (
+    MAX_BROKEN_LINKS,
+    SLOT_KEPT_SECONDS,
+    Closed,
+    Member,
+    Members,
+    NewRecord,
+    Proposal,
+    State,
+)
+from grapevine.protocols.gossip.closing import LEFT_BEHIND, ClosedRounds, CloseReason, ClosingPolicy
+from grapevine_topology import RandomGraphSchedule, Schedule
+
+#: If `receive_closed` returns one of these values, the round may end now, so the host must call `decide`.
+MAY_END_ROUND: Final = ("new", "future")
+#: A neighbour that is more than so many rounds behind has missed CLOSED messages. This peer then sends it the newest ones again.
+STALE_ROUNDS: Final = 2
+
+
+class Sender(Protocol):
+    """Sends control messages to the connected peers. Both methods return False if there is no connection or if its queue is full."""
+
+    def send_closed(self, peer: int, closed: Closed) -> bool: ...
+
+    def send_members(self, peer: int, members: Sequence[Member], *, at_once: bool) -> bool:
+        """Send records of peers, at most MAX_IN_MESSAGE. at_once: False for periodic records, which must not delay other messages."""
+
+
+class Status(enum.StrEnum):
+    """The status of a peer, as another one sees it. SUSPECT includes lost peers. ABSENT: no process has had this slot yet."""
+
+    ALIVE = "alive"
+    SUSPECT = "suspect"
+    LEFT = "left"
+    ABSENT = "absent"
+
+
+@dataclass(slots=True, eq=False)
+class Coordination:
+    """The control protocol of one peer. It is also the `RoundView` that the closing policy reads.
+
+    payload_means_closed: whether a vector of round k proves that its sender has closed round k, and not only the round before.
+    idle: the peers that compute no gradients. No peer waits for them. process, all_train: see `Member` and `Members`.
+    closed_by: the peer that closed the last round first, according to the messages that have arrived.
+    waited_for: the peers for which this peer waited last in the last round, after it had finished its own batch.
+    has_begun: whether another peer trains. is_late: whether the others began without this peer. Both are valid until this peer trains."""
+
+    peer: int
+    schedule: Schedule
+    closing: ClosingPolicy
+    sender: Sender
+    _: KW_ONLY
+    payload_means_closed: bool
+    round_timeout: float
+    idle: Collection[int] = ()
+    process: InitVar[int] = 0
+    all_train: InitVar[bool] = False
+
+    members: Members = field(init=False)
+    closed: ClosedRounds = field(init=False)
+    suspects: Suspects = field(default_factory=Suspects)
+    links: dict[int, int] = field(default_factory=dict)  # peer -> the process at the other end
+    new_links: set[int] = field(default_factory=set)  # those on which no exchange has started yet
+    requests: dict[int, int] = field(default_factory=dict)  # without common rounds: peer -> round of an arriving vector
+    round: int = 0
+    opened_at: float = 0.0
+    own_done: bool = False
+    is_open: bool = False
+    closed_by: int = field(init=False)
+    waited_for: tuple[int, ...] = ()
+    has_begun: bool = False
+    is_late: bool = False
+
+    _has_rounds: bool = field(init=False)
+    _without_link: set[int] = field(default_factory=set)  # peers to which there should be a link
+    _own_closed: int = -1
+    _answered: dict[int, tuple[int, int]] = field(default_factory=dict)
+    _newest_forwarded: int = -1
+    _sent_closed: bool = False  # in the current round
+    _was_first: bool = False
+    _last_awaited: tuple[int, ...] = field(init=False)
+    _graph: object = None  # the control graph of the current round
+    _ring: Mapping[int, tuple[int, ...]] | None = None  # the neighbours of each member of the current view
+    # A cache for the round `_view_of`, computed from the records, the links and the suspects.
+    _view_of: int = -1
+    _reached: set[int] | None = None  # the peers that take part and are reachable
+    _missing: set[int] | None = None  # the reachable peers that the round waits for
+    _connected: set[int] | None = None  # the members that are not lost
+
+    def __post_init__(self, process: int, all_train: bool) -> None:
+        schedule = self.schedule
+        self.members = Members(self.peer, schedule.num_peers, process=process, all_train=all_train)
+        if not isinstance(schedule, RandomGraphSchedule):
+            self.members.neighbors = lambda slot: schedule.links(0, slot)
+        self.closed = ClosedRounds(window=16 + schedule.num_peers)
+        self.closed_by, self._last_awaited = self.peer, (self.peer,)
+        self._has_rounds = self.closing.closed_sent_at != "never"
+
+    # the round
+
+    def open(self, now: float) -> None:
+        """Begin the current round. The host calls this when the computation of the first gradient starts."""
+        self.opened_at, self.is_open, self._sent_closed, self._was_first = now, True, False, False
+        graph = self.schedule.control_graph(self.round)
+        if graph is not self._graph:
+            self._graph = graph
+            self._without_link.update(graph.neighbors(self.peer))
+            self._update_links(now)
+
+    def decide(self, own_done: bool | None, now: float) -> tuple[CloseReason | None, float]:
+        """Return (the reason to end the round now or None, when the host must call this again at the latest). Send CLOSED if it is due.
+
+        The host must also call this after each change, and when this peer has finished its batch.
+        own_done: None for a peer that computes no gradients. Its batch counts as finished when all other peers have closed the round."""
+        if own_done is None:
+            own_done = not self.waits()
+        if not self._has_rounds and self.suspects:
+            self.suspects.retry(self.links, now)
+        self.own_done = own_done
+        has_waited = self._sent_closed
+        if own_done and not has_waited and self.closing.closed_sent_at == "batch":
+            self._send_own_closed(now)
+        reason = self.closing.decide(self, now)
+        last_awaited = self._last_awaited
+        if reason is None:
+            give_up_at = self.opened_at + self.round_timeout
+            if now < give_up_at:
+                wake_at = self.closing.wake_at(self)
+                return None, give_up_at if wake_at is None else min(wake_at, give_up_at)
+            reason = CloseReason.TIMEOUT
+            last_awaited = tuple(sorted(self.silent())) if self._has_rounds else ()
+            for silent in last_awaited:
+                self.mark_timed_out(silent)
+        if not self._sent_closed and reason is not CloseReason.PEER_CLOSED and self._has_rounds:
+            self._send_own_closed(now)
+        self.is_open = False
+        first = self.closed.first(self.round)
+        self.closed_by = self.peer if first is None or self._was_first else first
+        self.waited_for = last_awaited if has_waited else ()
+        return reason, now
+
+    def _send_own_closed(self, now: float) -> None:
+        self._sent_closed = True
+        self._was_first = self.ahead < 0
+        self.closing.observe(now - self.opened_at)
+        if self.round > self._own_closed:
+            self._own_closed = self.round
+            if self._is_forwarded(self.round):
+                self._forward(Closed(self.peer, self.round), self.peer)
+
+    # the RoundView
+
+    @property
+    def ahead(self) -> int:
+        return self.closed.furthest - self.round
+
+    def neighbors_ahead(self) -> int:
+        newest = self.closed.newest
+        return max((newest.get(j, -1) for j in self._neighbors(self.round)), default=-1) - self.round
+
+    def waits(self) -> bool:
+        return bool(self._update_missing())
+
+    def closed_neighbors(self) -> tuple[int, int]:
+        reached = self._update_reached()
+        living = [j for j in self._neighbors(self.round) if reached is None or j in reached]
+        return sum(self.closed.has_closed(j, self.round) for j in living), len(living)
+
+    def silent(self) -> set[int]:
+        """Return the peers for which this round waits: they compute and are reachable, but are not known to have closed it."""
+        return set(self._update_missing())
+
+    def _update_missing(self) -> set[int]:
+        reached = self._update_reached()
+        if self._missing is None:
+            expected = reached if reached is not None else set(range(self.members.num_slots)) - {self.peer}
+            self._missing = expected.difference(self.closed.closed(self.round), self.idle)
+        return self._missing
+
+    def _update_reached(self) -> set[int] | None:
+        """Return the peers that take part in this round and that control messages can reach. None: all peers."""
+        if self._view_of != self.round:
+            self._view_of, self._reached, self._missing, self._connected = self.round, None, None, None
+        if self._reached is None and not self.is_undisturbed:
+            self._reached = self.members.reachable(self._linked(), self._graph_of(self.round), self._is_active)
+        return self._reached
+
+    def _graph_of(self, round: int) -> Callable[[int], tuple[int, ...]]:
+        """Return the graph over which peers forward the control messages of that round, as a function from a peer to its neighbours."""
+        ring = self._ring
+        return self.schedule.control_graph(round).neighbors if ring is None else lambda slot: ring.get(slot, ())
+
+    @property
+    def is_undisturbed(self) -> bool:
+        """Whether all peers have trained from the beginning, and none is lost or suspected. This saves simulations much work."""
+        members = self.members
+        return members.all_train and len(members.held) == 1 and not members.own.broken_links and not self.suspects
+
+    def _is_active(self, peer: int) -> bool:
+        return self.members.takes_part(peer, self.round) and peer not in self.suspects
+
+    def _view_changed(self) -> None:
+        """Clear the cache after a change of the records, links or suspects. Note the peers for which the round no longer waits."""
+        before, self._reached, self._missing, self._connected = self._missing, None, None, None
+        if self.members.own.state < State.TRAINING:
+            self._look_for_beginning()
+        if before and self.is_open and self._view_of == self.round and (removed := before - self._update_missing()):
+            self._last_awaited = tuple(sorted(removed))
+
+    # this peer's own record
+
+    def announce(self, state: State, now: float, **changes: Any) -> None:
+        """Publish a new state, and other changed fields of the record. A peer that leaves does not take part in the current round."""
+        self._publish(self.members.own._replace(state=state, **changes), now)
+        self._update_links(now)
+
+    def publish_digest(self, digest: Digest, now: float) -> None:
+        self._publish(self.members.own._replace(digest=digest), now)
+
+    def publish_loop(self, loop: LoopProgress, now: float) -> None:
+        self._publish(self.members.own._replace(loop=loop), now)
+
+    def propose(self, proposal: Proposal, now: float) -> None:
+        self._without_link.update(self.schedule.links(self.round, self.peer))
+        self._publish(self.members.own._replace(proposal=proposal), now)
+        self._update_links(now)
+
+    def follow_ring(self, members: Sequence[int]) -> None:
+        """From now on, send CLOSED messages along the ring of these peers, and wait only for them."""
+        pairs = [{members[i - 1], members[(i + 1) % len(members)]} for i in range(len(members))]
+        self._ring = {slot: tuple(sorted(pair - {slot})) for slot, pair in zip(members, pairs, strict=True)}
+        self._view_changed()
+        for peer in self._neighbors(self.round):
+            self._send_newest(peer)
+
+    def claim_slot(self, now: float) -> None:
+        """Take over the slot from the process of `members.rival`. Call this only after that process has ended."""
+        if (change := self.members.outrank_rival(now)) is not None:
+            self._send_changes([change], now)
+
+    def _publish(self, member: Member, now: float) -> None:
+        change = self.members.publish(member._replace(round=self.round), now)
+        if change.is_urgent:
+            self._send_changes([change], now)
+
+    def _update_links(self, now: float) -> None:
+        """Publish the neighbours to which this peer has no connection, if they have changed."""
+        members = self.members
+        self._without_link.difference_update(self._linked())
+        broken = [j for j in self._without_link if members.runs(j)]
+        links = tuple(sorted(broken)[:MAX_BROKEN_LINKS])
+        if links != members.own.broken_links:
+            self._publish(members.own._replace(broken_links=links), now)
+            self._view_changed()
+
+    def send_unsent(self, now: float) -> None:
+        """Send the records that wait for the next periodic message to all neighbours."""
+        for peer in self.schedule.links(self.round, self.peer):
+            self._send_records(peer, now, at_once=False)
+
+    def _send_changes(self, changes: Sequence[NewRecord], now: float) -> None:
+        slots = {change.after.slot for change in changes}
+        for peer in self.links:
+            self._send_records(peer, now, slots)
+
+    def _send_records(self, peer: int, now: float, only: set[int] | None = None, *, at_once: bool = True) -> bool:
+        """Send a neighbour one message with records that it does not have yet. Return whether there was such a message, and room for it."""
+        members = self.members.unsent(peer, now, only)
+        if is_sent := bool(members) and self.sender.send_members(peer, members, at_once=at_once):
+            self.members.sent(peer, members)
+        return is_sent
+
+    # the beginning of training
+
+    def ready(self) -> list[int]:
+        """Return the peers that are ready or train, and began with the same state as this one. This peer can be one of them."""
+        return [
+            slot
+            for slot, (member, _) in sorted(self.members.held.items())
+            if member.state in (State.READY, State.TRAINING)
+            and self._begins_alike(member)
+            and (slot == self.peer or self.is_alive(slot))
+        ]
+
+    def _begins_alike(self, member: Member) -> bool:
+        own = self.members.own
+        return member.start_clock == own.start_clock and member.loop.frozen == own.loop.frozen
+
+    def sources(self) -> list[int]:
+        """Return the connected peers that train. If this peer has missed the beginning, it can copy the state of any of them."""
+        return [j for j in sorted(self._linked()) if (m := self.members.get(j)) is None or m.state is State.TRAINING]
+
+    def _look_for_beginning(self) -> None:
+        """Update `has_begun` and `is_late`. This peer is not late if it was ready with the same state when the others began."""
+        training = [
+            m for slot, (m, _) in self.members.held.items() if m.state is State.TRAINING and self.is_alive(slot)
+        ]
+        if training and not self.has_begun:
+            furthest = max(member.round for member in training)
+            was_ready = self.members.own.state is State.READY
+            is_alike = all(map(self._begins_alike, training))
+            self.is_late = not (was_ready and is_alike) or furthest >= self.round + LEFT_BEHIND
+        self.has_begun = bool(training)
+        self.is_late &= self.has_begun
+
+    # how this peer sees the others
+
+    def status(self, peer: int) -> Status:
+        member = self.members.get(peer)
+        if member is None and not self.members.all_train:
+            return Status.ABSENT
+        if member is not None and member.has_left:
+            return Status.LEFT
+        if peer == self.peer:
+            return Status.ALIVE
+        return Status.SUSPECT if peer in self.suspects or self._is_lost(peer) else Status.ALIVE
+
+    def empty_slots(self, now: float) -> list[int]:
+        """Return the slots that a new machine can take, the unused ones first.
+
+        A lost peer keeps its slot for SLOT_KEPT_SECONDS, because its machine may only be suspended, or its process may start again."""
+        held = self.members.held
+        lost = [slot for slot in range(self.members.num_slots) if slot != self.peer and self._is_lost(slot)]
+        return [slot for slot in lost if slot not in held] + [
+            slot
+            for slot in lost
+            if slot in held and (self.members.has_left(slot) or now >= held[slot].published_at + SLOT_KEPT_SECONDS)
+        ]
+
+    def is_alive(self, peer: int) -> bool:
+        return self.status(peer) is Status.ALIVE
+
+    def _is_lost(self, peer: int) -> bool:
+        return peer not in self.connected()
+
+    def connected(self) -> set[int]:
+        """Return the peers to which a path of working links leads. It may use the links of all rounds, as records do."""
+        if self._connected is None or self._view_of != self.round:
+            self._update_reached()
+            links, round = self.schedule.links, self.round
+            self._connected = self.members.reachable(self._linked(), lambda slot: links(round, slot), self.members.runs)
+        return self._connected
+
+    def takes_part(self, peer: int, round: int) -> tuple[bool, str]:
+        """Return (whether to exchange vectors with that peer in that round, the reason if not). The exchange reports a missing link."""
+        if not self.members.takes_part(peer, round) or (peer in self.links and not self.is_linked(peer)):
+            return False, "left" if self.members.has_left(peer) else "absent"
+        return (False, "suspect") if peer in self.suspects else (True, "")
+
+    def is_linked(self, peer: int) -> bool:
+        """Return whether there is a link to the process that wrote the record of that peer. After a restart, these can differ."""
+        member = self.members.get(peer)
+        return peer in self.links and (self.members.all_train if member is None else member.process == self.links[peer])
+
+    def _linked(self) -> set[int]:
+        return {peer for peer in self.links if self.is_linked(peer)}
+
+    # events
+
+    def link_up(self, peer: int, process: int, now: float) -> bool:
+        """Handle a new link to a process of a peer, and send it all records. Return whether an earlier link had been lost."""
+        was_broken = peer in self._without_link
+        self.links[peer] = process
+        self.new_links.add(peer)
+        self.suspects.mark_alive(peer)
+        if self.members.own.round != self.round:
+            self._publish(self.members.own, now)
+        self.members.link_up(peer)
+        while self._send_records(peer, now):
+            pass
+        self._send_newest(peer)
+        self._view_changed()
+        self._update_links(now)
+        return was_broken
+
+    def link_down(self, peer: int, now: float) -> bool:
+        """Handle the end of a link. Return whether this is a new loss: the peer has not left, and is no suspect."""
+        self.links.pop(peer, None)
+        self.requests.pop(peer, None)  # the vector can't arrive any more
+        self.members.link_down(peer)
+        self._without_link.add(peer)
+        self._view_changed()
+        self._update_links(now)
+        return not self.members.has_left(peer) and peer not in self.suspects
+
+    def mark_timed_out(self, peer: int) -> bool:
+        """Make a peer a suspect, because it sent nothing before a deadline. Return whether this is new."""
+        if self.members.has_left(peer):
+            return False
+        is_new = self.suspects.mark_timed_out(peer, self.closed.newest.get(peer, -1) + 1)
+        if is_new:
+            self._view_changed()
+        return is_new
+
+    def receive_closed(self, sender: int, closed: Closed, now: float) -> str:
+        """Handle a CLOSED message from a neighbour. Return its kind (`ClosedRounds.record`), or "own" if it is about this peer."""
+        self._message_arrived(sender)
+        if closed.peer == self.peer:
+            return "own"
+        # The answer to an old message can be as old. So a repeated one gets none, or two peers would answer each other for ever.
+        is_old, rounds = closed.peer == sender and closed.round + STALE_ROUNDS < self.round, (closed.round, self.round)
+        if is_old and self._answered.get(sender) != rounds:
+            self._answered[sender] = rounds
+            self._send_newest(sender)
+        return self._record_closed(closed, sender, now)
+
+    def receive_members(self, sender: int, members: Sequence[Member], now: float) -> list[NewRecord]:
+        """Handle valid records of peers that a neighbour has sent. Return the changes: the records that were new to this peer."""
+        if self._has_rounds:
+            self._message_arrived(sender)
+        changes = self.members.merge(sender, members, now)
+        urgent = [change for change in changes if change.is_urgent]
+        for before, after in urgent:
+            if before is not None and before.process != after.process:
+                self.closed.forget(after.slot)
+                self.suspects.mark_alive(after.slot)
+        if urgent:
+            self._view_changed()
+            self._update_links(now)
+            self._send_changes(urgent, now)
+        for before, after in changes:
+            if after.state is not State.TRAINING or not self._has_rounds:
+                continue
+            self._record_closed(Closed(after.slot, after.round - 1), sender, now, is_message=False)
+            if after.slot == sender and after.round and (before is None or before.state is not State.TRAINING):
+                self._send_newest(sender)  # it has just copied a state, and ignored messages about later rounds before
+        return changes
+
+    def receive_payload(self, sender: int, round: int, now: float) -> str | None:
+        """Handle the beginning of a vector, which proves that its sender has closed a round. Return the same as `receive_closed`.
+
+        Return None if the vector proves nothing about the current round or a later one."""
+        self._message_arrived(sender)
+        if not self._has_rounds:
+            self.requests[sender] = round
+            return None
+        implied = round if self.payload_means_closed else round - 1
+        return None if implied < self.round else self._record_closed(Closed(sender, implied), sender, now)
+
+    def _message_arrived(self, peer: int) -> None:
+        if self.suspects and self.suspects.mark_alive(peer):
+            self._view_changed()
+
+    # `Closed` messages
+
+    def _record_closed(self, closed: Closed, sender: int, now: float, *, is_message: bool = True) -> str:
+        peer, round = closed
+        is_new, why = self.closed.record(peer, round, self.round)
+        if not is_new:
+            return why
+        if self._missing and self.closed.has_closed(peer, self.round):
+            self._missing.discard(peer)
+        if why == "new":
+            self._last_awaited = (peer,)
+            if is_message and round == self.round and self.is_open:
+                self.closing.observe(now - self.opened_at)
+        if self.suspects and self.suspects.closed(peer, round):
+            self._view_changed()
+        if is_message and why != "future" and self._is_forwarded(round):
+            self._forward(closed, sender)
+        return why
+
+    def _is_forwarded(self, round: int) -> bool:
+        if self.closing.needs_every_message:
+            return True
+        is_first = round > self._newest_forwarded
+        self._newest_forwarded = max(self._newest_forwarded, round)
+        return is_first
+
+    def _forward(self, closed: Closed, sender: int) -> None:
+        """Send a CLOSED message to the neighbours in the graph of its round. With another graph, it might not reach all peers."""
+        for j in self._neighbors(closed.round):
+            if j not in (sender, closed.peer):
+                self.sender.send_closed(j, closed)
+
+    def _send_newest(self, peer: int) -> None:
+        if self._own_closed >= 0:
+            self.sender.send_closed(peer, Closed(self.peer, self._own_closed))
+        for origin, round in self.closed.newest.items():
+            if origin != peer:
+                self.sender.send_closed(peer, Closed(origin, round))
+
+    def _neighbors(self, round: int) -> tuple[int, ...]:
+        return self._graph_of(round)(self.peer)

@@ -1,0 +1,204 @@
+"""The exchanges of one peer with its neighbours: with whom it opens one, which vectors have arrived, and when it gives up.
+
+`Host` (host.py) uses this module for the effects `Exchange`, `Gather` and `Reply`. The daemon or the simulator transfers the vectors.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from typing import Protocol
+
+from torch import Tensor
+
+from grapevine.protocols.gossip.algorithm import Algorithm
+from grapevine.protocols.gossip.coordination import Coordination
+from grapevine.protocols.gossip.effects import Exchange, Gather, Inbox, Reply
+
+
+class PeerExchange(Protocol):
+    """An exchange with one neighbour. After each change of its attributes, the driver calls `Exchanger.update`.
+
+    round: the round to which the exchange belongs.
+    vector [k]: the vector of the neighbour. None until it has arrived.
+    lost: why the exchange has failed; otherwise "".
+    ended_at: when it has succeeded or failed. Infinite until then."""
+
+    peer: int
+    round: int
+    vector: Tensor | None
+    lost: str
+    ended_at: float
+
+    def reply(self, vector: Tensor) -> None:
+        """Send the vector [k] of this peer in an exchange that `Carrier.open_request` has opened."""
+
+    def cancel(self, reason: str) -> None:
+        """Give up the exchange. It may end later, and can still succeed if the neighbour already counts it."""
+
+
+class Carrier(Protocol):
+    """Transfers the vectors of one peer. Without a link to a neighbour, an exchange fails with the reason `link_down`."""
+
+    def open_exchanges(self, round: int, effect: Exchange, peers: Iterable[int]) -> Sequence[PeerExchange]:
+        """Open the exchanges of an effect with these peers."""
+
+    def open_request(self, peer: int, round: int, size: int, *, atomic: bool) -> PeerExchange | None:
+        """Open an exchange in which this peer receives a vector [size], the request, and replies later. Return None if the link has had
+        an exchange for this round or a later one."""
+
+    def report_loss(self, peer: int, reason: str, *, is_new_suspect: bool) -> None:
+        """Report that an exchange has failed. is_new_suspect: whether this peer has stopped waiting for the neighbour because of it."""
+
+
+class Exchanger:
+    """Opens the exchanges of one peer, and collects their results.
+
+    pending: the exchanges that must end before the algorithm gets its answer, by neighbour.
+    expected: the requests that have not arrived yet, by neighbour.
+    arrivals: (neighbour, time) for the requests that have arrived since the last call of `inbox`."""
+
+    def __init__(self, algorithm: Algorithm, coordination: Coordination, carrier: Carrier) -> None:
+        self.pending: dict[int, PeerExchange] = {}
+        self.expected: dict[int, PeerExchange] = {}
+        self.arrivals: list[tuple[int, float]] = []
+        self._algorithm = algorithm
+        self._coordination = coordination
+        self._carrier = carrier
+        self._arrived: dict[int, PeerExchange] = {}  # requests that wait for a reply, in the order of arrival
+        self._lost: dict[int, str] = {}  # failed exchanges that were in no answer yet
+
+    def update(self, exchange: PeerExchange, now: float) -> bool:
+        """Handle an exchange whose vector has arrived, or that has ended. Return whether it is a request without a reply."""
+        peer = exchange.peer
+        if self.pending.get(peer) is exchange:
+            if exchange.ended_at < math.inf:
+                del self.pending[peer]
+            return False
+        if exchange is not (self.expected.get(peer) or self._arrived.get(peer)):
+            return False
+        if exchange.lost:
+            self.expected.pop(peer, None)
+            self._arrived.pop(peer, None)
+            self._drop(peer, exchange.lost)
+        elif exchange.vector is not None and peer in self.expected:
+            self._arrived[peer] = self.expected.pop(peer)
+            self.arrivals.append((peer, now))
+        return True
+
+    def cancel_all(self) -> None:
+        """Cancel all exchanges that have not ended, because this peer ends its round without an update, or stops."""
+        for exchanges in (self.pending, self.expected, self._arrived):
+            while exchanges:
+                exchanges.popitem()[1].cancel("left")
+
+    # Exchange
+
+    def open(self, effect: Exchange) -> Sequence[PeerExchange]:
+        """Open an exchange with each neighbour of the effect that takes part in the round, and return these exchanges."""
+        # An atomic exchange can fail after its vector has arrived. So the received vector must not change anything before the end.
+        assert not (effect.atomic and effect.buffers)
+        coordination = self._coordination
+        peers: Iterable[int] = {**effect.send, **effect.receive}
+        if not coordination.is_undisturbed:
+            peers = [peer for peer in peers if self._takes_part(peer, coordination.round)]
+        exchanges = self._carrier.open_exchanges(coordination.round, effect, peers)
+        for exchange in exchanges:
+            if exchange.peer in coordination.new_links:
+                self._use_new_link(exchange.peer)
+            if exchange.ended_at == math.inf:
+                self.pending[exchange.peer] = exchange
+        return exchanges
+
+    def results(self, exchanges: Iterable[PeerExchange]) -> Inbox:
+        """Return the received vectors and the losses of exchanges that have all ended."""
+        vectors = {}
+        for exchange in exchanges:
+            if exchange.lost:
+                self._drop(exchange.peer, exchange.lost)
+            elif exchange.vector is not None:
+                vectors[exchange.peer] = exchange.vector
+        return Inbox(vectors, self.take_losses())
+
+    # Gather, Reply
+
+    def expect(self, effect: Gather, now: float) -> None:
+        """Open an exchange with each peer whose request the algorithm wants to receive, unless there is one already.
+
+        If `effect.any_round` is set, only peers that have already started to send a request are included, whatever their round is."""
+        coordination = self._coordination
+        requests = coordination.requests
+        for peer in sorted(effect.receive.keys() & requests.keys() if effect.any_round else effect.receive):
+            if effect.any_round and peer in self.expected:
+                self.expected.pop(peer).cancel("left")  # the peer has sent a new request in its place
+            if peer in self.expected or peer in self._arrived:
+                continue
+            round = requests.pop(peer) if effect.any_round else effect.stamps.get(peer, coordination.round)
+            if not self._takes_part(peer, round):
+                continue
+            request = self._carrier.open_request(peer, round, effect.receive[peer], atomic=effect.atomic)
+            if request is None:
+                self._drop(peer, "stale")
+                continue
+            if peer in coordination.new_links:
+                self._use_new_link(peer)
+            self.expected[peer] = request
+            self.update(request, now)
+
+    def has_enough(self, effect: Gather) -> bool:
+        """Return whether at least `effect.enough` requests wait for a reply. Return False if the effect has no such number."""
+        return effect.enough is not None and len(self._arrived) >= effect.enough
+
+    def give_up(self, peer: int, reason: str) -> None:
+        """Stop waiting for the request of a peer, and cancel the exchange with it."""
+        self.expected.pop(peer).cancel(reason)
+        self._drop(peer, reason)
+
+    def drop_departed_peers(self) -> None:
+        """Stop waiting for the requests of peers that have left the run. A peer still takes part in the rounds before its exit."""
+        members = self._coordination.members
+        for peer in [peer for peer in self.expected if members.has_left(peer)]:
+            if not members.takes_part(peer, self.expected[peer].round):
+                self.give_up(peer, "left")
+
+    def inbox(self) -> Inbox:
+        """Return the requests that wait for a reply, and the losses since the last answer."""
+        self.arrivals.clear()
+        vectors = {peer: request.vector for peer, request in self._arrived.items() if request.vector is not None}
+        return Inbox(vectors, self.take_losses())
+
+    def reply(self, effect: Reply) -> list[PeerExchange]:
+        """Send the replies, and return the exchanges for which the algorithm waits. A peer whose exchange has failed gets no reply."""
+        awaited = []
+        for peer, vector in effect.send.items():
+            request = self._arrived.pop(peer, None) or self.expected.pop(peer, None)
+            if request is None:
+                continue
+            request.reply(vector)
+            if effect.waits:
+                awaited.append(request)
+                if request.ended_at == math.inf:
+                    self.pending[peer] = request
+        return awaited
+
+    def take_losses(self) -> dict[int, str]:
+        """Return the peers with which an exchange has failed since the last answer, each with the reason."""
+        lost, self._lost = self._lost, {}
+        return lost
+
+    def _takes_part(self, peer: int, round: int) -> bool:
+        """Return whether a peer takes part in the exchanges of a round. Record a loss if it does not."""
+        takes_part, why = self._coordination.takes_part(peer, round)
+        if not takes_part:
+            self._lost[peer] = why
+        return takes_part
+
+    def _use_new_link(self, peer: int) -> None:
+        # Both peers of a new link do this before the same exchange. So they make the same decisions about outliers.
+        self._coordination.new_links.discard(peer)
+        self._algorithm.outliers.forget(peer)
+
+    def _drop(self, peer: int, reason: str) -> None:
+        self._lost[peer] = reason
+        is_new_suspect = reason == "deadline" and self._coordination.mark_timed_out(peer)
+        self._carrier.report_loss(peer, reason, is_new_suspect=is_new_suspect)

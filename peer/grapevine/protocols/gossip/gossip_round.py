@@ -1,0 +1,160 @@
+"""The parts of a round of the gossip algorithms: an optimizer step of the peer, and the mixing with its neighbours, in either order.
+
+The mixing depends on `--wire-dtype`. W are the weights of the round, and Q(x) is the vector x after encoding and decoding:
+
+    fp32         x_i <- W_ii x_i + sum_j W_ij x_j
+    bf16, fp16   x_i <- x_i + sum_j W_ij (Q(x_j) - Q(x_i)). One end of an edge adds what the other subtracts, so the mean is kept.
+    int8, top-k  only the changes of a vector are sent, as in CHOCO-SGD (replicas.py)"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any, ClassVar
+
+import torch
+from torch import Tensor
+
+from grapevine.protocols.gossip.algorithm import (
+    Algorithm,
+    PeerState,
+    RoundGenerator,
+    Update,
+    apply_own,
+    mix_,
+    mixing_weights,
+)
+from grapevine.protocols.gossip.effects import (
+    Accumulate,
+    Accumulated,
+    Both,
+    Effects,
+    Exchange,
+    Gather,
+    Inbox,
+)
+from grapevine.protocols.gossip.outliers import Outliers
+from grapevine.protocols.gossip.replicas import STAMP_BYTES, ReplicaMixing
+from grapevine.wire.compression import PIECE, WireFormat, pieces
+from grapevine_topology import RoundPlan
+
+
+class PlainMixing:
+    """Mixing with the format fp32. The peers send their models without encoding."""
+
+    def __init__(self, state: PeerState, outliers: Outliers) -> None:
+        self._x = state.params
+        self._outliers = outliers
+
+    def exchange(self, plan: RoundPlan) -> Exchange:
+        """Return the exchange of the models with the neighbours of this round."""
+        return Exchange.swap(plan.neighbors, self._x)
+
+    def mix_(self, plan: RoundPlan, inbox: Inbox, done: Accumulated) -> Update:
+        """Average the model of this peer with the received ones, in place. done: the computation of this round, for the result."""
+        accepted, lost = self._outliers.filter_inbox(self._x, inbox)
+        self_weight, weights = mixing_weights(plan, accepted)
+        mix_(self._x, self_weight, weights, accepted)
+        return Update(done, lost, len(accepted), self._outliers.distance())
+
+
+class RoundedMixing:
+    """Mixing with bf16 and fp16. This peer decodes its own payload too, so that both ends of an edge use the same rounded values."""
+
+    def __init__(self, state: PeerState, outliers: Outliers) -> None:
+        self._x = state.params
+        self._wire = state.wire
+        self._outliers = outliers
+        self._payload = state.wire.new_payload(state.params.numel())
+        self._scratch = torch.empty(2, min(PIECE, state.params.numel()))
+
+    def exchange(self, plan: RoundPlan) -> Exchange:
+        return Exchange.swap(plan.neighbors, self._wire.encode(self._x, self._payload))
+
+    def mix_(self, plan: RoundPlan, inbox: Inbox, done: Accumulated) -> Update:
+        lost, accepted = dict(inbox.lost), []
+        for j in sorted(inbox.vectors):
+            why = self._outliers.refusal_of_pieces(j, self._decoded(inbox.vectors[j]))
+            if why is None:
+                accepted.append(j)
+            else:
+                lost[j] = why
+        _, weights = mixing_weights(plan, dict.fromkeys(accepted))
+        for j in accepted:
+            at = 0
+            for mine, theirs in self._decoded(inbox.vectors[j]):
+                self._x[at : at + mine.numel()].add_(theirs.sub_(mine), alpha=weights[j])
+                at += mine.numel()
+        return Update(done, lost, len(accepted), self._outliers.distance())
+
+    def _decoded(self, payload: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
+        """Yield the decoded pieces of (the own model, that of a neighbour). They are valid until the next two are requested."""
+        for start, stop in pieces(self._x.numel()):
+            mine, theirs = self._scratch[0, : stop - start], self._scratch[1, : stop - start]
+            yield self._wire.decode_piece(self._payload, start, mine), self._wire.decode_piece(payload, start, theirs)
+
+
+def payload_bytes(wire: WireFormat, d: int) -> int:
+    """Return how many bytes a peer with a model [d] sends to each neighbour in a round of a gossip algorithm."""
+    return wire.num_bytes(d) + (STAMP_BYTES if wire.name.keeps_replicas else 0)
+
+
+class GossipAlgorithm(Algorithm):
+    """The base of the algorithms in which peers average their models with those of their neighbours."""
+
+    wire_dtypes: ClassVar[tuple[str, ...]] = ("fp32", "bf16", "fp16", "int8", "top-k")
+
+    def __init__(self, state: PeerState) -> None:
+        super().__init__(state)
+        wire = state.wire.name
+        kind = PlainMixing if wire.kind == "fp32" else ReplicaMixing if wire.keeps_replicas else RoundedMixing
+        self.mixing = kind(state, self.outliers)
+
+    def edges(self) -> Mapping[Any, Any]:
+        return self.mixing.edges() if isinstance(self.mixing, ReplicaMixing) else {}
+
+    def restore_edges(self, edges: Mapping[Any, Any]) -> None:
+        if isinstance(self.mixing, ReplicaMixing):
+            self.mixing.restore_edges(edges)
+
+
+def gossip_round(algorithm: GossipAlgorithm, plan: RoundPlan) -> RoundGenerator:
+    """Compute a gradient, and meanwhile exchange models with the neighbours. Then average the models, and apply the gradient.
+
+    Many local steps can remove the whole difference between two models. Mixing the models from before these steps removes it again, so it
+    changes its sign and can grow. With local steps, W is therefore replaced by (I + W) / 2, which has no negative eigenvalues."""
+    if algorithm.state.local_steps > 1:
+        plan = plan._replace(weights=tuple(each / 2 for each in plan.weights), self_weight=(1 + plan.self_weight) / 2)
+    exchange = algorithm.mixing.exchange(plan) if plan.neighbors else None
+    done, inbox = yield from accumulate_during(exchange)
+    update = algorithm.mixing.mix_(plan, inbox, done)
+    local_step(algorithm, plan, done)
+    return update
+
+
+def accumulate_during(
+    exchange: Exchange | Gather | None, *, computes: bool = True
+) -> Effects[tuple[Accumulated, Inbox]]:
+    """Compute gradients during an exchange, and return the results of both. exchange: None if the peer has no neighbours in this round."""
+    if exchange is None:
+        return (yield Accumulate(computes)), Inbox({})
+    done, inbox = yield Both(Accumulate(computes), exchange)
+    return done, inbox
+
+
+def adapt_then_combine(algorithm: GossipAlgorithm, plan: RoundPlan) -> RoundGenerator:
+    """Apply the gradient, and only then exchange and average: x_i(k+1) = sum_j W_ij (x_j(k) - lr * g_j(k))."""
+    done: Accumulated = yield Accumulate()
+    local_step(algorithm, plan, done)
+    return (yield from mix_with_neighbors(algorithm, plan, done))
+
+
+def local_step(algorithm: Algorithm, plan: RoundPlan, done: Accumulated) -> None:
+    """Apply the gradient or the displacement of this peer to its model, and advance the sample clock."""
+    algorithm.state.end_round(plan.round)
+    apply_own(algorithm, done)
+
+
+def mix_with_neighbors(algorithm: GossipAlgorithm, plan: RoundPlan, done: Accumulated) -> RoundGenerator:
+    """Exchange models with the neighbours of this round, and replace the model of this peer by the weighted average."""
+    inbox: Inbox = (yield algorithm.mixing.exchange(plan)) if plan.neighbors else Inbox({})
+    return algorithm.mixing.mix_(plan, inbox, done)

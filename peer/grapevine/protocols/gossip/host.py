@@ -1,0 +1,525 @@
+"""The interpreter that runs the rounds of all algorithms, for real and for simulated peers. It has no clock, socket or thread.
+
+An algorithm yields effects (effects.py). `Host` contains the rules for them: when a round closes, how long a peer waits for a neighbour,
+what happens after a loss, and how the time of a round is counted. It turns each effect into simple actions, which a driver carries out.
+The drivers are grapevine/daemon/round_runner.py and grapevine/sim/driver.py. A driver runs a round like this:
+
+    host.begin()
+    result = None
+    while not isinstance(action := host.resume(now, result), RoundReport):
+        result = ...  # carry out the action
+
+If the host or an action raises an exception, the driver calls `cancel_round`. Meanwhile, the driver passes control messages and changes of
+links to `Coordination`, and changes of exchanges to `Exchanger`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Generator, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, Protocol, TypeAlias, TypeVar
+
+from grapevine.members.deadlines import DeadlineBounds, NeighborDeadlines
+from grapevine.protocols.gossip.algorithm import Algorithm, RoundBroken, RoundGenerator, Update, zeros
+from grapevine.protocols.gossip.closing import CloseReason
+from grapevine.protocols.gossip.coordination import Coordination
+from grapevine.protocols.gossip.effects import (
+    Accumulate,
+    Accumulated,
+    AddUp,
+    Answer,
+    Both,
+    ComputePart,
+    Effect,
+    Either,
+    EitherAnswer,
+    Exchange,
+    FinishStep,
+    Gather,
+    GetView,
+    Inbox,
+    Publish,
+    Reply,
+    View,
+)
+from grapevine.protocols.gossip.exchanges import Carrier, Exchanger, PeerExchange
+from grapevine.protocols.gossip.ring import RingAlgorithm
+from grapevine.protocols.gossip.round import RoundReport, Timing
+from grapevine.protocols.gossip.views import StateId, Views
+from grapevine.system.exit_codes import ExitCode, Fatal
+from grapevine_topology import Schedule
+
+#: The pause between two attempts to copy the state of another member of the ring.
+RETRY_SECONDS: Final = 0.2
+#: If the sum of a round fails although no member was lost, the peers repeat it. After this number of repetitions, the peer stops.
+MAX_REPEATS: Final = 3
+#: The reasons for such a failure: a neighbour missed its deadline, or its vector was invalid.
+OWN_REASONS: Final = ("deadline", "corrupt")
+
+
+class Stopped(Exception):
+    """Raised when a round was cancelled, because the peer must stop."""
+
+
+class Superseded(Exception):
+    """Raised when the other peers have finished the round without this peer. The driver then begins another round."""
+
+
+@dataclass(slots=True)
+class Advance:
+    """Action: run the calculations of the algorithm until its next effect. The result is that of `round.advance`."""
+
+    generator: RoundGenerator
+    answer: Answer | None
+
+
+class OpenBatch:
+    """Action: let the trainer begin to compute the gradients of this round."""
+
+
+class FinishChunk:
+    """Action: wait until the trainer has finished its present chunk, and let it start no other. The result is whether there was one."""
+
+
+@dataclass(slots=True)
+class CloseBatch:
+    """Action: close the round of the trainer. The result is the `Accumulated` gradients."""
+
+    reason: str
+
+
+@dataclass(slots=True)
+class WaitForChange:
+    """Action: wait for an event, such as a control message, a request or a finished batch. Wait at most until this time."""
+
+    until: float
+
+
+@dataclass(slots=True)
+class WaitForExchanges:
+    """Action: wait until all pending exchanges have ended, which gives the result True. The result is False if this time comes first, or
+    if `is_stopping` or `is_sum_broken` is set meanwhile."""
+
+    until: float
+
+
+@dataclass(slots=True)
+class CatchUp:
+    """Action: copy the state `target` from one of the sources, and continue in this round. Without sources, this peer has the state
+    already. The result is whether it has the state now."""
+
+    target: StateId
+    round: int
+    sources: Sequence[int]
+
+
+#: The driver also carries out the effects of other protocols. The result is the answer for the algorithm, with one exception.
+#: `ComputePart`: None if the trainer must compute the part as its next batch.
+Delegated: TypeAlias = Publish | ComputePart | AddUp
+Wait: TypeAlias = WaitForChange | WaitForExchanges
+Action: TypeAlias = Advance | OpenBatch | FinishChunk | CloseBatch | Wait | CatchUp | Delegated
+T = TypeVar("T")
+Actions: TypeAlias = Generator[Action, Any, T]
+
+
+class Driver(Protocol):
+    """What a `Host` needs from the daemon or the simulator besides actions. These methods return at once."""
+
+    def round_begins(self, round: int) -> None: ...
+
+    def is_batch_done(self) -> bool:
+        """Return whether the trainer has finished all chunks of the open round."""
+
+    def revoke(self, num_samples: int, fate: str) -> None:
+        """Count samples that the trainer has returned as `dropped` or `abandoned`, because they are in no update of the model."""
+
+    def typical_round_seconds(self) -> float: ...
+
+    def update_view(self) -> None:
+        """Call `Host.update_view` now, and again at the time that it returns."""
+
+
+@dataclass(frozen=True, slots=True)
+class RoundSettings:
+    """The options of a `Host`.
+
+    drains: whether a round waits for the chunk that is being computed when it closes (`--in-flight drain`).
+    round_timeout, start_timeout: the options of these names, in seconds.
+    bounds: the shortest and the longest time to wait for the vector of a neighbour."""
+
+    drains: bool
+    round_timeout: float
+    start_timeout: float
+    bounds: DeadlineBounds
+
+    @property
+    def agreement_timeout(self) -> float:
+        """How many seconds a peer waits until all agree on the members of a ring."""
+        return max(self.start_timeout, self.round_timeout)
+
+
+class Host:
+    """Runs the rounds of one peer. The number of the round is `Coordination.round`.
+
+    origin: the time at which the training started. The times in reports are relative to it.
+    is_stopping: set this to cancel the round as soon as possible. `resume` then raises Stopped.
+    views: the agreement on the members of the ring; None for algorithms without a ring.
+    is_sum_broken: whether the sum in progress can't be completed, because a member of the ring was lost.
+    gradients: what the trainer has computed in this round, or None.
+    waited: for each neighbour, how many seconds rounds have waited for exchanges of which the one with this neighbour ended last.
+    began, computing, accumulating, exchanging, mixing: the times of this round so far, as in `Timing`."""
+
+    def __init__(
+        self,
+        algorithm: Algorithm,
+        schedule: Schedule,
+        coordination: Coordination,
+        driver: Driver,
+        carrier: Carrier,
+        settings: RoundSettings,
+    ) -> None:
+        self.settings = settings
+        self.exchanger = Exchanger(algorithm, coordination, carrier)
+        self.origin = 0.0
+        self.is_stopping = self.is_sum_broken = False
+        self.views = Views(coordination, algorithm.state_id) if isinstance(algorithm, RingAlgorithm) else None
+        self.gradients: Accumulated | None = None
+        self.waited: dict[int, float] = {}
+        self.began = self.computing = self.accumulating = self.exchanging = self.mixing = 0.0
+        self._algorithm = algorithm
+        self._schedule = schedule
+        self._coordination = coordination
+        self._driver = driver
+        self._deadlines = NeighborDeadlines(settings.bounds)
+        self._now = 0.0
+        self._actions: Actions[RoundReport]
+        self._opened_at: float | None = None  # when the trainer began its batch, minus `mixing` at that time
+        self._awaited: tuple[float, Callable[[], Collection[int]]] | None = None  # since when, and for whom
+        self._close_reason = ""  # of a round whose batch is still open
+        self._repeats = (-1, 0)  # the latest round with a failure for one of OWN_REASONS, and their number
+
+    # events
+
+    def begin(self) -> None:
+        """Begin the next round. The next call of `resume` must have the result None."""
+        self._actions = self._round()
+
+    def resume(self, now: float, result: object) -> Action | RoundReport:
+        """Continue the round with the result of the last action. Return the next action, or the report at the end of the round.
+
+        Raises Stopped or Superseded. Raises Fatal if the members of a ring can't continue."""
+        self._now = now
+        try:
+            return self._actions.send(result)
+        except StopIteration as end:
+            report: RoundReport = end.value
+            return report
+
+    def cancel_round(self, error: BaseException) -> None:
+        """End the round without an update, because of this exception. Cancel its exchanges, and count its samples as lost."""
+        if self.gradients is not None:
+            self._driver.revoke(self.gradients.num_samples, "dropped" if isinstance(error, Superseded) else "abandoned")
+        self.gradients = self._awaited = None
+        self.exchanger.cancel_all()
+
+    def update_view(self, now: float) -> float | None:
+        """Continue the agreement on the members of the ring, as in `Views.update`."""
+        assert self.views is not None
+        again_at = self.views.update(now)
+        self.is_sum_broken = self.views.is_sum_broken
+        return again_at
+
+    def check_stop(self) -> None:
+        """Raise Stopped if the peer must stop."""
+        if self.is_stopping:
+            raise Stopped
+
+    def awaited(self, now: float) -> tuple[Collection[int], float]:
+        """Return the peers for which the round waits at the moment, and how many seconds this wait has lasted."""
+        if self._awaited is None:
+            return (), 0.0
+        since, peers = self._awaited
+        return peers(), now - since
+
+    def deadline_seconds(self, peer: int) -> float:
+        """Return how many seconds this peer waits for the vector of a neighbour after it has finished its own computations of the round."""
+        if self._algorithm.waits_whole_round_for(peer):
+            return max(self.settings.bounds.most, self.settings.round_timeout)
+        return self._deadlines.seconds(peer, self._driver.typical_round_seconds())
+
+    # a round
+
+    def _round(self) -> Actions[RoundReport]:
+        algorithm, coordination, views = self._algorithm, self._coordination, self.views
+        if views is not None:
+            while not (yield from self._agree(views)):
+                yield from self._catch_up(views, ends_round=False)
+            views.begin_round()
+        plan = self._schedule.plan(coordination.round, coordination.peer)
+        self._driver.round_begins(plan.round)
+        self.began = self._now
+        self.computing = self.accumulating = self.exchanging = self.mixing = 0.0
+        generator, answer = algorithm.round(plan), None
+        while True:
+            started = self._now
+            step = yield Advance(generator, answer)
+            self.mixing += self._now - started
+            if isinstance(step, Update):
+                break
+            answer = yield from self._carry_out(step)
+        self.gradients = None
+        if step.dropped:
+            self._driver.revoke(step.dropped, "dropped")
+        if algorithm.broadcast is not None and not algorithm.broadcast.links:
+            neighbors, has_left = self._schedule.links(plan.round, plan.peer), coordination.members.has_left
+            step = step._replace(lost={j: "left" if has_left(j) else "link_down" for j in neighbors})
+        total = self._now - self.began
+        began = self.began - self.origin
+        timing = Timing(began, total, self.computing, self.accumulating, self.exchanging, self.mixing)
+        coordination.round += 1
+        if views is not None:
+            views.state_is_whole()
+            self._driver.update_view()
+        return RoundReport.of(plan, step, coordination, timing, algorithm.state)
+
+    def _carry_out(self, effect: Effect) -> Actions[Answer | None]:
+        """Return the actions for an effect. Their result is the answer for the algorithm."""
+        if isinstance(effect, Exchange):
+            return self._finish_exchanges(self.exchanger.open(effect))
+        if isinstance(effect, Accumulate):
+            return self._accumulate(effect)
+        if isinstance(effect, Both):
+            return self._accumulate_and_exchange(effect)
+        if isinstance(effect, Gather):
+            self.exchanger.expect(effect, self._now)
+            return self._gather(effect)
+        if isinstance(effect, Reply):
+            return self._reply(effect)
+        if isinstance(effect, Either):
+            return self._accumulate_or_gather(effect.gather)
+        if isinstance(effect, GetView):
+            return self._get_view(effect)
+        if isinstance(effect, FinishStep):
+            return self._finish_step(effect)
+        return self._delegate(effect)
+
+    def _delegate(self, effect: Delegated) -> Actions[Answer]:
+        """Let the driver carry out an effect of the broadcast or of shared batches, and count its time."""
+        started = self._now
+        result = yield effect
+        seconds = self._now - started
+        if isinstance(effect, AddUp):
+            self.exchanging += seconds
+        elif isinstance(effect, ComputePart):
+            self.computing += seconds
+            self.accumulating += seconds
+            num_before = 0 if self.gradients is None else self.gradients.num_samples  # before `MoreRows`
+            result = result or (yield from self._accumulate(Accumulate()))
+            self.gradients = result._replace(num_samples=num_before + result.num_samples)
+        answer: Answer = result
+        return answer
+
+    # gradients
+
+    def _accumulate(self, effect: Accumulate) -> Actions[Accumulated]:
+        """Let the trainer compute gradients until the closing policy ends the round, and return their sum."""
+        coordination, views, opened_at = self._coordination, self.views, self._now
+        coordination.open(opened_at)
+        if effect.computes:
+            yield OpenBatch()
+        while True:
+            self.check_stop()
+            if views is not None and views.view is not None and not views.is_current:
+                # The others continue without the gradients of this peer. So it closes the round at once, and they need not wait.
+                reason: CloseReason | None = CloseReason.PEER_CLOSED
+                break
+            own_done = self._driver.is_batch_done() if effect.computes else None
+            if own_done is not False and self._awaited is None:
+                self._awaited = self._now, coordination.silent
+            reason, until = coordination.decide(own_done, self._now)
+            if reason is not None:
+                break
+            yield WaitForChange(until)
+        computed_until = self._now if self._awaited is None else self._awaited[0]
+        self._awaited = None
+        if effect.keeps_open:
+            self.computing += computed_until - opened_at
+            self._close_reason = str(reason)
+        if effect.keeps_open or not effect.computes:
+            self.accumulating += self._now - opened_at
+            return Accumulated(zeros(0), 0, 0, 0.0, (), str(reason))
+        return (yield from self._close_batch(str(reason), opened_at, computed_until))
+
+    def _finish_step(self, effect: FinishStep) -> Actions[Accumulated]:
+        started = self._now
+        while not self._driver.is_batch_done() and self._now < started + effect.seconds:
+            self.check_stop()
+            yield WaitForChange(started + effect.seconds)
+        return (yield from self._close_batch(self._close_reason, started, self._now))
+
+    def _close_batch(self, reason: str, opened_at: float, computed_until: float) -> Actions[Accumulated]:
+        """Return the gradients of a round that has closed. opened_at, computed_until: from when until when the trainer has computed."""
+        if self.settings.drains and (yield FinishChunk()):
+            computed_until = self._now
+        self.computing += computed_until - opened_at
+        self.accumulating += self._now - opened_at
+        done: Accumulated = yield CloseBatch(reason)
+        self.gradients = done
+        return done._replace(closed_at=self._now)
+
+    def _accumulate_and_exchange(self, effect: Both) -> Actions[tuple[Accumulated, Inbox]]:
+        if isinstance(effect.exchange, Gather):
+            self.exchanger.expect(effect.exchange, self._now)
+            finish = self._gather(effect.exchange)
+        else:
+            finish = self._finish_exchanges(self.exchanger.open(effect.exchange))
+        done = yield from self._accumulate(effect.accumulate)
+        return done, (yield from finish)
+
+    def _accumulate_or_gather(self, effect: Gather) -> Actions[EitherAnswer]:
+        """Let the trainer compute gradients until the batch is finished or enough requests have arrived, whichever is first."""
+        exchanger = self.exchanger
+        if self._opened_at is None:
+            self._coordination.open(self._now)
+            self._opened_at = self._now - self.mixing
+            yield OpenBatch()
+        while True:
+            self.check_stop()
+            exchanger.expect(effect, self._now)
+            if exchanger.has_enough(effect):
+                return EitherAnswer(None, exchanger.inbox())
+            reason, until = self._coordination.decide(self._driver.is_batch_done(), self._now)
+            if reason is not None:
+                break
+            yield WaitForChange(until)
+        opened_at, self._opened_at = self._opened_at + self.mixing, None
+        done = yield from self._close_batch(str(reason), opened_at, self._now)
+        return EitherAnswer(done, Inbox({}, exchanger.take_losses()))
+
+    # vectors
+
+    def _finish_exchanges(self, exchanges: Sequence[PeerExchange]) -> Actions[Inbox]:
+        """Wait until these exchanges have ended. Return the received vectors, and the reasons of the failed exchanges."""
+        started = self._now
+        yield from self._wait_for_pending()
+        last, ended_at = -1, -math.inf
+        for exchange in exchanges:
+            if exchange.ended_at > ended_at:
+                last, ended_at = exchange.peer, exchange.ended_at
+            if not (exchange.lost or self._algorithm.waits_whole_round_for(exchange.peer)):
+                self._deadlines.observe(exchange.peer, max(exchange.ended_at - started, 0.0))
+        self._count_wait(last, started)
+        return self.exchanger.results(exchanges)
+
+    def _reply(self, effect: Reply) -> Actions[Inbox]:
+        """Send other peers the replies to their requests. Return the reasons of the failed exchanges."""
+        started, exchanges = self._now, self.exchanger.reply(effect)
+        yield from self._wait_for_pending()
+        if self._opened_at is None:  # otherwise the trainer computes at the same time
+            self.exchanging += self._now - started
+        return Inbox({}, self.exchanger.results(exchanges).lost)
+
+    def _wait_for_pending(self) -> Actions[None]:
+        """Wait until the pending exchanges have ended. Cancel each at its deadline, and all after a stop or the loss of a ring member."""
+        pending, started = self.exchanger.pending, self._now
+        self._awaited = started, pending.keys
+        until = started + self.settings.bounds.shortest  # most waits end before this time, so they need no deadlines
+        has_ended = not (self.is_stopping or self.is_sum_broken) and (yield WaitForExchanges(until))
+        while not has_ended:
+            reason = "left" if self.is_stopping else "stale" if self.is_sum_broken else "deadline"
+            until = math.inf
+            for peer, exchange in sorted(pending.items()):
+                deadline = started + self.deadline_seconds(peer)
+                if reason != "deadline" or self._now >= deadline:
+                    exchange.cancel(reason)
+                else:
+                    until = min(until, deadline)
+            has_ended = yield WaitForExchanges(until)
+        self._awaited = None
+        self.check_stop()
+
+    def _gather(self, effect: Gather) -> Actions[Inbox]:
+        """Wait until enough requests have arrived or no other is expected, and return them. A peer has until its deadline to send one."""
+        exchanger, started = self.exchanger, self._now
+        expected, until = exchanger.expected, started + self.settings.bounds.shortest
+        self._awaited = started, expected.keys
+        while expected and not exchanger.has_enough(effect):
+            self.check_stop()
+            exchanger.drop_departed_peers()
+            if self._now >= until:
+                deadlines = {peer: started + self.deadline_seconds(peer) for peer in sorted(expected)}
+                for peer in [j for j in deadlines if self._now >= deadlines[j]]:
+                    exchanger.give_up(peer, "deadline")
+                until = min((deadlines[j] for j in expected), default=math.inf)
+            if expected:
+                yield WaitForChange(until)
+        self._awaited, last = None, -1
+        for last, arrived_at in exchanger.arrivals:
+            self._deadlines.observe(last, max(arrived_at - started, 0.0))
+        self._count_wait(last, started)
+        self.check_stop()
+        return exchanger.inbox()
+
+    def _count_wait(self, last: int, started: float) -> None:
+        """Count the time of a wait for vectors. last: the neighbour whose exchange ended last, or -1."""
+        seconds = self._now - started
+        self.exchanging += seconds
+        if last >= 0:
+            self.waited[last] = self.waited.get(last, 0.0) + seconds
+
+    # the members of a ring (views.py)
+
+    def _get_view(self, effect: GetView) -> Actions[View | None]:
+        """Carry out `GetView`. Raises Superseded if the others have finished the round without the gradients of this peer."""
+        views, started = self.views, self._now
+        assert views is not None
+        if effect.failed is not None:
+            assert isinstance(effect.failed, RoundBroken)
+            self._count_repeat(effect.failed)
+            views.sum_failed(self._now)
+            self._driver.update_view()
+        has_result = False
+        while not (has_result or (yield from self._agree(views))):
+            if not views.contains_contribution():
+                raise Superseded
+            has_result = yield from self._catch_up(views, ends_round=True)
+        self.exchanging += self._now - started
+        return None if has_result else views.begin_sum()
+
+    def _count_repeat(self, failed: RoundBroken) -> None:
+        """Count a failed sum, which must be repeated. Raise Fatal if the sum of this round was already repeated MAX_REPEATS times."""
+        if failed.reason not in OWN_REASONS or self.is_sum_broken:
+            return
+        round, count = self._repeats
+        self._repeats = self._coordination.round, count + 1 if round == self._coordination.round else 1
+        if self._repeats[1] > MAX_REPEATS:
+            why = f"the exchange with peer {failed.peer} failed {MAX_REPEATS + 1} times ({failed.reason})"
+            advice = "if the link is slow, use a longer --round-timeout"
+            raise Fatal(ExitCode.LOST, f"peer {self._coordination.peer}: {why}; {advice}")
+
+    def _agree(self, views: Views) -> Actions[bool]:
+        """Wait until the peers agree on the members of the ring. Return whether this peer has the state with which they continue."""
+        self.check_stop()
+        timeout = self.settings.agreement_timeout
+        until = self._now + timeout
+        while views.view is None:
+            if self._now >= until:
+                own = self._coordination.members.own
+                why = f"peer {own.slot} and the others did not agree on the members of the ring within {timeout:g} s"
+                links = f"; it has no link to peers {', '.join(map(str, own.broken_links))}" if own.broken_links else ""
+                raise Fatal(ExitCode.LOST, why + links)
+            yield WaitForChange(until)
+            self.check_stop()
+        return views.is_current
+
+    def _catch_up(self, views: Views, *, ends_round: bool) -> Actions[bool]:
+        """Copy the target state of the view, and return whether that succeeded. ends_round: whether it is the result of this round."""
+        has_state: bool = yield CatchUp(views.target, views.target_round - ends_round, views.begin_copy())
+        if not (has_state and ends_round):  # otherwise the end of the round does this
+            views.state_is_whole()
+            self._driver.update_view()
+        until = self._now + RETRY_SECONDS
+        while not has_state and self._now < until:
+            yield WaitForChange(until)
+        return has_state

@@ -1,0 +1,96 @@
+"""The report of a finished round, from which metrics, log, web page and summary are computed. Also `advance`."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from grapevine.protocols.gossip.algorithm import PeerState, RoundGenerator, Update
+from grapevine.protocols.gossip.coordination import Coordination
+from grapevine.protocols.gossip.effects import Answer, Effect
+from grapevine_topology import RoundPlan
+
+
+class Timing(NamedTuple):
+    """How long one round of a peer took, and how this time was used. All values are in seconds on the host's clock.
+
+    began: when the round began, counted from the start of training.
+    total: from the beginning to the end of the round.
+    computing: from the start of the first gradient until this peer finished its batch, or until the round closed if that was earlier.
+    accumulating: from the start of the first gradient until the round closed. accumulating - computing is the time that the peer waited for
+    others.
+    exchanging: from the close until all vectors were exchanged. This includes the time to encode and check vectors.
+    mixing: the time in the algorithm's own calculations.
+
+    Computing, waiting, exchanging and mixing do not overlap. The rest of `total` is overhead of the host.
+    """
+
+    began: float
+    total: float
+    computing: float
+    accumulating: float
+    exchanging: float
+    mixing: float
+
+
+class RoundReport(NamedTuple):
+    """The report of one round of one peer. `Accumulated`, `Update`, `Coordination` and `RoundPlan` explain the fields.
+
+    weight: how much the data of this peer counted in the update of the model (`data_weight`)."""
+
+    peer: int
+    round: int
+    close_reason: str
+    closed_by: int
+    waited_for: tuple[int, ...]
+    num_chunks: int
+    num_samples: int
+    loss_sum: float
+    staleness: tuple[int, ...]
+    num_received: int
+    lost: Mapping[int, str]
+    neighbor_distance: float | None
+    active_matchings: tuple[int, ...]
+    timing: Timing
+    dropped: int = 0
+    weight: float = 0.0
+
+    @classmethod
+    def of(
+        cls, plan: RoundPlan, update: Update, coordination: Coordination, timing: Timing, state: PeerState
+    ) -> RoundReport:
+        done = update.accumulated
+        return cls(
+            plan.peer,
+            plan.round,
+            done.close_reason,
+            coordination.closed_by,
+            coordination.waited_for,
+            done.num_chunks,
+            done.num_samples,
+            done.loss_sum,
+            done.staleness,
+            update.num_received,
+            update.lost,
+            update.neighbor_distance,
+            plan.active_matchings,
+            timing,
+            update.dropped,
+            data_weight(update, state),
+        )
+
+
+def data_weight(update: Update, state: PeerState) -> float:
+    """Return the batches of this peer, divided by `Update.divisor`. With weighting `peers`, an unfinished one counts as whole."""
+    batches = update.accumulated.num_samples / state.batch_size
+    return (batches if state.weighting == "samples" else math.ceil(batches)) / update.divisor
+
+
+def advance(generator: RoundGenerator, answer: Answer | None) -> Effect | Update:
+    """Run a round until its next effect, or to its end. Only this function may change the model. answer: None starts the round."""
+    try:
+        return next(generator) if answer is None else generator.send(answer)
+    except StopIteration as end:
+        update: Update = end.value
+        return update

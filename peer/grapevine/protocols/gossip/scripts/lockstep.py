@@ -1,0 +1,59 @@
+"""Keeps sites with their own data at the same fraction of their training. Each site decides from the records of the others.
+
+A large site accumulates gradients, so all sites count the same steps. None gets far ahead of a live one, or goes on after its end."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Final
+
+from grapevine.members.loop_progress import LoopProgress
+from grapevine.protocols.gossip.scripts.ending import RETURN_SECONDS
+
+#: A site makes at most so many rounds more than a live one.
+LEAD: Final = 2
+
+Loops = Mapping[int, LoopProgress]
+
+
+class Lockstep:
+    """The rules for one site. timeout: it stops waiting for another one that has made no step for so many seconds.
+
+    In all methods, `loop` is the number of its present training loop, from 1."""
+
+    def __init__(self, timeout: float) -> None:
+        self._timeout = timeout
+        self._seen: dict[int, tuple[int, float]] = {}  # the steps of each awaited site, and since when
+        self._most, self._cut_off_at = 0, math.inf
+
+    def may_go_on(self, loop: int, rounds: int, others: Loops, now: float) -> bool:
+        """Return whether a site that has made so many rounds may begin the next one."""
+        behind = {j: each for j, each in others.items() if each.num_ended < loop and each.rounds + LEAD <= rounds}
+        return not (self._is_cut_off(1 + len(others), now) or self._awaits(behind, now))
+
+    def shortest(self, own: LoopProgress, others: Loops, now: float) -> tuple[int, int] | None:
+        """Return the smallest `planned` and `epoch` of all sites, or None while one is missing. A late site takes those of the run."""
+        loop = own.measured
+        known = [own, *(each for each in others.values() if each.measured == loop)]
+        agreed = [each for each in known if each.accumulation]
+        missing = {j: each for j, each in others.items() if max(each.measured, each.num_ended) < loop}
+        if not agreed and self._awaits(missing, now):
+            return None
+        return min(each.planned for each in agreed or known), min(each.epoch for each in agreed or known)
+
+    def _awaits(self, sites: Loops, now: float) -> bool:
+        since = {j: at for j, (steps, at) in self._seen.items() if j in sites and sites[j].steps == steps}
+        self._seen = {j: (each.steps, since.get(j, now)) for j, each in sites.items()}
+        return any(now < at + self._timeout for _, at in self._seen.values())
+
+    def _is_cut_off(self, num_present: int, now: float) -> bool:
+        """A minority waits for a while. It would use up its epochs for a model that the majority drops."""
+        self._most = max(self._most, num_present)
+        self._cut_off_at = min(self._cut_off_at, now) if 2 * num_present < self._most else math.inf
+        return self._cut_off_at <= now < self._cut_off_at + RETURN_SECONDS
+
+
+def last_step(loop: int, others: Loops) -> int | None:
+    """Return after how many steps the first other site has ended this loop. One that has only skipped steps counts as lost."""
+    return min((each.steps for each in others.values() if each.num_left >= loop and not each.is_skipping), default=None)

@@ -1,0 +1,98 @@
+"""Keeps the scripts of a gossip algorithm at the same step, without a leader: a slower machine takes a smaller part of each batch.
+
+Each peer calculates its part from the speeds in the records of all. While a new speed spreads, two parts can overlap or leave a gap."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping
+from statistics import median
+from typing import Final
+
+from grapevine.balancing.shards import WHOLE, Part, divide
+from grapevine.members.loop_progress import LoopProgress
+
+#: The speed is the median of so many steps, so that an evaluation does not change it.
+RECENT: Final = 15
+#: The first steps are slow, so a site leaves out no samples before it has measured so many.
+FIRST_STEPS: Final = 5
+#: A new speed is published if it differs by more than this fraction.
+TOLERANCE: Final = 0.12
+#: A machine that is behind the others tries to catch up within so many seconds. For that, it at most halves its part.
+CATCH_UP_SECONDS: Final = 3.0
+#: With its own data, a machine takes whole batches if it has at least this fraction of the speed of the fastest one.
+ALMOST: Final = 0.85
+#: The steps of so many rounds are remembered, to compare them with older records of other peers.
+MAX_ROUNDS: Final = 4096
+#: The part of a machine with its own data moves by this fraction in each step, so that it reaches all rows of unshuffled batches.
+GOLDEN: Final = 0.6180339887
+
+
+class Pacing:
+    """The speed and the part of one machine. local_steps: those of a full round.
+
+    speed: the published one, in whole batches per second; 0: unknown."""
+
+    def __init__(self, peer: int, local_steps: int, *, has_own_data: bool) -> None:
+        self.speed = 0.0
+        self._peer, self._local_steps, self._has_own_data = peer, local_steps, has_own_data
+        self._recent: deque[tuple[float, float]] = deque(maxlen=RECENT)  # (the fraction of a batch, seconds)
+        self._whole_seconds = 0.0
+        self._steps_in: dict[int, int] = {}
+
+    def measure(self, fraction: float, seconds: float) -> None:
+        """Record that a step with this fraction of a batch has taken so long."""
+        if fraction > 0 and seconds > 0:
+            self._recent.append((fraction, seconds))
+            if wholes := [seconds for fraction, seconds in self._recent if fraction == 1]:
+                self._whole_seconds = median(wholes)
+
+    def reach(self, round: int, steps: int) -> None:
+        """Record how many steps the script has made before this round."""
+        self._steps_in.setdefault(round, steps)
+        if len(self._steps_in) > MAX_ROUNDS:
+            del self._steps_in[next(iter(self._steps_in))]
+
+    def update_speed(self, steps: int, others: Mapping[int, LoopProgress]) -> None:
+        """Calculate `speed`. It is lower than the measured one while this machine is behind."""
+        if len(self._recent) < (FIRST_STEPS if self._has_own_data else 1):
+            return
+        speed = median(fraction / seconds for fraction, seconds in self._recent)
+        step_seconds = median(seconds for _, seconds in self._recent)
+        if self._whole_seconds:  # if smaller parts are no faster, the machine must not get ever smaller ones
+            speed = max(speed, 0.5 / max(self._whole_seconds, step_seconds))
+        lag = max((each.steps - self._steps_in.get(each.round, steps) for each in others.values()), default=0)
+        speed /= min(1 + max(lag - 2 * self._local_steps, 0) * step_seconds / CATCH_UP_SECONDS, 2)
+        if abs(speed - self.speed) > TOLERANCE * self.speed:
+            self.speed = speed
+
+    def speeds(self, others: Mapping[int, LoopProgress]) -> dict[int, float]:
+        """Return the speeds of all machines that compute, this one included. Unknown ones count as average."""
+        speeds = {j: each.speed for j, each in others.items() if not each.is_skipping} | {self._peer: self.speed}
+        usual = median([speed for speed in speeds.values() if speed] or [1.0])
+        return {j: speeds[j] or usual for j in sorted(speeds)}
+
+    @property
+    def step_seconds(self) -> float | None:
+        return median(seconds for _, seconds in self._recent) if self._recent else None
+
+    def part(
+        self, speeds: Mapping[int, float], steps: int, batch_size: int, min_samples: int, slack: float = 1.0
+    ) -> Part:
+        """Return the part of this machine in its next batches. batch_size: 0 if they can't be divided.
+
+        slack: the largest site has so many times as many batches as this one."""
+        if batch_size < 2 * min_samples:
+            return WHOLE
+        if self._has_own_data:
+            fraction = slack * speeds[self._peer] / max(speeds.values())
+            if fraction >= ALMOST or not self.speed:
+                return WHOLE
+            count = max(round(fraction * batch_size), min_samples)
+            first = int(steps * GOLDEN % 1 * (batch_size - count + 1))
+            return Part(first / batch_size, (first + count) / batch_size)
+        parts = divide(speeds, batch_size, min_samples, to_measure=speeds)
+        if (part := parts[self._peer]).size:
+            return part
+        first = min(round(part.start * batch_size), batch_size - min_samples)  # there are more machines than rows
+        return Part(first / batch_size, (first + min_samples) / batch_size)

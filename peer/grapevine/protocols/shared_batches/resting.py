@@ -1,0 +1,223 @@
+"""Decides for the leader (leader.py) which machines rest, because the steps are faster without them.
+
+A machine is sent away when it joins, if its link is too slow or the steps are too short. It rests later if it is always a straggler, or if
+the measured times show that one machine alone is faster (`Team` in planning.py). From time to time, all machines are measured again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from statistics import median
+from typing import Final, NamedTuple
+
+from grapevine.balancing.planning import USEFUL, Links, Team, fastest_of
+from grapevine.balancing.shards import WHOLE
+from grapevine.protocols.shared_batches.messages import Gradient, Join, Message, Plan, Rest, Wake
+
+#: The first steps can take much longer than later ones. So many of them say little about the machines.
+FIRST_STEPS: Final = 5
+#: A machine delays a step if its empty part takes so many times as long as the parts of the others. It rests after so many in a row.
+DELAYS: Final = 1.1
+MAX_DELAYS: Final = 3
+#: It also rests if more of its gradients in a row were late. One that was paused has caught up after fewer.
+MAX_LATE: Final = 16
+#: A machine is much slower than another one if it has less than this fraction of its speed.
+SLOW: Final = 0.5
+
+
+class EndedStep(NamedTuple):
+    """A step that has just ended. number: how many the lead has made before. speeds: of the machines that get the next parts.
+    seconds: its duration. repeats: for how many such steps it stands. exchanging: how long the next exchange of a large vector takes; 0:
+    unknown."""
+
+    number: int
+    gradients: Mapping[int, Gradient]
+    speeds: Mapping[int, float]
+    seconds: float
+    repeats: int
+    exchanging: float
+
+
+class RestingMachines:
+    """The machines that rest, from the view of the lead on the machine `slot`.
+
+    working: the machines that take part; the lead changes them. send: sends a message to a machine.
+    can_rest: whether machines rest at all. short_seconds: if a step alone is shorter, further processes of a machine rest without an
+    attempt. too_far: as in `Plan`. copies: machines that are further processes, whose output nobody sees."""
+
+    def __init__(
+        self,
+        slot: int,
+        working: Collection[int],
+        send: Callable[[int, Message], object],
+        *,
+        can_rest: bool,
+        short_seconds: float,
+    ) -> None:
+        self.links = Links()
+        self.too_far: dict[int, float] = {}
+        self.copies: set[int] = set()
+        self._slot = slot
+        self._working = working
+        self._send = send
+        self._can_rest = can_rest
+        self._short_seconds = short_seconds if can_rest else 0.0
+        self._team = Team()
+        self._resting: set[int] = set()
+        self._woken: set[int] = set()  # machines that have rested, and join again
+        self._num_late: dict[int, int] = {}
+        self._num_delays: dict[int, int] = {}
+
+    def __contains__(self, slot: int) -> bool:
+        return slot in self._resting
+
+    def add(self, machines: Iterable[int]) -> None:
+        """Handle that these machines are connected. Those that do not take part may rest, and must be woken later."""
+        self._resting.update(slot for slot in machines if slot not in self._working)
+
+    # machines come and go
+
+    def join(self, slot: int, join: Join) -> None:
+        """Handle a machine that wants to take part."""
+        if slot in self._resting:
+            self._resting.discard(slot)
+            self._woken.add(slot)
+        if join.is_copy:
+            self.copies.add(slot)
+        if join.whole_seconds and slot not in self._woken & self._team.alone_seconds.keys():
+            self._team.alone_seconds[slot] = join.whole_seconds
+        self.too_far.pop(slot, None)
+
+    def admit(self, slot: int) -> bool:
+        """Handle a machine that takes part from now on. Return whether it has rested before."""
+        has_rested, self._num_late[slot], self._num_delays[slot] = slot in self._woken, 0, 0
+        self._woken.discard(slot)
+        if not has_rested:
+            self._team.reset()
+        return has_rested
+
+    def measure_anew(self) -> None:
+        """Forget how fast the team was, because a machine takes part no longer, although it does not rest."""
+        self._team.reset()
+
+    def forget(self, slot: int) -> None:
+        """Handle a machine that was lost or has left."""
+        self._resting.discard(slot)
+        self.links.forget(slot)
+        self.too_far.pop(slot, None)
+        self._team.alone_seconds.pop(slot, None)
+
+    # machines that can't help
+
+    def is_allowed(self, slots: Collection[int]) -> bool:
+        """Return whether these machines may rest. A process whose output somebody sees must continue."""
+        return self._can_rest and bool({*self._working} - {*slots} - self.copies)
+
+    def link_seconds(self, slot: int, join: Join) -> float:
+        return self.links.seconds(slot, join.num_elements)
+
+    def is_useless(self, slot: int, join: Join, durations: Sequence[float], num_steps: int) -> bool:
+        """Return whether a machine that joins late would make the steps slower. One that is faster alone than the others is welcome.
+
+        durations: of the last steps. num_steps: how many the lead has made."""
+        if not (self._can_rest and self._working) or slot in self._working:
+            return False
+        seconds, alone = self.link_seconds(slot, join), self._team.alone_seconds
+        step = median(durations or [min(alone.get(other, seconds) for other in self._working)])
+        # The first steps are slow, so until they are over, those before them count too.
+        first = alone.values() if num_steps < FIRST_STEPS else ()
+        if len(self._working) == 1 and self._is_short(join, min([step, *first])):
+            return True
+        return seconds > step and join.whole_seconds > USEFUL * step
+
+    def send_away(self, slot: int, join: Join) -> None:
+        """Let a machine rest that wants to join."""
+        self._resting.add(slot)
+        self.too_far[slot] = self.link_seconds(slot, join)
+        self._send(slot, Rest(Plan({self._slot: WHOLE}, 0, (slot,), {slot: self.too_far[slot]})))
+
+    def first_team(self, joins: Mapping[int, Join]) -> dict[int, Join]:
+        """Return the machines that make the first step, and send the others away.
+
+        Machines rest if their links need longer than a step alone. If one of them is faster than the others together, it trains alone
+        instead, and the result is empty."""
+        team = dict(joins)
+        fastest_seconds = min(join.whole_seconds for join in joins.values())
+        if not joins[self._slot].is_copy:
+            for slot in [slot for slot, join in joins.items() if self._is_short(join, fastest_seconds)]:
+                self.send_away(slot, team.pop(slot))
+        alone = {slot: join.whole_seconds for slot, join in team.items()}
+        far = [slot for slot, join in team.items() if self.link_seconds(slot, join) > min(alone.values())]
+        if not (far and self._can_rest and all(alone.values())):
+            return team
+        fastest = min(far, key=lambda slot: (team[slot].is_copy, alone[slot]))
+        if alone[fastest] > USEFUL / sum(1 / alone[slot] for slot in alone.keys() - far):
+            for slot in far:
+                self.send_away(slot, team.pop(slot))
+            return team
+        others = tuple(slot for slot in team if slot != fastest)
+        plan = Plan({fastest: WHOLE}, 0, others, dict.fromkeys(others, self.link_seconds(fastest, team[fastest])))
+        for slot in team:
+            self._send(slot, Rest(plan))
+        return {}
+
+    def _is_short(self, join: Join, step_seconds: float) -> bool:
+        """Return whether this is a further process that can't make such steps shorter. One that names no size has batches of its own, which
+        always help."""
+        return join.is_copy and bool(join.num_elements) and 0 < step_seconds < self._short_seconds
+
+    # steps
+
+    def count_late(self, slot: int) -> None:
+        """Handle a gradient that came after its step."""
+        self._num_late[slot] += 1
+
+    def count_delays(self, gradients: Mapping[int, Gradient]) -> None:
+        """Handle the gradients that came in time. A script computes a sample even if its part is empty, and that can delay the others."""
+        usual = max((each.seconds for each in gradients.values() if each.samples), default=None)
+        for slot, gradient in gradients.items():
+            delays = usual is not None and gradient.seconds > DELAYS * usual
+            self._num_late[slot], self._num_delays[slot] = 0, self._num_delays[slot] + 1 if delays else 0
+
+    def after_step(self, step: EndedStep, now: float, *, may_change: bool) -> tuple[int, ...]:
+        """Return the machines that rest from now on. Wake all if a larger team is needed. may_change: whether the team may change now.
+
+        If machines have batches of their own, none of them rests, because a step would lose its samples."""
+        gradients, speeds = step.gradients, step.speeds
+        if any(gradient.about.has_own_batch for gradient in gradients.values()):
+            self._wake()
+            self._resting.clear()
+            return ()
+        self._team.at_most = sum(gradient.samples for gradient in gradients.values()) / max(speeds.values())
+        num_all = len(self._resting.union(self._working))
+        is_early = step.number < FIRST_STEPS and not self._team.is_hopeless(step.exchanging)
+        if not (self._can_rest and may_change) or is_early or num_all == 1:
+            return ()
+        late = tuple(
+            slot for slot in self._working if self._num_late[slot] > MAX_LATE or self._num_delays[slot] >= MAX_DELAYS
+        )
+        if late and self.is_allowed(late):
+            return late
+        if not all(slot in gradients for slot in self._working):
+            return ()  # this step says nothing about the team
+        self._team.can_shrink = not self._depends_on_copies(speeds)
+        size = self._team.add(len(speeds), num_all, step.seconds, now, step.exchanging, step.repeats)
+        if size is None:
+            return ()
+        if size > len(speeds):
+            self._wake()
+            return ()
+        fastest = fastest_of(speeds, self.copies)
+        return tuple(slot for slot in self._working if slot != fastest)
+
+    def _depends_on_copies(self, speeds: Mapping[int, float]) -> bool:
+        """Return whether a further process is much faster than all others, also with whole batches. It would have to rest first."""
+        alone, others = self._team.alone_seconds, speeds.keys() - self.copies
+        return bool(others) and all(
+            speeds[slot] < SLOW * max(speeds.values()) and SLOW * alone.get(slot, 0) > min(alone.values(), default=0)
+            for slot in others
+        )
+
+    def _wake(self) -> None:
+        for slot in self._resting:
+            self._send(slot, Wake())

@@ -1,0 +1,33 @@
+"""Values that must be equal on all machines, such as the order of a folder. The first value that reaches the leader counts."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from grapevine.protocols.shared_calls.messages import Fact
+
+#: The memory for facts, and what each needs besides its data.
+MAX_BYTES: Final = 1 << 24
+FACT_BYTES: Final = 100
+
+
+class Facts:
+    """The facts that are decided. Those that do not fit into the memory are not kept."""
+
+    def __init__(self) -> None:
+        self._values: dict[int, bytes] = {}
+        self._num_bytes = 0
+
+    def __iter__(self) -> Iterator[Fact]:
+        return (Fact(key, True, data) for key, data in self._values.items())
+
+    def __contains__(self, key: int) -> bool:
+        return key in self._values
+
+    def decide(self, fact: Fact) -> Fact:
+        """Return the first value for the key of a fact."""
+        if fact.key not in self._values and self._num_bytes + FACT_BYTES + len(fact.data) <= MAX_BYTES:
+            self._values[fact.key] = fact.data
+            self._num_bytes += FACT_BYTES + len(fact.data)
+        return Fact(fact.key, True, self._values.get(fact.key, fact.data))

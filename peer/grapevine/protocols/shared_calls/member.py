@@ -1,0 +1,535 @@
+"""One machine of a cluster that shares calls. It answers the requests of its script from its log, or with the help of the leader."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable
+from typing import Final, Literal, NamedTuple, TypeAlias
+
+from grapevine.allreduce.decision import Close
+from grapevine.protocols.shared_calls import routes
+from grapevine.protocols.shared_calls.copying import Copying
+from grapevine.protocols.shared_calls.exchange import is_valid
+from grapevine.protocols.shared_calls.facts import Facts
+from grapevine.protocols.shared_calls.leader import Leader, Options
+from grapevine.protocols.shared_calls.messages import (
+    START,
+    Ask,
+    Compute,
+    Cost,
+    Entries,
+    Entry,
+    Fact,
+    Fetch,
+    Heal,
+    Mark,
+    Measure,
+    Message,
+    NeedState,
+    Notice,
+    Offer,
+    Plan,
+    Position,
+    Probe,
+    Result,
+    Route,
+    Shards,
+    Status,
+    View,
+    Whole,
+    decode,
+    encode,
+    join,
+    split,
+)
+from grapevine.protocols.shared_calls.peers import Peers
+from grapevine.protocols.shared_calls.probing import NUM_PARTS, PROBE_BYTES
+from grapevine.protocols.shared_calls.replica import Replica, before
+from grapevine.protocols.shared_calls.request import Request
+from grapevine.protocols.shared_calls.statuses import Publisher
+
+#: A script without the right weights waits so long for a machine that has them. One that has ended waits so long for those that need it.
+DONOR_SECONDS: Final = 60.0
+#: After it has saved its state for a machine with little memory, a script waits so long for a plan that gives this machine rows.
+TEAM_SECONDS: Final = 1.0
+#: A machine is not near if its log lacks more than so many training calls.
+MISSING_CALLS: Final = 8
+APART: Final = "machines {} and {} have different {}. They share no call now, so each has the result of its own script"
+
+
+class Reduce(NamedTuple):
+    """The host must all-reduce a large vector, and then call `Member.reduced`. can_take_part: if not, it must refuse the exchanges, because
+    the script has gone on or this is a second decision."""
+
+    position: Position
+    close: Close
+    route: Route
+    can_take_part: bool
+
+
+class Download(NamedTuple):
+    """The host must fetch the state of a machine, and then call `Member.downloaded`."""
+
+    donor: int
+    num_bytes: int
+
+
+class Reply(NamedTuple):
+    """The host must answer the script. If it has the sum for this position, it writes it into the vector of the script before."""
+
+    view: View
+    sum_at: Position | None
+
+
+class Saved(NamedTuple):
+    """The script has saved the state that `Member.request_state` has asked for. messages: the log up to `frontier`, and the facts; None if
+    the log has forgotten its beginning."""
+
+    offer: Offer
+    frontier: Position
+    messages: list[Entry | Fact] | None
+
+
+Action: TypeAlias = Reduce | Download | Reply | Saved
+
+
+class Member:
+    """outbox: messages to send, each with its receiver. actions: what the host must do. The host empties both after each call.
+
+    status: of this machine. next_at: when `tick` must be called."""
+
+    def __init__(
+        self, slot: int, options: Options, *, host: int, is_copy: bool = False, replica: Replica | None = None
+    ) -> None:
+        self.slot = slot
+        self.outbox: list[tuple[int, Message]] = []
+        self.actions: list[Action] = []
+        self.status = Status(is_copy=is_copy, host=host)
+        self.plan = Plan()
+        self.peers = Peers(slot)
+        self.leader = Leader(slot, options, self._send)
+        self.next_at = 0.0
+        self._replica = replica or Replica()
+        self._copying = Copying()
+        self._publisher = Publisher(slot)
+        self._request = Request(Ask(()), 0.0, is_open=False)
+        self._own: deque[Message] = deque()  # from this machine to itself
+        self._reducing: set[Position] = set()
+        self._busy: float | None = None  # as in `View`
+        self._askers: dict[int, Position] = {}  # machines that need the state, and from where on
+        self._facts = Facts()
+        self._notices: deque[Notice] = deque(maxlen=32)
+        self._apart: set[int] = set()  # the machines that a notice has named
+
+    # events
+
+    def ask(self, ask: Ask, now: float) -> None:
+        """Handle a request of the script."""
+        request = self._request = Request(ask, now)
+        if ask.costs is not None and (self._may_change_plan(ask.costs) or self._may_change_plan(self.status.costs)):
+            self._publisher.hurry()
+        self.status = self.status._replace(
+            position=ask.position,
+            stepped=ask.stepped,
+            is_exact=ask.is_exact,
+            loaded=ask.loaded,
+            lacks_memory=ask.lacks_memory,
+            has_ended=ask.until == "end",
+            costs=self.status.costs if ask.costs is None else ask.costs,
+        )
+        self._copying.see(ask)
+        for message in map(decode, split(ask.data)):
+            match message:
+                case Entry():
+                    self._replica.log.add(message)
+                case Shards():
+                    request.shards = message
+                    if message.shards:
+                        self._copying.take_part()
+                case Fact():
+                    request.fact = message
+                case Offer():
+                    self._offer(message)
+                case Notice() | Mark() if not (isinstance(message, Mark) and self.plan.teams):
+                    self.outbox += [(machine, message) for machine in self.peers.links]
+        if ask.is_exact:
+            self._replica.pass_by(ask.position)
+        if self.status.has_ended:
+            self._publish(now)
+        self._proceed(now)
+
+    def _may_change_plan(self, costs: dict[int, Cost]) -> bool:
+        """Return whether a kind of call has no plan, or is shared at a loss."""
+        return any(
+            cost.shared_seconds > cost.whole_seconds if kind in self.plan.teams else kind not in self.plan.obstacles
+            for kind, cost in costs.items()
+            if cost.rate
+        )
+
+    def resume(self, messages: Iterable[Entry | Fact], frontier: Position, position: Position, file: str) -> None:
+        """Continue from a checkpoint, before the first request of the script. messages, frontier: as in `Saved`. file: the state."""
+        for message in messages:
+            if isinstance(message, Entry):
+                self._replica.log.add(message)
+            else:
+                self._learn(message._replace(is_decided=False))
+        self._replica.frontier = max(self._replica.frontier, frontier)
+        self._copying.stored = position, file
+        self.status = self.status._replace(frontier=self._replica.frontier, is_resuming=True)
+
+    def request_state(self) -> None:
+        """Let the script save its state after its next step with the right weights, or at its end. The action `Saved` follows."""
+        self._askers[self.slot] = ()
+
+    def link_up(self, peer: int, now: float) -> None:
+        self.peers.links.add(peer)
+        self.outbox += [(peer, fact) for fact in self._facts]
+        self.outbox.append((peer, self.status))
+        self._publisher.hurry()
+
+    def link_down(self, peer: int, now: float) -> None:
+        self.peers.remove(peer)
+        self.leader.forget(peer)
+        self._askers.pop(peer, None)
+        self._copying.forget(peer)
+        self._request.sent_to = None
+        self._publisher.hurry()
+        self._proceed(now)
+
+    def receive(self, peer: int, message: Message, now: float) -> None:
+        """Handle a message of another machine. Raises ValueError if it is invalid."""
+        is_new = self.peers.hear(peer, now)
+        self._receive(peer, message, now)
+        if is_new and self.peers.leader(now) == self.slot:
+            self._send(peer, self.leader.plan)
+        self._proceed(now)
+
+    def reduced(self, position: Position, now: float) -> None:
+        """Handle the end of a `Reduce`, also if it has failed."""
+        self._reducing.discard(position)
+        self._proceed(now)
+
+    def downloaded(self, file: str, now: float) -> None:
+        """Handle the end of a `Download`. file: the state; empty if it has not arrived."""
+        self._copying.end(file, now)
+        self._proceed(now)
+
+    def leave(self, now: float) -> None:
+        """Tell the others that the script is gone, so that they do not wait until this machine is silent."""
+        self.status = self.status._replace(has_left=True)
+        self._publish(now)
+
+    def tick(self, now: float) -> None:
+        self._proceed(now)
+
+    # messages
+
+    def _send(self, machine: int, message: Message) -> None:
+        if machine == self.slot:
+            self._own.append(message)
+        else:
+            self.outbox.append((machine, message))
+            if isinstance(message, Shards | Result):
+                self._publisher.reached.add(machine)
+
+    def _receive(self, peer: int, message: Message, now: float) -> None:
+        request = self._request
+        match message:
+            case Status():
+                self.peers.see(peer, message, now)
+            case Shards() if is_valid(message):
+                self.peers.reach(peer, message.position)
+                self.leader.add(peer, message, now)
+            case Compute(position, division, shards) if set(shards) <= division.keys() and min(division.values()) > 0:
+                if request.waits_for(position):
+                    request.compute = message
+            case Whole(position):
+                if request.waits_for(position):
+                    request.compute = message
+            case Heal(position):
+                if request.waits_for(position):
+                    request.heal = message
+            case Mark():
+                self._compare(peer, message)
+            case Result(None, None, data) if isinstance(entry := decode(data), Entry):
+                self._replica.log.add(entry)
+                self._busy = message.busy
+            case Result(Close() as close, Route() as route, data) if routes.is_valid(route, close):
+                self._busy = message.busy
+                self._receive_sum(decode(data), close, route)
+            case Plan() if all(team and min(team.values()) > 0 for team in message.teams.values()):
+                if peer == self.peers.leader(now):
+                    self.plan = message
+            case Fetch(after):
+                self._send(peer, self._replica.serve(after))
+            case Entries():
+                self._replica.extend(peer, message)
+            case NeedState(after):
+                self._askers[peer] = after
+            case Offer():
+                if self._copying.accept(peer, message, now, is_small=_is_small(self.status)):
+                    self.actions.append(Download(peer, message.num_bytes))
+                    self._publish(now)
+            case Fact():
+                self._learn(message)
+            case Measure(is_large):
+                for num_left in reversed(range(NUM_PARTS if is_large else 1)):
+                    self._send(peer, Probe(num_left, self.peers.waited, bytes(PROBE_BYTES // NUM_PARTS * is_large)))
+            case Probe(num_left, waited):
+                if not num_left:
+                    self.leader.probe(peer, waited + self.peers.waited, now)
+            case Notice():
+                self._notices.append(message)
+            case _:
+                raise ValueError("invalid message")
+
+    def _receive_sum(self, entry: Message, close: Close, route: Route) -> None:
+        if not isinstance(entry, Entry):
+            raise ValueError("invalid message")
+        is_new = self._replica.log.get(entry.position) is None
+        self._replica.log.add(entry)
+        if self.slot not in route.gates:
+            return
+        self._replica.serial = max(self._replica.serial, close.step)
+        request, role = self._request, routes.role_of(self.slot, route, close)
+        can_take_part = is_new and request.has_shards_of(self.slot, entry)
+        if role and (can_take_part := can_take_part and request.waits_for(entry.position)):
+            request.role = role
+        elif can_take_part:
+            self._reducing.add(entry.position)
+        self.actions.append(Reduce(entry.position, close, route, can_take_part))
+
+    def _compare(self, peer: int, mark: Mark) -> None:
+        """Name a machine whose whole call differs. Only the first input counts, because the others can be drifted results of a model."""
+        entry = self._replica.log.get(mark.position)
+        if entry is None or entry.fingerprint is None or self.plan.teams or peer in self._apart:
+            return
+        own, other = (
+            each._replace(weights=(), inputs=each.inputs[:1]) for each in (entry.fingerprint, mark.fingerprint)
+        )
+        if cause := own.difference(other):
+            self._apart.add(peer)
+            what = "options of their optimizers" if cause == "settings" else "inputs of the model"
+            for machine in (self.slot, *self.peers.links):
+                self._send(machine, Notice(APART.format(*sorted((self.slot, peer)), what)))
+
+    def _learn(self, fact: Fact) -> None:
+        decided = self._facts.decide(fact)
+        if not fact.is_decided:
+            self.outbox += [(machine, decided) for machine in self.peers.links]
+        if self._request.fact is not None and self._request.fact.key == fact.key:
+            self._request.fact = decided
+
+    def _offer(self, offer: Offer) -> None:
+        for machine, after in list(self._askers.items()):
+            if machine == self.slot:
+                entries = None if offer.is_final else self._replica.entries_before(offer.position)
+                messages: list[Entry | Fact] | None = None if entries is None else [*self._facts, *entries]
+                self.actions.append(Saved(offer, before(offer.position), messages))
+                del self._askers[machine]
+            elif after <= offer.position or offer.is_final:
+                self._send(machine, offer._replace(sources="{}"))
+                del self._askers[machine]
+                if not offer.is_final and _is_small(self.peers.statuses.get(machine, Status())):
+                    self._request.needs_in_team = machine
+
+    def _publish(self, now: float) -> None:
+        """Send the status of this machine to those that need it."""
+        others, replica, copying = self.peers.live(now), self._replica, self._copying
+        status = self.status._replace(frontier=replica.frontier)
+        backlog = replica.log.backlog(status.position)
+        # The backlog only shows the entries that have arrived.
+        has_log = replica.head(others)[:1] <= (max(replica.frontier, status.position, (0,))[0] + MISSING_CALLS,)
+        self.status = status._replace(
+            # A first process that is only a little behind must not fast-forward after its copies.
+            frontier=replica.frontier if self._is_needed or not status.is_copy else (),
+            lag=backlog.seconds,
+            is_near=backlog.is_near and has_log,
+            is_resting=self.is_resting,
+            is_copying=copying.is_busy,
+            is_resuming=copying.stored is not None,
+            holds=now < copying.holds_until,
+            released=copying.released(status, self.peers.reliable(now)),
+            delay=self.peers.delay,
+        )
+        self.outbox += self._publisher.publish(self.status, self.peers, now)
+
+    # progress
+
+    def _proceed(self, now: float) -> None:
+        """Do all that is possible or due now."""
+        self.peers.run(now)
+        is_resting = self.is_resting
+        self._request.has_rested |= is_resting
+        is_due = now >= self._publisher.due_at or is_resting != self.status.is_resting
+        if is_due:
+            self._publish(now)
+        others = self.peers.live(now)
+        statuses = {self.slot: self.status, **others}
+        leader = min(statuses)
+        if leader != self.slot:
+            self.leader.follow(self.plan)
+        elif is_due:
+            self.leader.make_plan(statuses, now)
+        self._copy(others, now)
+        if self._request.is_open:
+            self._forward(others, leader)
+        while True:
+            while self._own:
+                self._receive(self.slot, self._own.popleft(), now)
+            deadline = self.leader.proceed(statuses, now)
+            if not self._own:
+                break
+        if not self.status.has_ended and (fetch := self._replica.fetch(others, self.status.position)) is not None:
+            self._send(*fetch)
+        if self._request.is_open and self._is_answered(others, now):
+            self._reply(others)
+        self.next_at = min(deadline, self._publisher.due_at)
+
+    def _copy(self, others: dict[int, Status], now: float) -> None:
+        copying, ask = self._copying, self._request.ask
+        copying.watch(others, now)
+        if self.status.is_exact or self.status.has_ended:
+            return
+        is_at_head = self._request.is_open and not self._has_reached(ask, others)
+        if (donor := copying.begin(others, is_at_head, now)) is not None:
+            self._publish(now)
+            self._send(donor, NeedState(ask.position))
+
+    def _forward(self, others: dict[int, Status], leader: int) -> None:
+        """Send the open shards or the open fact of the script to the leader, also to a new one."""
+        request = self._request
+        if request.sent_to == leader:
+            return
+        if request.fact is not None and not request.fact.is_decided:
+            if request.fact.key in self._facts:
+                request.fact = self._facts.decide(request.fact)
+                return
+            request.sent_to = leader
+            self._send(leader, request.fact)
+        elif (shards := request.shards) is not None and not self._is_decided(shards.position, others):
+            request.sent_to = leader
+            self._send(leader, shards._replace(serial=self._replica.serial))
+
+    def _is_decided(self, position: Position, others: dict[int, Status]) -> bool:
+        """Return whether this log or another one has got past this position."""
+        return self._replica.has(position) or self._replica.head(others) >= position
+
+    def _has_reached(self, ask: Ask, others: dict[int, Status]) -> bool:
+        """Return whether the cluster has got to where a fast-forward may continue."""
+        if ask.until == "step":
+            return self.peers.stepped > ask.position
+        return ask.until != "entry" or self._is_decided(ask.position, others)
+
+    # the reply
+
+    def _is_answered(self, others: dict[int, Status], now: float) -> bool:
+        """Return whether the script may go on."""
+        request, replica, ask = self._request, self._replica, self._request.ask
+        if request.role:
+            return True
+        if request.shards is not None and ask.position in self._reducing:
+            return False  # the all-reduce reads the vector of the script
+        if self._stop(others):
+            return True
+        if request.fact is not None:
+            return request.fact.is_decided
+        if ask.until == "end":
+            return bool(self._askers) or not self._is_awaited(others, now)
+        if self._copying.donor is not None or self.is_resting:
+            return False
+        if request.needs_in_team is not None:
+            return now > request.at + TEAM_SECONDS or any(
+                request.needs_in_team in each for each in self.plan.teams.values()
+            )
+        if request.shards is not None:
+            return request.compute is not None or replica.has(ask.position)
+        if ask.until == "entry" and not replica.has(ask.position) and replica.head(others) >= ask.position:
+            return False  # the entry is on its way
+        if ask.is_exact or self._copying.file or self._has_reached(ask, others):
+            return True
+        return self._has_no_donor(others, now)
+
+    def _is_awaited(self, others: dict[int, Status], now: float) -> bool:
+        """Return whether another machine may still need this one, whose script has ended."""
+        waiting = [each for each in others.values() if not each.is_copy and self.slot not in each.released]
+        is_overdue = now > self._request.at + DONOR_SECONDS and not any(each.is_copying for each in waiting)
+        return bool(waiting) and not is_overdue and (self._is_needed or not self.status.is_copy)
+
+    def _has_no_donor(self, others: dict[int, Status], now: float) -> bool:
+        """Return whether a fast-forward must give up, because no machine has the right weights."""
+        if self._copying.helpers(others):
+            self._request.at = now
+            return False
+        have_ended = bool(others) and all(each.has_ended for each in others.values())
+        return have_ended or now > self._request.at + DONOR_SECONDS
+
+    @property
+    def is_resting(self) -> bool:
+        """Whether this is a further process that would only take processor time from the first one. It ends its exchange before."""
+        is_held = self._request.is_open and self._request.shards is None and not self.status.has_ended
+        is_useless = not self.plan.is_worth and self.status.position > START and is_held
+        return self.status.is_copy and is_useless and not self._is_needed
+
+    @property
+    def _is_needed(self) -> bool:
+        """Whether the first process of this host can't compute its calls itself."""
+        firsts = (each for each in self.peers.statuses.values() if each.host == self.status.host and not each.is_copy)
+        return any(
+            not (each.has_ended or each.has_left) and (each.lacks_memory or not each.is_exact) for each in firsts
+        )
+
+    def _stop(self, others: dict[int, Status]) -> Literal["", "forgotten", "needless"]:
+        """Return why the script can't stay in the cluster."""
+        status = self.status
+        if self._replica.is_lost:
+            return "forgotten"
+        is_idle = (
+            status.is_copy and not status.has_ended and (self.is_resting or not (status.is_exact and status.is_near))
+        )
+        have_ended = self.peers.has_met_first and all(each.has_ended or each.is_copy for each in others.values())
+        return "needless" if is_idle and have_ended else ""
+
+    def _reply(self, others: dict[int, Status]) -> None:
+        request, replica = self._request, self._replica
+        stop, request.is_open = self._stop(others), False
+        entries, frontier = replica.read(request.ask.position, request.ask.cached)
+        offer, file = self._copying.take()
+        donors = [each for each in self._copying.helpers(others) if not each.has_ended]
+        # Two late machines must not both give up their weights because each counts on those of the other one.
+        can_follow = any(each.position > request.ask.position or each.is_resuming for each in donors)
+        compute = None if replica.has(request.ask.position) else request.compute
+        messages: list[Message | None] = [*entries, compute, request.heal, request.fact, *self._notices]
+        self._notices.clear()
+        view = View(
+            self.plan,
+            frontier,
+            replica.head(others),
+            self.peers.stepped,
+            num_machines=1 + len(others),
+            can_follow=can_follow,
+            may_skip=can_follow and replica.log.backlog(request.ask.position).may_skip,
+            can_copy=bool(donors),
+            can_compute=not all(each.lacks_memory for each in donors),
+            can_resume=self._copying.stored is not None,
+            is_needed=any(not (each.is_copy or (each.is_exact and each.is_near)) for each in others.values()),
+            save_after=min(self._askers.values(), default=None),
+            role=request.role,
+            busy=self._busy,
+            offer=offer,
+            state=file,
+            number=request.ask.number,
+            stop=stop,
+            has_rested=request.has_rested,
+            data=join(encode(each) for each in messages if each is not None),
+        )
+        if self.status.is_exact and request.ask.kind is not None and request.ask.kind not in self.plan.teams:
+            # The script computes this call whole, so a machine that gets a plan a moment later must not wait for it.
+            self.status = self.status._replace(position=(*request.ask.position, 0))
+        is_sum = request.shards is not None and request.shards.size > 0 and compute is None and not request.role
+        self.actions.append(Reply(view, request.ask.position if is_sum else None))
+
+
+def _is_small(status: Status) -> bool:
+    """Return whether a machine has run out of memory. The next call that is not shared would make it fast-forward again."""
+    return any(each.max_rows for each in status.costs.values())

@@ -1,0 +1,170 @@
+"""Calculates from measured times which machines share which kind of call.
+
+A call is shared unless that can't pay even at best. Then its measured times decide (retries.py)."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping
+from functools import lru_cache, partial
+from typing import Final, NamedTuple, TypeAlias
+
+from grapevine.balancing.shards import Divisions, divide
+from grapevine.protocols.shared_calls.log import NEAR_SECONDS
+from grapevine.protocols.shared_calls.messages import Cost, Division, Obstacle, Plan, Status
+from grapevine.protocols.shared_calls.retries import MARGIN, Retries
+
+#: No exchange takes less than so many seconds besides the round trip.
+EXCHANGE_SECONDS: Final = 0.002
+#: A shard may exceed `Cost.max_rows` by this factor, because its size is rounded.
+ROUNDING: Final = 1.25
+#: The shards change if a call would otherwise take so much longer, as a fraction.
+IMBALANCE: Final = 0.04
+
+#: The earlier teams and the retries for each kind of call.
+History: TypeAlias = dict[int, tuple[Divisions[dict[int, float]], Retries]]
+
+
+class Network(NamedTuple):
+    """delay: the round trip to each machine. result_rate: bytes per second of an all-gather. gradient_rate: of an all-reduce. They are
+    infinite unless a link is known to be slow."""
+
+    delay: Mapping[int, float]
+    result_rate: float
+    gradient_rate: float
+
+
+def divide_rows(speeds: Mapping[int, float], rows: int, min_rows: int) -> Division:
+    """Return how many of the rows each machine computes. Machines without rows are left out."""
+    return dict(_divided(tuple(sorted(speeds.items())), rows, min_rows))
+
+
+@lru_cache(maxsize=256)
+def _divided(speeds: tuple[tuple[int, float], ...], rows: int, min_rows: int) -> Division:
+    parts = divide(dict(speeds), rows, min_rows)
+    counts = {machine: len(range(rows)[part.of(rows)]) for machine, part in parts.items()}
+    return {machine: count for machine, count in counts.items() if count}
+
+
+def make_plan(
+    statuses: Mapping[int, Status],
+    ready: Collection[int],
+    network: Network,
+    before: Plan,
+    history: History,
+) -> Plan:
+    """Return the next plan. statuses: of all machines that run their script. ready: those that are in step. Teams that are almost as good
+    as the best ones stay as they were. history: this function updates it."""
+    teams: dict[int, dict[int, float]] = {}
+    obstacles: dict[int, Obstacle] = {}
+    is_worth, kinds = False, {kind for status in statuses.values() for kind in status.costs}
+    for kind in history.keys() - kinds:
+        del history[kind]
+    for kind in sorted(kinds):
+        costs = {machine: cost for machine, each in statuses.items() if (cost := each.costs.get(kind)) and cost.rate}
+        if not costs:
+            continue
+        call, old = _Call(costs, statuses, network), before.teams.get(kind)
+        cost, limit = call.cost, (1 if old else MARGIN) * call.cost.whole_seconds
+        divisions, retries = history.setdefault(kind, (Divisions(IMBALANCE), Retries()))
+        best, shared, obstacle = call.best_team(statuses), cost.shared_seconds, cost.obstacle
+        if not best or call.seconds(best) > limit:
+            # Further processes rest now and measure nothing. So a retry takes them for as fast as the first one.
+            copies = {slot: each._replace(rate=cost.rate) for slot, each in costs.items() if statuses[slot].is_copy}
+            hoped, obstacle = _Call(costs | copies, statuses, network), call.obstacle()
+            if not (best := hoped.best_team(statuses)) or hoped.seconds(best) > limit:
+                obstacles[kind] = obstacle
+                continue
+            call, shared = hoped, max(call.seconds(best), cost.whole_seconds / MARGIN)
+        slowest = max(math.inf if each.max_rows else each.whole_seconds for each in costs.values())
+        lag = max(
+            0.0 if statuses[slot].is_copy else min(statuses[slot].lag, NEAR_SECONDS) * cost.rate / each.rate
+            for slot, each in costs.items()
+        )
+        if not retries.shares(cost.num_laps, cost.num_shared, shared, cost.whole_seconds, slowest, lag):
+            is_worth |= retries.pays
+            obstacles |= {} if retries.pays else {kind: obstacle}
+            continue
+        is_worth, team = True, best if len(ready) == len(statuses) else call.best_team(ready)
+        if old and len(team) > 1:
+            excess = partial(call.excess, best=team, ready=ready, limit=limit)
+            team = divisions.choose(old, team, excess)
+        if len(team) > 1 and call.seconds(team) <= limit:
+            teams[kind] = team
+    return Plan(teams, obstacles, is_worth)
+
+
+class _Call:
+    """One kind of call. A machine that has not measured it counts as an average one. cost: of the machine that would end first alone."""
+
+    def __init__(self, costs: Mapping[int, Cost], statuses: Mapping[int, Status], network: Network) -> None:
+        def rank(machine: int) -> tuple[bool, bool, float]:
+            status = statuses[machine]
+            return not (status.is_exact and status.is_near), status.is_copy, costs[machine].whole_seconds
+
+        self.cost = cost = costs[min(costs, key=rank)]
+        self._network = network
+        mean = sum(each.rate for each in costs.values()) / len(costs)
+        self._rates = {machine: costs[machine].rate if machine in costs else mean for machine in statuses}
+        self._max_rows = {machine: each.max_rows for machine, each in costs.items() if 0 < each.max_rows < cost.rows}
+
+    def best_team(self, machines: Collection[int]) -> dict[int, float]:
+        fastest = sorted(machines, key=lambda machine: (-self._rates[machine], machine))
+        teams = [self._team(fastest[:size]) for size in range(2, len(fastest) + 1)]
+        return min(teams, key=self._rank, default={})
+
+    def _rank(self, team: Mapping[int, float]) -> float:
+        """Like `seconds` without the overlap, so that a link does not hide the differences between teams."""
+        return self._computing(team) + sum(self._communicating(team).values())
+
+    def _team(self, machines: Collection[int]) -> dict[int, float]:
+        """Return the speeds by which the rows are divided. A machine with little memory counts as a slower one."""
+        rates = {machine: self._rates[machine] for machine in machines}
+        free = sum(rate for machine, rate in rates.items() if machine not in self._max_rows)
+        for machine in rates.keys() & self._max_rows.keys() if free else ():
+            most = self._max_rows[machine]
+            rates[machine] = min(rates[machine], free * most / (self.cost.rows - most))
+        return rates
+
+    def seconds(self, team: Mapping[int, float]) -> float:
+        """Return how long the call takes at least if its rows are divided by these speeds. Gradients can travel meanwhile."""
+        parts = self._communicating(team)
+        return max(self._computing(team), parts["gradients"]) + parts["short"] + parts["results"]
+
+    def excess(
+        self, team: Mapping[int, float], best: Mapping[int, float], ready: Collection[int], limit: float
+    ) -> float:
+        """Return the fraction by which a team is slower than the best one. Infinite: it is not ready, needs more seconds than the limit,
+        or is clearly slower with other machines."""
+        if not team.keys() <= set(ready) or self.seconds(team) > limit:
+            return math.inf
+        excess = self._rank(team) / self._rank(best) - 1
+        return excess if excess <= IMBALANCE or team.keys() == best.keys() else math.inf
+
+    def _computing(self, team: Mapping[int, float]) -> float:
+        rows = max(self.cost.rows, 1)
+        division = divide_rows(team, rows, max(self.cost.min_rows, 1))
+        if any(count > ROUNDING * self._max_rows.get(machine, count) for machine, count in division.items()):
+            return math.inf
+        work = self.cost.whole_seconds * self.cost.rate
+        return max(work * count / rows / self._rates[machine] for machine, count in division.items())
+
+    def _communicating(self, team: Collection[int]) -> dict[Obstacle, float]:
+        cost, network = self.cost, self._network
+        delay = max(network.delay.get(machine, 0.0) for machine in team)
+        return {
+            "short": cost.num_exchanges * (EXCHANGE_SECONDS + delay),
+            "results": cost.result_bytes / network.result_rate,
+            "gradients": cost.gradient_bytes / network.gradient_rate,
+        }
+
+    def obstacle(self) -> Obstacle:
+        """Return why sharing can't pay."""
+        if self.cost.rows < 2 * self.cost.min_rows:
+            return "rows"
+        if len(self._rates) < 2:
+            return "late"
+        if self._computing(self._rates) > MARGIN * self.cost.whole_seconds:
+            return "slower" if min(self._rates.values()) < max(self._rates.values()) / 2 else "short"
+        costs = self._communicating(self._rates)
+        return max(costs, key=costs.__getitem__)

@@ -1,0 +1,48 @@
+"""Decides which machines get a status. Steady followers send none to each other, because their leader vouches for them. So a follower's
+messages don't grow with the cluster. A machine that is behind, ends or misses its leader exchanges statuses with all."""
+
+from __future__ import annotations
+
+import math
+
+from grapevine.protocols.shared_calls.messages import Status
+from grapevine.protocols.shared_calls.peers import Peers
+
+#: The pause between two statuses. It is longer between a leader and a steady follower while their shards and results are signs of life.
+STATUS_SECONDS, STEADY_SECONDS = 0.1, 0.5
+
+
+class Publisher:
+    """due_at: when `publish` must be called. reached: the machines that have got shards or a result since then; the caller adds them."""
+
+    def __init__(self, slot: int) -> None:
+        self.due_at = -math.inf
+        self.reached: set[int] = set()
+        self._slot = slot
+        self._steady: tuple[int, ...] = ()  # at the last status
+        self._refresh_at = -math.inf
+
+    def hurry(self) -> None:
+        """Let the next status leave at once."""
+        self.due_at = self._refresh_at = -math.inf
+
+    def publish(self, status: Status, peers: Peers, now: float) -> list[tuple[int, Status]]:
+        """Return the messages for the present status, each with its receiver."""
+        slot, others = self._slot, peers.live(now)
+        leader = min([slot, *others])
+        status = status._replace(leader=-1 if peers.is_overdue(leader, now) else leader)
+        steady: tuple[int, ...] = ()
+        if status.is_steady and leader == slot:
+            following = (peer for peer, each in others.items() if each.is_steady and each.leader == slot)
+            steady = tuple(peer for peer in following if not peers.is_overdue(peer, now))
+            status = status._replace(steady=steady)
+        elif status.is_steady and status.leader == leader and slot in others[leader].steady:
+            steady = others[leader].steady
+        # A machine gets one more status after it has become steady, and keeps that one.
+        quiet = set() if leader == slot else {*steady} & {*self._steady}
+        if steady and steady == self._steady and now < self._refresh_at:
+            quiet |= self.reached & {leader, *steady}
+        else:
+            self._refresh_at = now + STEADY_SECONDS
+        self.due_at, self.reached, self._steady = now + STATUS_SECONDS, set(), steady
+        return [(peer, status) for peer in peers.links - quiet]

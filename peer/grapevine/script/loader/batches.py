@@ -1,0 +1,437 @@
+"""Gives this machine its shard of each training batch of an unmodified script, as a DistributedSampler with uneven shards would.
+
+All machines draw the same random order (random_order.py), and each takes another part of each batch. So together they use each sample once,
+as one machine would. A loader's batches are divided only when an optimizer has made a step with them. Until then, and in evaluations, each
+machine reads whole batches, which is always correct. Batches that another thread of the script reads are never divided.
+
+The machines have no common position in the data. One that has skipped steps continues where its own loader is.
+"""
+
+from __future__ import annotations
+
+import threading
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
+from typing import Any, Final, TypeVar, cast
+
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, IterableDataset
+
+from grapevine.balancing.shards import EMPTY, WHOLE, Part, PartSchedule
+from grapevine.script.loader.own_batches import cut, num_samples, problem_with
+from grapevine.script.loader.passes import (
+    LoaderBatch,
+    Modes,
+    Pass,
+    Progress,
+    Source,
+    Sources,
+    attach,
+    digest_of,
+    is_in_for_statement,
+    pass_of,
+    place_in_script,
+    read_batch,
+)
+from grapevine.script.loader.random_order import OrderState, StepRandom, has_drawn
+from grapevine.script.loader.step_samples import StepSamples
+from grapevine.script.loader.streams import StreamRequest, divided_streams, filled, prepared_workers
+from grapevine.script.patching import Method, patched
+from grapevine.script.seeds import seed_generators, seeded_numpy
+from grapevine.system.torch_internals import (
+    BASE_SEED,
+    NEXT_INDEX,
+    SAMPLER_ITERATOR,
+    LoaderIterator,
+    NormBase,
+    collates,
+    dataset_of,
+)
+
+T = TypeVar("T")
+
+#: After the end of the training, a script that still asks for so many epochs waits for a number of steps that never comes.
+MAX_EMPTY_PASSES: Final = 1000
+
+_active: Batches | None = None
+
+
+class TrainingComplete(SystemExit):
+    """The training is complete on all machines, but this loop does not end with its data. A program of the user ends with exit code 0, or
+    continues after its `with` block."""
+
+    def __init__(self) -> None:
+        super().__init__(0)
+
+
+def take_part(batch: T) -> T:
+    """Return this machine's part of a batch. Use this in training loops that make their batches themselves, without a DataLoader.
+
+    batch: a tensor, an array or a list with one element for each sample, or a tuple or dict of them. Outside a cluster, the result is the
+    whole batch."""
+    return batch if _active is None else _active.take_part(batch)
+
+
+class Batches:
+    """Divides the training batches of the script in this process.
+
+    num_empty_passes: how many epochs had no data, because the training is complete.
+    min_samples: a shard is filled up to so many samples. random: the random numbers of the steps.
+
+    seed: the same on all machines of the cluster. begin: called once, before the first batch is divided. The script has made at least two
+    steps by then. are_whole: this machine computes whole batches. It reads the batches of an epoch in another order than the others."""
+
+    def __init__(self, seed: int, begin: Callable[[], None], *, are_whole: bool = False) -> None:
+        self._seed, self._begin = seed, begin
+        self._are_whole = are_whole
+        self._offset = 0.0  # where it begins to read whole batches, as a fraction of an epoch
+        self._has_begun = self._has_ended = False
+        self.min_samples = 1
+        self._schedule = PartSchedule()
+        self._own_seed = 0  # added to the seeds of worker processes, so that machines augment their samples differently
+        self._order = OrderState()
+        self.random = StepRandom()
+        self._modes = Modes()
+        self._steps = StepSamples(self._modes)
+        self._sources = Sources()
+        self._num_passes = self.num_empty_passes = 0
+        self._starting: Pass | None = None
+        self._thread: int | None = None  # the one that trains, after its first step
+        self._reading: set[int] = set()  # threads in which a loader reads samples
+        self._threads: set[int] = set()  # those that have read loaders
+        self._has_older_pass = False  # whether the script reads a pass that began before `active`
+        self._own = Progress(Source(), -1, 0)  # of the batches that the loop makes itself
+
+    # for the cluster
+
+    @property
+    def num_ahead(self) -> int:
+        """How many training batches the loaders have requested in advance, for their worker processes."""
+        running = (p.first + p.num_requested for p in self._steps.latest if not p.is_over)
+        return max(max(running, default=0) - self._steps.next_number, 0)
+
+    @property
+    def num_samples(self) -> int:
+        """How many samples this machine has computed."""
+        return self._steps.num_samples
+
+    @property
+    def num_whole(self) -> int:
+        """How many samples the last step should have on all machines together; 0: unknown."""
+        return self._steps.num_whole
+
+    @property
+    def is_first_part(self) -> bool:
+        """Whether the script has received a part of a batch for the first time, and has made no step with it yet."""
+        return self._steps.is_first_part
+
+    @property
+    def digest(self) -> int:
+        """Identifies the samples of the last batch that the script has used; 0: unknown. If the machines have different digests, their data
+        have different orders. For a stream, the digest contains only the number of worker processes and the position."""
+        return self._steps.digest
+
+    @property
+    def problem(self) -> str | None:
+        """Why the batches can't be divided, and what to do; None if they can."""
+        return problem_with(self._longest, self._steps.count, self._steps.num_repeated)
+
+    @property
+    def batch_size(self) -> int:
+        """The size of the largest batch that the machines divide; 0: they divide none."""
+        return 0 if self._are_whole or self.problem is not None else self._longest or 0
+
+    @property
+    def epoch(self) -> int:
+        """How many batches the loop of the last step reads; 0: unknown. Of several loaders, the longest one counts."""
+        return max((each.length or 0 for each in self._steps.latest if each.is_looped), default=0)
+
+    @property
+    def has_loader(self) -> bool:
+        """Whether a step has used the batches of a DataLoader."""
+        return self._sources.longest is not None
+
+    @property
+    def _longest(self) -> int | None:
+        return self._own.source.longest or self._sources.longest
+
+    def use_part(self, part: Part, delay: int, machine: int = 0) -> None:
+        """Compute this part of each batch, after `delay` more training batches. If a step uses several batches, the part changes with
+        the first of them. If that batch has been requested already, the part changes with the next one.
+
+        machine: the number of this one. Machines that join one after another can get the same part, but need different random numbers."""
+        if part.start > 0 and not self._own_seed:
+            self._own_seed = round(part.start * 2**32) - machine
+            if not self._own.num_requested:  # otherwise the loop draws the common order of its batches itself
+                self.random.diverge(self._own_seed, makes_own_batches=self._sources.longest is None)
+        if self._are_whole:
+            self._offset, part = part.start, WHOLE
+        self._schedule.add(part, self._steps.next_number + delay)
+
+    def skip(self) -> None:
+        """Give the script almost empty batches until the next call of `use_part`."""
+        self._schedule.add(EMPTY, self._steps.next_number)
+
+    def catch_up(self, num_steps: int) -> None:
+        """Leave out this machine's part of the next steps whose batches loaders request, because it is late by so many."""
+        self._schedule.num_late += num_steps
+
+    def samples_of_step(self) -> float:
+        """Return how much the gradient of this step counts. Call this exactly once for each step of an optimizer, also before `begin`.
+
+        This is the number of samples that this machine has computed since the last step. It is 0 if its part was empty. If the step has no
+        new batch, as in a GAN, the result is that of the last step. It is 1 if the script has no DataLoader, and for each batch without a
+        known size."""
+        if self._thread is None and threading.get_ident() in self._threads:
+            self._thread = threading.get_ident()
+        weight = self._steps.finish()
+        self.random.leave_batch()
+        if all(p.is_over or p.num_received == p.length for p in self._steps.latest):
+            self.random.leave_pass(self._num_passes)
+        if self._schedule.num_late and not self._steps.latest:  # a script without a DataLoader
+            self._schedule.num_late -= 1
+            return 0.0
+        return weight
+
+    def end(self) -> None:
+        """End all loops over training data now, as if there were no more data."""
+        self._has_ended = True
+
+    def explains(self, error: BaseException | None) -> bool:
+        """Return whether an error probably comes from an epoch without data, for instance from its mean loss."""
+        kinds = (ZeroDivisionError, UnboundLocalError, StopIteration, IndexError)
+        lacks_values = isinstance(error, ValueError | RuntimeError) and "empty" in str(error)
+        return self.num_empty_passes > 0 and (isinstance(error, kinds) or lacks_values)
+
+    def take_part(self, batch: T) -> T:
+        """Return this machine's part of a batch that the loop has made itself. Each call counts as one batch."""
+        if not torch.is_grad_enabled() or self._steps.has_divided_batch:
+            return batch  # an evaluation, or a DataLoader has divided it already
+        self._join(self._own.source)
+        has_loader = self._sources.longest or self._has_older_pass
+        if isinstance(batch, list) and has_loader and len(set(map(num_samples, batch)) - {0}) == 1:
+            return cast(T, list(self.take_part(tuple(batch))))  # a DataLoader has made this list
+        length = num_samples(batch)
+        part = self._next_part(self._own, length)
+        samples = (part or WHOLE).of(length)
+        count, index = samples.stop - samples.start, self._own.num_requested
+        self._own.num_requested += 1
+        self._steps.receive(LoaderBatch(self._own, index, count, length, part is not None, self._modes.is_evaluation))
+        if self._has_begun:
+            self.random.enter(self._own_seed, is_pass=False)
+        return batch if part is None else cut(batch, samples if count else slice(0, 1))
+
+    # passes
+
+    def _join(self, source: Source) -> None:
+        """Join the cluster if the script is about to train with this source."""
+        if not self._has_begun and source.is_training and self._steps.batches_per_step and torch.is_grad_enabled():
+            self._has_begun = True
+            self._order.separate()
+            self._begin()
+
+    def _new_pass(self, loader: DataLoader[Any], source: Source) -> Pass:
+        current = Pass(loader, source, self._num_passes, self._steps.next_number, self._seed, self._order)
+        current.place = place_in_script()
+        self._steps.begin_pass(current)
+        self._num_passes += 1
+        return current
+
+    def _stops(self, source: Source) -> bool:
+        """Return whether the script gets no more data from this source, because the training is complete."""
+        if not (self._has_ended and source.is_training and torch.is_grad_enabled()):
+            return False
+        self.num_empty_passes += 1
+        if self.num_empty_passes > MAX_EMPTY_PASSES:
+            raise TrainingComplete
+        return True
+
+    # parts
+
+    def _trains_with(self, progress: Progress) -> bool:
+        is_evaluation = self._modes.is_evaluation and not progress.source.ignores_mode
+        return progress.is_training and not is_evaluation and torch.is_grad_enabled()
+
+    def _next_part(self, progress: Progress, length: int) -> Part | None:
+        """Return this machine's part of the next batch; None: the batch is not divided."""
+        if not self._trains_with(progress):
+            return None
+        return self._schedule.next_part(
+            progress.first + progress.num_requested, length, self._steps.begins_step(progress)
+        )
+
+    def _divide(self, current: Pass, indices: Any, is_batch: bool, dataset: Any) -> Any:
+        """Return the indices of this machine's part of a batch. If it is empty, a sample takes its place."""
+        length = len(indices) if is_batch else 1
+        part = self._next_part(current, length)
+        is_cut = is_batch and part not in (None, WHOLE)
+        own = indices[part.of(length)] if part and is_cut else indices
+        count = 0 if part is EMPTY else len(own) if is_batch else 1
+        current.requested.append(
+            LoaderBatch(
+                current,
+                current.num_requested,
+                count,
+                length if is_batch else 0,
+                part is not None,
+                self._modes.is_evaluation,
+                digest_of(indices, dataset) if is_batch else 0,
+            )
+        )
+        current.num_requested += 1
+        return filled(own, indices, self.min_samples) if is_cut else own
+
+    def _request_stream(self, current: Pass, length: int) -> StreamRequest:
+        index, part = current.num_requested, self._next_part(current, length)
+        current.num_requested += 1
+        return StreamRequest(length, index, part, current.order, self.min_samples)
+
+    # hooks in torch
+
+    @contextmanager
+    def active(self, *, has_seed: bool = False) -> Iterator[None]:
+        """Divide the training batches of all loops that run inside a `with` block. has_seed: the script has set a seed already."""
+        global _active
+        if not has_seed:
+            seed_generators(self._seed)
+        _active = self
+        with (
+            patched(DataLoader, "__iter__", self._start_pass),
+            patched(LoaderIterator, "__init__", self._seed_workers),
+            patched(LoaderIterator, NEXT_INDEX, self._request),
+            patched(LoaderIterator, "__next__", self._next),
+            patched(nn.Module, "train", self._change_mode),
+            patched(NormBase, "__init__", self._need_two),
+            divided_streams(),
+            seeded_numpy(),
+        ):
+            try:
+                yield
+            finally:
+                _active = None
+
+    def _start_pass(self, iterate: Method) -> Method:
+        def new(loader: DataLoader[Any]) -> Any:
+            if self._is_other_loop():
+                return iterate(loader)
+            source = self._sources.of(loader)
+            self._join(source)
+            if self._stops(source):
+                return iter(())
+            current = self._new_pass(loader, source)
+            before, self._starting = self._starting, current
+            try:
+                with current.random, prepared_workers(loader) if current.is_stream else nullcontext():
+                    iterator = iterate(loader)
+            finally:
+                self._starting = before
+            attach(current, iterator)
+            weakref.finalize(iterator, self._after_pass, current.source).atexit = False
+            return iterator
+
+        return new
+
+    def _after_pass(self, source: Source) -> None:
+        """Handle that the script has dropped the iterator of a pass, for instance with `break`."""
+        is_idle = not (self._starting or self._reading) and self._is_own_thread()
+        if _active is self and is_idle and source.is_training and self.random.is_own:
+            self.random.leave_pass(self._num_passes)
+
+    def _is_other_loop(self) -> bool:
+        """Return whether this is not the training loop, but another thread that evaluates the model, or a data set that reads a loader."""
+        thread = threading.get_ident()
+        self._threads.add(thread)
+        return thread in self._reading or not self._is_own_thread()
+
+    def _is_own_thread(self) -> bool:
+        """Return whether this thread trains, as far as this is known."""
+        return self._thread in (None, threading.get_ident())
+
+    @contextmanager
+    def _read_samples(self) -> Iterator[None]:
+        """Leave the loaders alone that this thread reads inside a `with` block."""
+        thread = threading.get_ident()
+        is_first = thread not in self._reading
+        self._reading.add(thread)
+        try:
+            yield
+        finally:
+            if is_first:
+                self._reading.discard(thread)
+
+    def _seed_workers(self, make: Method) -> Method:
+        def new(iterator: Any, loader: DataLoader[Any]) -> None:
+            random: AbstractContextManager[None] = nullcontext()
+            if self._starting is None and not self._is_other_loop():
+                # The loader has a method `__iter__` of its own, like StatefulDataLoader.
+                source = self._sources.of(loader)
+                self._join(source)
+                current = self._new_pass(loader, source)
+                attach(current, iterator)
+                random = current.random
+            with random:
+                make(iterator, loader)
+            if not isinstance(loader.dataset, IterableDataset):  # all machines must read the same stream
+                setattr(iterator, BASE_SEED, getattr(iterator, BASE_SEED) + self._own_seed)
+
+        return new
+
+    def _request(self, next_index: Method) -> Method:
+        def new(iterator: Any) -> Any:
+            current = pass_of(iterator) if self._is_other_loop() else self._starting or pass_of(iterator)
+            if current is None:
+                return next_index(iterator)
+            current.rotate(iterator, self._offset)
+            draw = partial(next_index, iterator)
+            if current.is_stream:
+                return self._request_stream(current, len(current.draw(draw) or ()))
+            indices = current.draw(draw)
+            if current.num_draws == 1:
+                current.draws_at_start |= has_drawn(getattr(iterator, SAMPLER_ITERATOR))
+            is_batch = collates(iterator) or isinstance(indices, list)
+            return self._divide(current, indices, is_batch, dataset_of(iterator))
+
+        return new
+
+    def _next(self, read: Method) -> Method:
+        def new(iterator: Any) -> Any:
+            if (current := pass_of(iterator)) is None:
+                self._has_older_pass |= not self._reading and self._is_own_thread()
+                return read(iterator)
+            if not self._is_own_thread():
+                current.source.is_training, iterator.grapevine_pass = False, None
+                return read(iterator)
+            self._join(current.source)
+            if self._stops(current.source):
+                raise StopIteration
+            if self._has_begun and self._trains_with(current) and current.num_received != current.length:
+                self.random.enter(self._own_seed)
+            if not current.num_received:
+                current.is_looped = is_in_for_statement()
+            with self._read_samples():
+                batch, data = read_batch(current, partial(read, iterator))
+            if torch.is_grad_enabled():
+                self._steps.receive(batch)
+            return data
+
+        return new
+
+    def _need_two(self, make: Method) -> Method:
+        """BatchNorm needs at least two samples."""
+
+        def new(module: Any, *args: Any, **options: Any) -> None:
+            self.min_samples = 2
+            make(module, *args, **options)
+
+        return new
+
+    def _change_mode(self, train: Method) -> Method:
+        def new(module: nn.Module, mode: bool = True) -> Any:
+            if self._is_own_thread():
+                self._modes.set(module, mode)
+            return train(module, mode)
+
+        return new

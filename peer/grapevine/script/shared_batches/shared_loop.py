@@ -1,0 +1,488 @@
+"""A training loop as a rank of synchronous data parallelism.
+
+All machines run the same loop. Each one computes a shard of every batch (batches.py). The gradients are all-reduced before their first use
+(gradients.py), so all machines make the same optimizer steps. A machine that joins late copies the model and the optimizer, but neither the
+variables of the script nor the position in the data.
+
+The daemon is another process (loop_daemon.py), so the process of the loop imports no network library.
+"""
+
+from __future__ import annotations
+
+import gc
+import math
+import os
+import time
+from collections import Counter
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from functools import cached_property
+from pathlib import Path
+from typing import Final, TypeAlias
+
+import torch
+from torch import Tensor
+
+from grapevine.allreduce.contribution import SKIPPED, Contribution, Sum, optimizer_of
+from grapevine.allreduce.low_rank import compressed_bytes
+from grapevine.balancing.pace import Pace, cure_for
+from grapevine.balancing.shards import Share
+from grapevine.channel import messages as channel
+from grapevine.channel.messages import (
+    Alone,
+    Restore,
+    Start,
+    Summed,
+    TrainingEnded,
+)
+from grapevine.checkpoints.snapshot import BadSnapshot, digest_tree, pack_tree, unpack_tree
+from grapevine.script.daemon_connection import ClusterError, DaemonConnection
+from grapevine.script.loader.batches import Batches, TrainingComplete
+from grapevine.script.state.optimizer_state import StateError, parameters_of
+from grapevine.script.step_gradients.agreement import Agreement
+from grapevine.script.step_gradients.hooks import Gradients
+from grapevine.system.own_process import print_notice, print_warning
+from grapevine.system.torch_internals import NormBase
+
+Optimizer: TypeAlias = torch.optim.Optimizer
+
+#: If fewer than `min_peers` machines are connected after this many seconds, a line informs the user.
+PATIENT_SECONDS: Final = 1.0
+#: After the end of the training, frameworks still use the batches that they have received in advance. A loop that makes more steps than
+#: this does not end with its data.
+MAX_LATE: Final = 5
+#: A loop that does not use a DataLoader joins at this step of an optimizer, or after so many steps of different ones. One with
+#: a DataLoader does so a step later, if the loader has not joined before.
+JOINS_AT_STEP: Final = 3
+MAX_FIRST_SUMS: Final = 100
+SKIPPING: Final = (
+    "this machine skips the steps that the others have made without it, so the script counts too few epochs and batches, reads other "
+    "batches than the others, and trains on after their end"
+)
+
+
+class SplitLoop:
+    """The steps of a training loop with its cluster. If the connection is lost, the loop continues alone.
+
+    Attributes:
+    pace: the measured speed of the steps.
+    num_cores: how many threads this process may use while all others on this computer rest. 0: don't change their number."""
+
+    def __init__(
+        self,
+        daemon: DaemonConnection,
+        min_peers: int = 1,
+        *,
+        whole_batches: bool = False,
+        seed: int | None = None,
+        ratio: float = 0.0,
+    ) -> None:
+        """whole_batches: this machine computes whole batches. seed: that of the cluster. If it is unknown, this waits until the daemon has
+        joined the cluster; otherwise the first step does. ratio: of `--compress`, or 0. Raises ClusterError."""
+        self._num_steps = 0
+        self._ratio, daemon.cure = ratio, cure_for(ratio)
+        self.pace = Pace(is_whole=whole_batches, cure=daemon.cure)
+        self.num_cores = 0
+        self._min_peers = min_peers
+        self._pid = os.getpid()
+        self._patches = ExitStack()
+        self.on_first_step: Callable[[], object] = lambda: None
+        self._has_begun = self._has_ended = self._must_save = False
+        self._num_sums = self._num_small = 0
+        # Before the loop joins: the kind of the last gradient, the size of the largest one, and the steps of each optimizer.
+        self._kind, self._num_elements, self._first_steps = "", 0, Counter[str]()
+        self._is_stale = False  # whether the gradients of this step belong to the model before a copy
+        self._num_threads = torch.get_num_threads()
+        self._whole_seconds = 0.0  # the duration of the last step that this machine has made before it joined
+        self._last_sum_at = 0.0
+        self._alone_until = 0.0  # the loop makes steps without the daemon until this time
+        self._alone = Alone()
+        self._skips = False  # whether a copied state contains the step of the next sum
+        self._num_late = self._num_skipped = 0
+        self._is_silent = whole_batches  # or if it has printed why batches can't be shared
+        self._samples: float | None = None  # of a step, if the loop reports them
+        self._loss: float | None = None
+        self._computes_since = time.monotonic()
+        self._daemon, daemon.on_lost = daemon, self._continue_alone
+        self.batches = Batches(self._daemon.join().seed if seed is None else seed, self._begin, are_whole=whole_batches)
+        self.gradients = Gradients(self, self._weight, print_warning)
+        self.batches.random.accelerators = self.gradients.accelerators
+        self.gradients.ratio = ratio
+        self.gradients.on_step = self._after_step
+        self.gradients.agreement = Agreement(self._batch_mark, print_warning)
+        self.gradients.is_alone = self._add_alone
+        self.gradients.num_whole = lambda: self.batches.num_whole
+        self.gradients.on_refusal = self._refuse
+
+    def activate(self) -> None:
+        """Share the batches and the gradients of this process from now on. Models, optimizers and loaders may exist already."""
+        if any(issubclass(type(each), NormBase) for each in gc.get_objects()):
+            self.batches.min_samples = 2
+        has_seed = torch.initial_seed() < 2**32  # torch's own first seed has 64 random bits
+        self._patches.enter_context(self.batches.active(has_seed=has_seed))
+        self._patches.enter_context(self.gradients.active())
+
+    # for the user
+
+    def step(self, samples: int = 1, loss: float | None = None) -> None:
+        """Report the last step of the optimizer. samples: the number of its samples, if the loop uses no DataLoader. loss: their mean loss,
+        which is only displayed."""
+        self._samples, self._loss = float(samples), None if loss is None else float(loss)
+
+    @property
+    def steps(self) -> int:
+        """How many steps the loop has made with the cluster."""
+        return self._num_steps
+
+    @property
+    def peer(self) -> int:
+        """The number of this machine in the cluster."""
+        return self._daemon.join().peer
+
+    @property
+    def is_connected(self) -> bool:
+        return self._daemon.is_open
+
+    @property
+    def num_others(self) -> int:
+        """How many other peers take part now."""
+        return self._daemon.num_others
+
+    @property
+    def has_trained(self) -> bool:
+        """Whether the loop has made a step."""
+        return self._num_sums > 0
+
+    @property
+    def gain(self) -> float:
+        """How many times as fast as the fastest machine alone the cluster is."""
+        return self.pace.gain
+
+    def summary(self) -> list[str]:
+        """Return sentences about the steps, the gain and the loss. There are none if the loop has made no step."""
+        if not self.pace.num_steps:
+            return []
+        sentences = list(self.pace.summary())
+        if losses := self.gradients.whole_loss:
+            sentences.append(f"the loss of the last step is {sum(map(float, losses)):.4g}")
+        if self.pace.has_shared and self.batches.num_whole:
+            sentences.append(
+                "sums over training batches that the script has printed contain only the samples of this machine"
+            )
+        return sentences
+
+    def close(self, *, is_complete: bool = True) -> None:
+        """Leave the cluster. Further calls have no effect. is_complete: whether the loop has ended normally. Machines that still make
+        steps continue. If there are none, the resting machines get the final model."""
+        if os.getpid() != self._pid:
+            return
+        self._patches.close()
+        if not self.is_connected:
+            return
+        if is_complete and not self._has_ended:
+            self._daemon.finish(self._save_final)
+        self._daemon.close()
+
+    def _save_final(self) -> None:
+        print_notice("the training is complete; another machine gets the final model from this one")
+        self._save()
+
+    def has_run_out(self, error: BaseException | None) -> bool:
+        """Return whether the loop has failed only because the training is complete. If so, inform the user."""
+        if has_run_out := self.batches.explains(error):
+            print_notice(f"the training is complete; the loop has ended in an epoch that had no data left ({error!r})")
+        return has_run_out
+
+    # `Adder`, for the gradients
+
+    def allocate(self, num_elements: int) -> Tensor:
+        return self._daemon.allocate(num_elements)
+
+    def add_up(self, vector: Tensor, contribution: Contribution) -> Sum:
+        now, copying = time.monotonic(), self.gradients.copy_time.take()
+        self._last_sum_at += copying
+        total = self._add_up(vector, contribution, max(now - copying - self._computes_since, 0.0))
+        if total is not SKIPPED:
+            num_bytes = self._compressed_bytes(contribution) or vector.nbytes
+            self._report_step(time.monotonic() - now + copying, contribution.weight, total.weight, num_bytes)
+        return total
+
+    def _compressed_bytes(self, about: Contribution) -> int:
+        return compressed_bytes(about.shapes, about.num_exact, self._ratio) if about.shapes else 0
+
+    def _report_step(self, waiting: float, own: float, total: float, num_bytes: int) -> None:
+        if self.gradients.is_in_step:
+            self.pace.add_wait(waiting, 1, num_bytes)
+            return
+        self.pace.add(waiting, own, total, num_bytes)
+        self.pace.num_missing += max(self.batches.num_whole - total, 0.0)
+        self._report_pace()
+
+    def _report_pace(self) -> None:
+        self.pace.num_gone = max(self.pace.num_machines - 1 - self.num_others, 0)
+        for sentence in self.pace.news():
+            print_notice(sentence)
+
+    def _add_up(self, vector: Tensor, contribution: Contribution, computed: float) -> Sum:
+        own = Sum(contribution.weight, contribution.present, contribution.is_finite, contribution.settings)
+        self._num_sums += 1
+        if self._num_sums == 1:
+            self.on_first_step()
+        if self._must_save:
+            self._save()
+        if self._has_begun:
+            self._is_stale &= self.gradients.is_in_step
+        else:
+            self._begin_if_due(contribution, self._compressed_bytes(contribution) or vector.numel())
+        if self._is_stale:
+            contribution = contribution._replace(weight=0.0, present=0)
+        if self._skips:  # the state of another machine contains this step
+            self._skips = bool(contribution.last_kind)
+            return SKIPPED
+        if self._has_ended:
+            self._num_late += 1
+            if self._num_late > MAX_LATE:
+                print_notice("another machine has completed the training, so this loop ends here, with the final model")
+                raise TrainingComplete
+            return SKIPPED
+        if not self._has_begun or not self.is_connected:
+            return own
+        total = self._exchange(vector, contribution, computed) or own
+        self._skips = total is SKIPPED and bool(contribution.last_kind)
+        return total
+
+    def _begin_if_due(self, contribution: Contribution, num_elements: int) -> None:
+        """Measure one of the first steps, and join before a step if no loader has done so."""
+        if not self.gradients.is_in_step:
+            now = time.monotonic()
+            self._whole_seconds, self._last_sum_at = now - self._last_sum_at, now
+            self._first_steps[optimizer := optimizer_of(contribution.kind)] += 1
+            # With two steps in an epoch, `Batches` knows the batches of a step only after the third one. It must join first, between steps.
+            if (
+                self._first_steps[optimizer] >= JOINS_AT_STEP + self.batches.has_loader
+                or self._num_sums > MAX_FIRST_SUMS
+            ):
+                self._begin()
+        self._kind, self._num_elements = contribution.kind, max(self._num_elements, num_elements)
+
+    def _exchange(self, vector: Tensor, contribution: Contribution, computed: float) -> Sum | None:
+        """Replace the vector by the weighted mean of those of all machines. Return None if this machine is alone.
+
+        computed: how many seconds this machine has computed since the last exchange."""
+        if not self.is_connected:
+            return None
+        contribution = contribution._replace(
+            has_own_batch=self.batches.problem is not None,
+            num_made=self._num_sums,
+            batch_size=self.batches.batch_size,
+        )
+        memory, samples = self._daemon.number_of(vector), contribution.weight
+        alone, self._alone, self._alone_until = self._alone, Alone(), 0.0
+        loss = self.gradients.loss if self._loss is None else self._loss
+        factors = self.gradients.factors
+        scratch = None if factors is None else self._daemon.number_of(factors.scratch)
+        self._daemon.send(
+            channel.Step(memory, contribution, computed, samples, self.batches.num_ahead, alone, loss, scratch)
+        )
+        total = self._wait_for_sum()
+        self._computes_since = time.monotonic()
+        self.gradients.losses.is_idle = self._alone_until > 0
+        return total
+
+    def _add_alone(self, weight: float, kind: Callable[[], str], is_last: bool) -> bool:
+        """Return whether the gradient of this step stays on this machine. If so, count this step."""
+        is_alone = self._alone_until > 0 and self._step_alone(weight, kind if is_last else None)
+        self._num_sums += is_alone
+        if is_alone and not self.gradients.is_in_step:
+            # A machine that has left can have parts of batches that were fetched in advance.
+            self.pace.num_missing += max(self.batches.num_whole - weight, 0.0)
+            self.pace.add(0.0, weight, weight)
+        return is_alone
+
+    def _step_alone(self, weight: float, kind: Callable[[], str] | None) -> bool:
+        """Count a step while no other machine takes part. Return False if the loop must skip it. kind: None if further sums follow
+        before the step.
+
+        The loop reports a step to the daemon from time to time, so that machines can join after it. This needs no gradient: after a
+        step without the daemon, no other machine has the same model, so none can add to it."""
+        now = time.monotonic()
+        if now < self._alone_until or not self._alone.num_steps or kind is None:
+            self._count_alone(weight, now)
+        else:
+            self.gradients.loss = sum(map(float, self.gradients.whole_loss)) or None
+            own = Contribution(kind(), weight, 1, True, "")
+            self._skips = self._exchange(self._nothing, own, now - self._computes_since) is SKIPPED
+            self._report_pace()
+        return not self._skips
+
+    @cached_property
+    def _nothing(self) -> Tensor:
+        """The vector of a step without a gradient."""
+        return self.allocate(1)
+
+    def _count_alone(self, samples: float, now: float) -> None:
+        num_steps, before, seconds = self._alone
+        self._alone = Alone(num_steps + 1, before + samples, seconds + now - self._computes_since)
+        self._num_steps += 1
+        self._computes_since = now
+
+    def _batch_mark(self) -> float:
+        """Return the number for `Agreement`. A loop that has skipped steps reads other batches, and has printed that already."""
+        if self._num_skipped:
+            return math.nan
+        return 0.0 if self.pace.is_whole else self.batches.digest / 2**32
+
+    def _weight(self) -> float:
+        samples = self.batches.samples_of_step()
+        self._num_small -= not samples
+        return samples if self._samples is None or self.batches.problem is None else self._samples
+
+    def _wait_for_sum(self) -> Sum | None:
+        """Return the sum of a step, or None if the connection is lost."""
+        while (message := self._daemon.receive()) is not None:
+            match message:
+                case channel.Project() if self.gradients.factors is not None:
+                    self.gradients.factors.project()
+                    self._daemon.send(message)
+                case Summed():
+                    return self._take_result(message)
+                case Restore(path, share, is_final):
+                    self._load(Path(path), share, is_final)
+                    return SKIPPED
+                case TrainingEnded(has_model):
+                    self._end(has_model)
+                    return SKIPPED
+        return None
+
+    def _end(self, has_model: bool) -> None:
+        """Handle that the training is complete for all machines."""
+        self._has_ended = True
+        if not has_model:
+            self.gradients.whole_loss = ()
+            raise TrainingComplete
+        self.batches.end()
+
+    def _take_result(self, result: Summed) -> Sum:
+        self._num_steps += 1
+        self._use(result.share)
+        self._report_problem()
+        if result.num_behind > max(self._num_small, 0):
+            self.batches.catch_up(result.num_behind - max(self._num_small, 0))
+            self._num_small = result.num_behind
+        self._must_save = result.saves
+        self._alone_until = time.monotonic() + result.alone_seconds if result.alone_seconds else 0.0
+        total = result.sum
+        return total if total.weight else total._replace(present=0)
+
+    def _use(self, share: Share | None) -> None:
+        if share is not None:
+            self.pace.use(share)
+            self.batches.use_part(share.part, share.delay, self.peer if share.part.start else 0)
+            if self.num_cores:
+                before, after = self._num_threads, self.num_cores
+                if share.num_machines > 1:
+                    before, after = after, before
+                if torch.get_num_threads() == before:  # otherwise the script has set it
+                    torch.set_num_threads(after)
+
+    def _report_problem(self) -> None:
+        """Print once why the machines can't share the batches, if there are other machines."""
+        if self._is_silent or not self.num_others or (problem := self.batches.problem) is None:
+            return
+        self._is_silent = True
+        print_notice(f"{problem}. Now each machine computes whole batches, so the steps get no shorter")
+
+    def _refuse(self, sentence: str) -> None:
+        """Continue without the cluster, because the gradients of this script can't be added up."""
+        self._has_begun = True
+        self._daemon.lose(sentence)
+
+    # the state
+
+    def _after_step(self, optimizer: Optimizer) -> None:
+        if self._must_save and self.gradients.is_between_steps:
+            self._save()
+        if self._daemon.must_export and self.gradients.is_between_steps:
+            self._daemon.export(
+                [each for one in self.gradients.optimizers for each in parameters_of(one)],
+                self._num_sums + self._num_skipped,
+            )
+
+    def _state(self) -> dict[str, object]:
+        """Return what another machine needs to continue the training. Raises StateError."""
+        return {
+            "training": self.gradients.state(),
+            "counts": [self._num_sums + self._num_skipped, self.pace.num_missing],
+        }
+
+    def _digest(self) -> int | None:
+        """Return a number that identifies the state of the loop. Return None if no other machine could have the same state now."""
+        if self.num_others or self._min_peers > 1:
+            with suppress(StateError, BadSnapshot):
+                return int.from_bytes(digest_tree(self._state())[:6])
+        return None
+
+    def _save(self) -> None:
+        """Write the state of the loop to a file, because another machine needs it."""
+        self._must_save = False
+        try:
+            packed = pack_tree(self._state())
+        except (StateError, BadSnapshot) as error:
+            sentence = str(error) if isinstance(error, StateError) else f"the state of this training {error}"
+            print_notice(f"another machine can't join: {sentence}")
+            packed = pack_tree({"refusal": sentence})
+        self._daemon.send_state(packed)
+
+    def _load(self, path: Path, share: Share, is_final: bool) -> None:
+        """Continue with the state of another machine."""
+        state = unpack_tree(path.read_bytes())
+        channel.remove(path)
+        if "refusal" in state:
+            raise ClusterError(state["refusal"])
+        try:
+            self.gradients.restore(state["training"])
+        except StateError as error:
+            raise ClusterError(str(error)) from None
+        self._use(share._replace(delay=0))
+        num_sums, num_missing = state["counts"]
+        # The final state replaces the steps that this loop has made after the end.
+        self.pace.num_missing = num_missing if is_final else max(self.pace.num_missing, num_missing)
+        self._num_skipped = max(num_sums - self._num_sums, 0)
+        if self._num_skipped and not (self.pace.has_copied or is_final):
+            print_notice(SKIPPING)
+        self.pace.has_copied |= self._num_skipped > 0
+        self._is_stale = True
+        self._computes_since = time.monotonic()
+
+    # joining
+
+    def _begin(self) -> None:
+        """Begin to make steps with the other machines. Continue with their state if they train already."""
+        if self._has_begun or not self.is_connected:
+            return
+        self._has_begun = True
+        self._daemon.join()
+        size = self._num_elements if self.batches.problem is None else 0  # whole batches of its own always help
+        self._daemon.send(channel.Ready(self._kind, self._whole_seconds, self._digest(), size))
+        if self.num_others + 1 < self._min_peers and not self._daemon.has_message(PATIENT_SECONDS):
+            print_notice(f"waiting until {self._min_peers} machines are connected, at most two minutes")
+        while (message := self._daemon.receive()) is not None:
+            match message:
+                case Start(share, saves):
+                    if saves:
+                        self._save()
+                    self._use(share)
+                    break
+                case Restore(path, share, is_final):
+                    self._load(Path(path), share, is_final)
+                    break
+                case TrainingEnded(has_model):
+                    self._end(has_model)
+                    break
+        self._daemon.can_go_on = True
+        self._computes_since = time.monotonic()
+
+    def _continue_alone(self, reason: str) -> None:
+        if self._has_begun:
+            self._use(Share())
+            print_notice(f"{reason}; the loop continues without the cluster")

@@ -1,0 +1,332 @@
+"""A divided call of a module, as one node in the script's autograd graph.
+
+The forward pass computes this machine's shards, each with a graph of its own. The backward pass gets the gradients of the whole results,
+which are the same on all machines, and goes back through these graphs. Any other shard can be computed again at any time, because the
+call keeps its whole arguments and its random seed.
+
+If one result depends on another one, the script's graph has an edge between the two. It carries nothing, unless the script looks at the
+gradient of the earlier result. Then each machine computes all shards."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from grapevine.protocols.shared_calls.fingerprints import Fingerprint
+from grapevine.protocols.shared_calls.messages import Division
+from grapevine.script.shared_calls.calls.shards import Shard, Shards
+from grapevine.script.shared_calls.exchanges import Exchanges, Sum
+from grapevine.script.shared_calls.profile.kinds import Kind
+from grapevine.script.shared_calls.reduction.gradient_layout import Gradients
+from grapevine.script.shared_calls.reduction.gradients import Backward, PendingGradients, add_zeros, captured
+from grapevine.script.shared_calls.tensors.call_context import has_hooks
+from grapevine.script.shared_calls.tensors.graphs import backward
+from grapevine.script.shared_calls.tensors.rows import take_rows
+from grapevine.system.torch_internals import backward_keeps_graph, backward_pass_id, backward_reaches_all_leaves
+
+
+class Output(NamedTuple):
+    """A result of a divided call, or a function of one. select: returns it for a shard. dim: that of its rows; negative: the shards are
+    added up with `weights`, or with 1 if they are not in there."""
+
+    select: Callable[[Shard], Tensor]
+    dim: int
+    weights: Mapping[range, float] = {}
+
+
+_Seeds = Sequence[tuple[Output, Tensor]]
+
+
+class _Pass:
+    """One backward pass of the script. seeds: the gradients of results so far. shards, aliases: of `_whole`, if it was needed."""
+
+    def __init__(self, number: int) -> None:
+        self.number = number
+        self.seeds: list[tuple[Output, Tensor]] = []
+        self.shards: list[Shard] = []
+        self.aliases: list[Tensor] = []
+
+
+class DividedCall:
+    """sources: the machine that has computed each shard, by its rows; none if each machine needs all shards.
+    pieces: the rows of all shards. large_results: each `LazyResult` of this call."""
+
+    def __init__(
+        self,
+        exchanges: Exchanges,
+        pending: PendingGradients,
+        kind: Kind,
+        shards: Shards,
+        sources: Mapping[range, int],
+        pieces: Sequence[range],
+    ) -> None:
+        self.exchanges, self.kind, self.shards, self.sources = exchanges, kind, shards, sources
+        self.pieces = pieces
+        self._pass = _Pass(-1)
+        self.large_results: list[weakref.ref[Any]] = []
+        self.was_exact = exchanges.is_exact
+        self._pending = pending
+        self._rows: Division = {}
+        for rows, machine in sorted(sources.items(), key=lambda pair: pair[1]):
+            self._rows[machine] = self._rows.get(machine, 0) + len(rows)
+
+    def _shards_of(self, machines: Sequence[int]) -> list[range]:
+        return [rows for rows, machine in self.sources.items() if machine in machines]
+
+    def timed(self) -> AbstractContextManager[None]:
+        """Count a `with` block for the lap of this call."""
+        return self.exchanges.gain.sheet.also_in(self.kind.costs.laps.accounts)
+
+    def collect(
+        self, like: Sequence[Tensor], dims: Sequence[int], values: Callable[[range], Sequence[Tensor | None]]
+    ) -> list[Tensor] | None:
+        """Return whole tensors from those of the shards. Return None if they are unknown, because this machine fast-forwards.
+
+        like: their shapes, types and devices. dims: as in `Output`. values: returns the tensors of a shard."""
+        sizes = [each.numel() for each in like]
+
+        def write(shards: Sequence[range], vector: Tensor) -> None:
+            vector.zero_()
+            for rows in shards:
+                for part, each, dim, value in zip(
+                    vector.split_with_sizes(sizes), like, dims, values(rows), strict=True
+                ):
+                    if value is not None:
+                        whole = part.view(each.shape)
+                        (whole if dim < 0 else take_rows(whole, dim, rows, self.shards.size)).add_(
+                            value.detach().as_subclass(Tensor).to("cpu", torch.float32)
+                        )
+
+        with self.timed(), self.exchanges.inside(), torch.no_grad():
+            if self.sources:
+                name = f"{self.kind.number} {[tuple(each.shape) for each in like]} {self._rows}"
+                total = self.exchanges.add_up(
+                    Sum(
+                        name,
+                        self.kind.number,
+                        Fingerprint(),
+                        self._rows,
+                        sum(sizes),
+                        lambda machines, vector: write(self._shards_of(machines), vector),
+                    )
+                )
+                self.kind.costs.num_exchanges += 1
+                self.kind.costs.result_bytes += 4 * sum(sizes)
+            elif self.exchanges.is_exact:
+                write(self.pieces, total := torch.empty(sum(sizes), dtype=torch.float32, device="cpu"))
+            else:
+                total = None
+            if total is None:
+                return None
+            parts = [
+                part if each.is_floating_point() else part.round()
+                for part, each in zip(total.split_with_sizes(sizes), like, strict=True)
+            ]
+            return [
+                self.shards.in_order(part.view(each.shape), dim, self.pieces).to(each.device, each.dtype, copy=True)
+                for part, each, dim in zip(parts, like, dims, strict=True)
+            ]
+
+    # the backward pass
+
+    @property
+    def present(self) -> _Pass:
+        """`autograd.grad` can end a pass before it reaches the call."""
+        if self._pass.number != backward_pass_id():
+            self._pass = _Pass(backward_pass_id())
+        return self._pass
+
+    def inner_gradient(self, inputs: Sequence[Tensor], output: Output, value: Tensor) -> Tensor | None:
+        """Return the gradient that a result gets from the later results, if the script can see it."""
+        present = self.present
+        if not present.seeds or (_is_ordinary() and not (value.retains_grad or has_hooks((), [value]))):
+            return None
+        self.kind.is_whole = True
+        if not self.exchanges.is_exact:
+            return 0 * value
+        with self.exchanges.inside("shards again"):
+            with torch.enable_grad():
+                inner = [output.select(shard) for shard in self._whole(inputs, present)]
+            found = self._differentiate(present, inner, retains=True)
+        parts = [torch.zeros_like(like) if each is None else each for each, like in zip(found, inner, strict=True)]
+        if output.dim >= 0:
+            gradient = self.shards.in_order(torch.cat(parts, output.dim), output.dim, self.pieces)
+        else:
+            gradient = torch.stack(parts).sum(0) / sum(output.weights.get(rows, 1.0) for rows in self.pieces)
+        # It now takes the way through the script's graph, so the way inside the shards must not count.
+        present.seeds.append((output, -gradient))
+        return gradient
+
+    def backward(self, inputs: Sequence[Tensor]) -> list[Tensor | None]:
+        """Return the gradients of the differentiable arguments, and then those of the trained parameters. In an ordinary backward pass,
+        the latter are None, and reach `.grad` with the next all-reduce."""
+        present, self._pass = self.present, _Pass(-1)
+        seeds, exchanges, trained, is_ordinary = present.seeds, self.exchanges, self.shards.trained, _is_ordinary()
+        self.kind.is_whole |= not is_ordinary
+        if not seeds:
+            return [None] * (len(inputs) + len(trained))
+        # The script can add hooks after the call.
+        if self.kind.is_whole or not self.sources or has_hooks((), trained):
+            if exchanges.is_exact:
+                with exchanges.inside("shards again"):
+                    self._whole(inputs, present)
+                    return self._differentiate(present, present.aliases, retains=False)
+            if is_ordinary:
+                add_zeros(trained)
+            return [*(0 * each for each in inputs), *(None if is_ordinary else 0 * each for each in trained)]
+        # The log of a restarted machine has shards of its earlier process. A fast-forward does not compute them again.
+        own, found = self._shards_of([exchanges.slot] * exchanges.is_exact), dict[range, list[Tensor | None]]()
+
+        def compute() -> None:
+            found.update({rows: self._back(rows, seeds, self._pending.own) for rows in own})
+
+        def add(machine: int, gradients: Gradients) -> None:
+            for rows in self._shards_of([machine]):
+                self._back(rows, seeds, gradients)
+
+        num_bytes = self.shards.num_bytes + sum(seed.nbytes for _, seed in seeds)
+        whole = Backward(self.kind, trained, self._rows, [seed for _, seed in seeds], num_bytes, add)
+        before = exchanges.gain.sheet.read()["shards again"]
+        seconds = self._pending.run(whole, compute, self.shards.device, may_stream=len(own) < 2 and not inputs)
+        if own:
+            self.kind.costs.backward += seconds
+            again = exchanges.gain.sheet.read()["shards again"] - before  # one machine would have kept its graph
+            exchanges.gain.add_shard(self.kind, sum(map(len, own)) / self.shards.size, max(seconds - again, 0.0))
+        gradients = (
+            self.collect(inputs, self.shards.input_dims, lambda rows: found.get(rows) or self._back(rows, seeds, {}))
+            if inputs
+            else []
+        )
+        return [*(gradients or map(torch.zeros_like, inputs)), *[None] * len(trained)]
+
+    def _gradients_for(self, shard: Shard, seeds: _Seeds) -> tuple[list[Tensor], list[Tensor | None]]:
+        """Return (the results of a shard, their gradients)."""
+        gradients: list[Tensor | None] = []
+        for output, seed in seeds:
+            weight = output.weights.get(shard.rows, 1.0)
+            gradients.append(
+                self.shards.part_of(seed, output.dim, shard.rows)
+                if output.dim >= 0
+                else seed * weight
+                if weight
+                else None
+            )
+        with torch.enable_grad():
+            return [output.select(shard) for output, _ in seeds], gradients
+
+    def _back(self, rows: range, seeds: _Seeds, gradients: Gradients) -> list[Tensor | None]:
+        """Add the gradients of the parameters for a shard, and return those of its arguments."""
+        shard = self.shards.take(rows)
+        with captured(self.shards.trained, gradients):
+            backward(*self._gradients_for(shard, seeds))
+        return [each.grad for each in shard.inputs]
+
+    def _whole(self, inputs: Sequence[Tensor], present: _Pass) -> list[Shard]:
+        """Compute all shards on this machine, so that the gradients are whole at once and can be differentiated again."""
+        if not present.shards:
+            with torch.enable_grad():
+                # The gradients of these aliases contain only the paths through this call.
+                present.aliases = [each.view_as(each) for each in (*inputs, *self.shards.trained)]
+                present.shards = [self.shards.compute(rows, present.aliases) for rows in self.pieces]
+        return present.shards
+
+    def _differentiate(self, present: _Pass, wanted: Sequence[Tensor], *, retains: bool) -> list[Tensor | None]:
+        """Return the gradients of tensors in the graphs of `_whole`."""
+        results, gradients, creates = list[Tensor](), list[Tensor](), torch.is_grad_enabled()
+        for shard in present.shards:
+            for result, gradient in zip(*self._gradients_for(shard, present.seeds), strict=True):
+                if gradient is not None and result.requires_grad:
+                    results.append(result)
+                    gradients.append(gradient)
+        if not results:
+            return [None] * len(wanted)
+        return [*torch.autograd.grad(results, wanted, gradients, retains or creates, creates, allow_unused=True)]
+
+    # the script's graph
+
+    def token(self, inputs: Sequence[Tensor]) -> list[Tensor]:
+        """Return a tensor that depends on the arguments and parameters, and on which all results depend; none without gradients."""
+        return [_Call.apply(self, len(inputs), *inputs, *self.shards.trained)] if self.shards.records else []  # type: ignore[no-untyped-call]
+
+    def attach(self, tokens: Sequence[Tensor], output: Output, value: Tensor) -> Tensor:
+        """Return a whole result as a tensor of the script's graph. tokens: that of the call, and those of earlier results."""
+        if not tokens or not torch.is_grad_enabled() or not value.is_floating_point():
+            return value
+        return _Result.apply(self, output, [value], *tokens)  # type: ignore[no-untyped-call,no-any-return]
+
+    def token_of(self, token: Sequence[Tensor], output: Output, value: Tensor) -> list[Tensor]:
+        """Return a tensor on which the results depend that are computed from this one. token: that of the call."""
+        if not (token and value.requires_grad):
+            return []
+        with torch.enable_grad():
+            return [_Inner.apply(self, token[0].grad_fn, output, value)]  # type: ignore[no-untyped-call]
+
+
+def _is_ordinary() -> bool:
+    """Return whether the present backward pass only accumulates the gradients of all leaves."""
+    return backward_reaches_all_leaves() and not torch.is_grad_enabled()
+
+
+def _call_of(context: Any) -> DividedCall:
+    """Return the call of a node. Like torch, release its memory unless the graph is retained."""
+    call: DividedCall | None = context.call
+    if call is None:
+        raise RuntimeError(
+            "Trying to backward through the graph a second time; specify retain_graph=True in the first backward pass"
+        )
+    if not backward_keeps_graph():
+        context.call = None
+    return call
+
+
+class _Call(torch.autograd.Function):
+    @staticmethod
+    def forward(context: Any, call: DividedCall, num_inputs: int, *tensors: Tensor | nn.Parameter) -> Tensor:
+        context.call, context.inputs = call, tensors[:num_inputs]
+        return torch.zeros((), device="cpu")
+
+    @staticmethod
+    def backward(context: Any, _: Tensor) -> tuple[Tensor | None, ...]:
+        call, inputs = _call_of(context), context.inputs
+        if context.call is None:
+            context.inputs = ()
+        with call.timed():
+            return None, None, *call.backward(inputs)
+
+
+class _Result(torch.autograd.Function):
+    @staticmethod
+    def forward(context: Any, call: DividedCall, output: Output, value: list[Tensor], *tokens: Tensor) -> Tensor:
+        context.call, context.output = call, output
+        context.set_materialize_grads(False)
+        return value.pop()
+
+    @staticmethod
+    def backward(context: Any, gradient: Tensor | None) -> tuple[Tensor | None, ...]:
+        call, output = _call_of(context), context.output
+        if context.call is None:
+            context.output = None
+        if gradient is not None:
+            call.present.seeds.append((output, gradient))
+        return None, None, None, *[torch.zeros((), device="cpu")] * (len(context.needs_input_grad) - 3)
+
+
+class _Inner(torch.autograd.Function):
+    """Its backward pass runs after those of all results that depend on this one."""
+
+    @staticmethod
+    def forward(context: Any, call: DividedCall, node: Any, output: Output, value: Tensor) -> Tensor:
+        context.call, context.held = call, (node, output, value)
+        return torch.zeros((), device="cpu")
+
+    @staticmethod
+    def backward(context: Any, _: Tensor) -> tuple[Tensor | None, ...]:
+        call, (node, output, value) = _call_of(context), context.held
+        if context.call is None:
+            context.held = None
+        return None, None, None, call.inner_gradient(node.inputs, output, value)

@@ -1,0 +1,276 @@
+"""Large results of a divided call, which travel only if the script needs them whole.
+
+Views, casts, reductions inside a row and `cross_entropy` work on the shards. So the logits of a language model usually never travel."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor
+
+from grapevine.script.shared_calls.calls.divided import DividedCall, Output
+from grapevine.script.shared_calls.calls.shards import Shard
+from grapevine.script.shared_calls.tensors.call_context import Precision
+from grapevine.system.own_process import print_warning
+from grapevine.system.torch_internals import (
+    as_plain_tensors,
+    is_view,
+    make_wrapper_subclass,
+    tree_leaves,
+    tree_map_only,
+    untraced,
+)
+
+T: Final[Any] = Tensor
+#: These need no values.
+FACTS: Final = {
+    *(T.size, T.dim, T.numel, T.__len__, T.is_floating_point, T.element_size, T.__hash__, T.is_contiguous),
+    *(
+        getattr(T, name).__get__
+        for name in (
+            "shape",
+            "dtype",
+            "device",
+            "ndim",
+            "requires_grad",
+            "is_cpu",
+            "is_cuda",
+            "layout",
+            "is_leaf",
+            "is_nested",
+            "nbytes",
+        )
+    ),
+}
+#: These treat each element by itself.
+ELEMENTWISE: Final = {T.float, T.contiguous, T.detach, T.to, T.mul, T.div, T.__mul__, T.__rmul__, T.__truediv__}
+#: These work along the dimensions in their arguments.
+ALONG: Final = {
+    T.transpose,
+    T.argmax,
+    torch.argmax,
+    T.softmax,
+    T.log_softmax,
+    F.softmax,
+    F.log_softmax,
+    T.mean,
+    T.sum,
+    T.squeeze,
+}
+RESHAPING: Final = {T.view, T.reshape, T.flatten, torch.flatten}
+#: A function of a result is gathered at once if it has at most so many bytes.
+SMALL_BYTES: Final = 1 << 17
+OLD_WEIGHTS: Final = "the script reads a large result of the last step of its fast-forward, so its figures for this one batch may be wrong"
+
+
+class _Alias(torch.autograd.Function):
+    """Gives a second tensor the place of the first one in the graph."""
+
+    @staticmethod
+    def forward(context: Any, plain: Tensor, value: list[Tensor]) -> Tensor:
+        return value.pop()
+
+    @staticmethod
+    def backward(context: Any, gradient: Tensor) -> tuple[Tensor, None]:
+        return gradient, None
+
+
+class LazyResult(Tensor):
+    """A tensor whose rows are on several machines. tokens: those on which functions of it depend in the script's graph."""
+
+    call: DividedCall
+    output: Output
+    tokens: list[Tensor]
+    _plain: Tensor  # it stands in the graph, and gets the values when they are gathered
+    _kept: Mapping[range, Shard]
+    _whole: Tensor | None
+    _gathered: Tensor | None
+    _origin: tuple[LazyResult, Callable[[Tensor], Tensor]] | None
+
+    @staticmethod
+    def make(
+        call: DividedCall,
+        tokens: Sequence[Tensor],
+        output: Output,
+        like: Tensor,
+        device: torch.device,
+        parent: LazyResult | None = None,
+    ) -> LazyResult:
+        """like: a tensor with the shape and the type of the whole result."""
+        empty = make_wrapper_subclass(LazyResult, like.shape, dtype=like.dtype, device=device)
+        with as_plain_tensors():
+            plain = torch.empty_strided(like.shape, [0] * like.dim(), dtype=like.dtype, device=device)
+            plain = call.attach(tokens, output, plain)
+            later: Any = _Alias.apply(plain, [empty]) if plain.requires_grad else empty  # type: ignore[no-untyped-call]
+        later.call, later.output, later._plain = call, output, plain
+        later.tokens = [*tokens[:1], *call.token_of(tokens, output, plain)]
+        later._kept = dict(call.shards.kept) if parent is None else parent._kept
+        call.large_results.append(weakref.ref(later))
+        later._whole = later._gathered = later._origin = None
+        return later  # type: ignore[no-any-return]
+
+    def whole_values(self) -> Tensor:
+        """Return the whole values, outside of any graph."""
+        if self._gathered is None:
+            self._gathered = self._gather(self.output, self)
+        return self._gathered
+
+    def _gather(self, output: Output, like: Tensor, device: torch.device | None = None) -> Tensor:
+        def of(rows: range) -> list[Tensor | None]:
+            if not self.call.was_exact:
+                self.call.was_exact = True  # one line is enough
+                print_warning(OLD_WEIGHTS)
+            weight = output.weights.get(rows, 1.0)
+            value = output.select(self._kept.get(rows) or self.call.shards.compute(rows))
+            return [value if output.dim >= 0 else value * weight if weight else None]
+
+        empty = torch.zeros((), dtype=like.dtype, device=device or like.device).expand(like.shape)
+        found = self.call.collect([empty], [output.dim], of)
+        self.call.exchanges.has_zeros |= found is None
+        return empty.clone(memory_format=torch.contiguous_format) if found is None else found[0]
+
+    def whole(self) -> Tensor:
+        """Return an ordinary tensor that stands for this one from now on."""
+        if self._whole is None:
+            with torch.inference_mode(self._plain.is_inference()), torch.set_grad_enabled(self.requires_grad):
+                if self._origin is not None and self._origin[0].is_gathered:
+                    self._whole = self._origin[1](self._origin[0].whole())
+                else:
+                    self._plain.data = self.whole_values()
+                    self._whole = self._plain
+        return self._whole
+
+    @property
+    def is_gathered(self) -> bool:
+        return self._whole is not None or (self._origin is not None and self._origin[0].is_gathered)
+
+    def _before_change(self) -> None:
+        """A change of a view must reach the tensor whose view it is."""
+        if self._origin is not None and self._whole is None:
+            self._origin[0]._before_change()
+            self._origin[0].whole()
+
+    def _apply(
+        self, function: Callable[[Tensor], Tensor], on_shard: Callable[[Tensor], Tensor] | None = None
+    ) -> Tensor | None:
+        """Return the result of a function that treats each row by itself. None: it does not keep the rows."""
+        size, source = (
+            self.call.shards.size,
+            torch.empty(self.shape, dtype=self.dtype, device="meta", requires_grad=self.requires_grad),
+        )
+        like, precision, select = function(source), Precision(self.device), self.output.select
+        if not like.dim() or like.shape[0] % size or not like.numel():
+            return None
+
+        if like is source:
+            return self
+        key = object()
+
+        def apply(shard: Shard) -> Tensor:
+            with precision.restored():
+                value = shard.derived[key] if key in shard.derived else (on_shard or function)(select(shard))
+            return shard.derived.setdefault(key, value) if shard.keeps_all else value
+
+        output, tokens = Output(apply, 0), self.tokens if like.requires_grad else []
+        shares_memory = is_view(like)
+        if like.nbytes <= SMALL_BYTES and not shares_memory:
+            return self.call.attach(tokens, output, self._gather(output, like, self.device))
+        later = LazyResult.make(self.call, tokens, output, like, self.device, self)
+        later._origin = (self, function) if shares_memory else None
+        return later
+
+    def _cross_entropy(self, target: Tensor, options: dict[str, Any]) -> Tensor:
+        shards, precision, select, key = self.call.shards, Precision(self.device), self.output.select, object()
+        target, is_mean = target.detach().clone(), options["reduction"] == "mean"
+        options = options | {"reduction": "sum"} if is_mean else options
+
+        def apply(shard: Shard) -> Tensor:
+            if key not in shard.derived:
+                with precision.restored():
+                    shard.derived[key] = F.cross_entropy(
+                        select(shard), shards.part_of(target, 0, shard.rows), **options
+                    )
+            return shard.derived[key]
+
+        is_each, dtype = options["reduction"] == "none", torch.float32 if precision.casts else self.dtype
+        output, like = (
+            Output(apply, 0 if is_each else -1),
+            torch.empty(target.shape if is_each else (), dtype=dtype, device="meta"),
+        )
+        loss = self.call.attach(self.tokens, output, self._gather(output, like, self.device))
+        return loss / (target != options["ignore_index"]).sum() if is_mean else loss
+
+    def _on_shards(self, function: Any, args: tuple[Any, ...], options: dict[str, Any]) -> Tensor | None:
+        """Return the result of a function whose first argument is this tensor, if the shards can compute it."""
+        rest = tree_leaves((args, options))
+        if function is F.cross_entropy:
+            is_usual = (
+                options["weight"] is options["size_average"] is options["reduce"] is None
+                and self.dtype.itemsize >= 4 - 2 * Precision(self.device).casts
+            )
+            is_labels = (
+                type(args[0]) is Tensor
+                and not args[0].is_floating_point()
+                and args[0].shape == (self.shape[0], *self.shape[2:])
+            )
+            return self._cross_entropy(args[0], options) if is_usual and is_labels else None
+        if any(isinstance(each, Tensor | torch.device | str) for each in rest):
+            return None
+        if function in RESHAPING:
+            if any(isinstance(each, torch.dtype) for each in rest):
+                return None
+            tail = function(torch.empty(self.shape, device="meta"), *args, **options).shape[1:]
+            return self._apply(lambda each: function(each, *args, **options), lambda each: each.reshape(-1, *tail))
+        dims = [each % self.dim() for each in rest if type(each) is int]
+        index = args[0] if function is T.__getitem__ and isinstance(args[0], tuple) and args[0] else (0,)
+        keeps_rows = index[0] == slice(None) or (index[0] is Ellipsis and len(index) <= self.dim())
+        is_simple = keeps_rows and all(isinstance(each, int | slice) or each is Ellipsis for each in index)
+        # Autocast changes the types of these results, but not on the meta device.
+        if (
+            function in ELEMENTWISE
+            or is_simple
+            or (
+                function in ALONG
+                and not Precision(self.device).casts
+                and dims
+                and 0 not in dims[: 1 if function in (F.softmax, F.log_softmax) else None]
+            )
+        ):
+            return self._apply(lambda each: function(each, *args, **options))
+        return None
+
+    @classmethod
+    @untraced
+    def __torch_function__(cls, function: Any, types: Any, args: Any = (), options: Any = None) -> Any:
+        options, first = options or {}, args[0] if args else None
+        if function in FACTS:
+            with as_plain_tensors():
+                return function(*args, **options)
+        if isinstance(first, LazyResult):
+            if (
+                first.output.dim == 0
+                and not first.is_gathered
+                and (result := first._on_shards(function, args[1:], options)) is not None
+            ):
+                return result
+            name = getattr(function, "__name__", "")
+            if (
+                options.get("inplace")
+                or name.startswith(("__setitem", "__i"))
+                or (name.endswith("_") and not name.endswith("__"))
+            ):
+                first._before_change()
+        args, options = tree_map_only(LazyResult, LazyResult.whole, (args, options))
+        with as_plain_tensors():
+            return function(*args, **options)
+
+    @classmethod
+    @untraced
+    def __torch_dispatch__(cls, operator: Any, types: Any, args: Any = (), options: Any = None) -> Any:
+        """Handle code that bypasses `__torch_function__`. Autograd has recorded the operation already."""
+        args, options = tree_map_only(LazyResult, LazyResult.whole_values, (args, options or {}))
+        return operator(*args, **options)

@@ -1,0 +1,52 @@
+"""The logged results of what every machine computes itself: a call that does more than to compute results, a loss, or a gradient norm."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from grapevine.protocols.shared_calls.messages import Entry, Position, join, split
+from grapevine.script.shared_calls.exchanges import Exchanges
+from grapevine.script.shared_calls.tensors.packing import describe, pack, travelling, unpack
+from grapevine.system.torch_internals import tree_leaves
+
+
+def _tensors(result: Any) -> list[Tensor]:
+    return [
+        leaf
+        for leaf in tree_leaves(result)
+        if type(leaf) is Tensor and leaf.layout is torch.strided and not (leaf.is_nested or leaf.is_meta)
+    ]
+
+
+def log(exchanges: Exchanges, position: Position, name: str, result: Any, *, is_training: bool) -> Any:
+    """Log a result and return it. A machine that fast-forwards replaces its wrong values by the logged ones."""
+    if exchanges.is_exact:
+        exchanges.record(Entry(position, name, data=join([_pack(result, is_training=is_training)])))
+    elif (entry := exchanges.lookup(position)) is not None and entry.name == name:
+        exchanges.has_zeros |= not _replace(result, entry.data)
+    return result
+
+
+def _pack(result: Any, *, is_training: bool) -> bytes:
+    tensors = _tensors(result)
+    chosen = travelling([each.nbytes for each in tensors], (), is_training=is_training)
+    return pack([describe(each, travels=travels) for each, travels in zip(tensors, chosen, strict=True)])
+
+
+def _replace(result: Any, data: bytes) -> bool:
+    """Write the logged values into the tensors of a result, as far as they fit. Return whether the log had all values."""
+    has_all = True
+    with suppress(ValueError, IndexError):
+        for tensor, logged in zip(_tensors(result), unpack(split(data)[0])[0], strict=False):
+            has_all &= logged.value is not None
+            if logged.value is not None and logged.value.shape == tensor.shape:
+                with (
+                    suppress(RuntimeError),
+                    torch.inference_mode(tensor.is_inference()),
+                ):  # its elements can share memory
+                    tensor.data.copy_(logged.value)
+    return has_all

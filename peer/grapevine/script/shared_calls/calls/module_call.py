@@ -1,0 +1,461 @@
+"""One call of a module, as `Work`."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Hashable, Sequence
+from contextlib import suppress
+from functools import cached_property, partial
+from typing import Any, Final
+
+import torch
+from torch import Tensor, nn
+
+from grapevine.protocols.shared_calls.fingerprints import Fingerprint
+from grapevine.protocols.shared_calls.messages import Entry, split
+from grapevine.script.shared_calls.calls.divided import DividedCall, Output
+from grapevine.script.shared_calls.calls.lazy_result import LazyResult
+from grapevine.script.shared_calls.calls.replays import Chance, Drawn, Replays, advance, seed_from_generator, state_of
+from grapevine.script.shared_calls.calls.shards import Shard, Shards
+from grapevine.script.shared_calls.calls.unread import UnreadCalls
+from grapevine.script.shared_calls.calls.work import MISSING, Work, rows_of, size_of
+from grapevine.script.shared_calls.exchanges import Exchanges
+from grapevine.script.shared_calls.profile import counts
+from grapevine.script.shared_calls.profile.kinds import Kind
+from grapevine.script.shared_calls.profile.recipe import HOOKS, MEANS, ONE_ROW, RESULTS, UNCLEAR, Contradicted, Recipe
+from grapevine.script.shared_calls.reduction.gradients import PendingGradients
+from grapevine.script.shared_calls.tensors.call_context import has_hooks, own_random
+from grapevine.script.shared_calls.tensors.digests import fingerprint, number_of
+from grapevine.script.shared_calls.tensors.packing import (
+    ADDED,
+    SAME,
+    Packed,
+    describe,
+    on_host,
+    pack,
+    travelling,
+    unpack,
+)
+from grapevine.script.shared_calls.tensors.transfers import synchronize, upload
+from grapevine.script.shared_calls.tensors.trees import Form, Opaque, Tree, take_apart, tensors_of
+from grapevine.script.shared_calls.trials.joins import weight_of
+from grapevine.script.shared_calls.trials.trial import Trial
+from grapevine.script.shared_calls.trials.watch import Watch
+from grapevine.system.torch_internals import call_module, next_node_number, own_children
+
+#: The ways to count agree if no row differs by more.
+AGREEMENT: Final = 1e-9
+#: A batch gets a trial if it has more than so many times the rows of the last trial.
+GROWTH: Final = 1.25
+FAILED: Final = (
+    "warning: {} is no longer divided, because {}. Since step {}, the result may differ from that of one machine"
+)
+
+
+def _call(module: nn.Module, arguments: Any) -> Any:
+    return call_module(module, *arguments[0], **arguments[1])
+
+
+class ModuleCall(Work):
+    """given: (args, kwargs). arguments: their tree; None if they contain other objects than tensors and plain values."""
+
+    def __init__(
+        self,
+        exchanges: Exchanges,
+        pending: PendingGradients,
+        unread: UnreadCalls,
+        replays: Replays,
+        kind: Kind,
+        module: nn.Module,
+        given: Any,
+        arguments: Tree | None,
+        *,
+        is_training: bool,
+    ) -> None:
+        self._inputs = [] if arguments is None else tensors_of(arguments)
+        name = f"{kind.number} {[tuple(each.shape) for each in self._inputs if not each.is_nested]}"
+        super().__init__(exchanges, kind, name, 1, max(size_of(self._inputs), 1), is_training=is_training)
+        self._pending, self._module, self._given, self._arguments = pending, module, given, arguments
+        self._unread, self._replays, self._device = unread, replays, next(module.parameters()).device
+        self._is_tried = False
+        self._shards: Shards | None = None
+        self._weights = torch.zeros(0)  # of each row in a mean
+        self._find_rows()
+
+    def _find_rows(self) -> None:
+        if self._arguments is not None and self.kind.recipe is not None and self.kind.recipe.cuts:
+            place, dim = next(iter(self.kind.recipe.cuts.items()))
+            self.rows = self._arguments.leaves[place].shape[dim]
+
+    @property
+    def num_samples(self) -> int:
+        if self._recipe.cuts:
+            return self.rows
+        given = *self._given[0], *self._given[1].values(), *self._inputs
+        return next((each.size(0) for each in given if isinstance(each, Tensor) and each.dim()), 1)
+
+    @property
+    def _recipe(self) -> Recipe:
+        assert self.kind.recipe is not None
+        return self.kind.recipe
+
+    # trials
+
+    def run_trial(self, first_rows: Sequence[int] = ()) -> None:
+        assert self._arguments is not None
+        kind, before, gain, began = self.kind, self.kind.recipe, self.exchanges.gain, time.monotonic()
+        with self.exchanges.inside("trials"):
+            trial = Trial(self._module, self._arguments, lambda given: _call(self._module, given), gain.min_batch_norm)
+            recipe = trial.run(before, first_rows)
+            watch = None if recipe.obstacle else Watch(list(self._module.modules()))
+        seconds, costs = time.monotonic() - began, kind.costs
+        if (is_same := recipe.divides_like(before)) and before is not None:
+            recipe = recipe._replace(num_rows=max(recipe.num_rows, before.num_rows))
+        if recipe.obstacle != UNCLEAR:
+            if recipe.obstacle and kind.untried_step is not None:
+                self.exchanges.announce(FAILED.format(kind.label, recipe.obstacle, kind.untried_step))
+            kind.untried_step = None
+        kind.learn(recipe)
+        switches = None if watch is None else watch.switches(self._arguments.leaves, recipe.counters)
+        kind.doubts.add_trial(costs.num_calls, costs.forward + costs.backward, seconds, switches, is_same=is_same)
+        if watch is not None:
+            kind.doubts.see(costs.num_calls, self._numbers(watch))
+        self._shards, self._is_tried = self._shards if is_same else None, True
+        self._find_rows()
+
+    def _numbers(self, watch: Watch) -> dict[Hashable, object]:
+        assert self._arguments is not None
+        numbers = watch.numbers(self._recipe.counters)
+        for place, leaf in enumerate(self._arguments.leaves):
+            if type(leaf) is Tensor and leaf.is_cpu and not leaf.dim():
+                numbers[place] = leaf.item()
+            elif isinstance(leaf, int | float):
+                numbers[place] = leaf
+        return numbers
+
+    def _needs_trial(self, watch: Watch) -> bool:
+        assert self._arguments is not None
+        doubts, costs, recipe = self.kind.doubts, self.kind.costs, self._recipe
+        doubts.see_switches(watch.switches(self._arguments.leaves, recipe.counters))
+        doubts.see(costs.num_calls, self._numbers(watch))
+        return doubts.is_due(costs.num_calls, costs.forward + costs.backward) or self.rows > GROWTH * recipe.num_rows
+
+    def _check_graph(self, shard: Shard) -> None:
+        """Run a trial if the shard has taken another branch. Raises Contradicted."""
+        before, shards = self._recipe, self._shards
+        self.kind.doubts.see(self.kind.costs.num_calls, {"nodes": shard.num_nodes})
+        if self.kind.doubts.is_urgent and shards is not None:
+            self.run_trial()
+            if not self._recipe.divides_like(before) or self._recipe.counts.keys() != before.counts.keys():
+                shards.watch.undo_shard()
+                raise Contradicted(RESULTS)
+
+    # whole calls
+
+    def _fingerprint(self) -> Fingerprint:
+        return fingerprint(self.exchanges.settings, self._parameters, self._inputs)
+
+    @cached_property
+    def _parameters(self) -> list[nn.Parameter]:
+        return list(self._module.parameters())
+
+    def wait_for_device(self) -> None:
+        if self._recipe.cuts:  # otherwise its time is of no use
+            synchronize(self._device)
+
+    @property
+    def is_pure(self) -> bool:
+        # Activation checkpointing repeats a call without gradients, and needs the script's own generator to get the same noise.
+        return self._recipe.form is not None and (self.is_training or not self._recipe.draws) and not self._repeated
+
+    @property
+    def has_parts(self) -> bool:
+        is_generating = self._arguments is None and not self.is_training  # with a cache, in many short calls
+        is_divisible = self._recipe.obstacle in ("", ONE_ROW, UNCLEAR)
+        needs_generator = self._repeated is not None and self._repeated.chance is None
+        return bool(own_children(self._module)) and not (is_generating or is_divisible or needs_generator)
+
+    @cached_property
+    def _state(self) -> int:
+        """Of the random generator before the call."""
+        return state_of(self._device)
+
+    @cached_property
+    def _repeated(self) -> Drawn | None:
+        """The earlier call whose random numbers the script wants again."""
+        return None if self.kind.draws is False else self._replays.find(self._state)
+
+    @property
+    def _chance(self) -> Chance:
+        if self._repeated is not None and self._repeated.chance is not None:
+            return self._repeated.chance
+        seed = seed_from_generator() if self.kind.draws else number_of(torch.initial_seed(), self.position)
+        return Chance(seed, self.exchanges.gain.steps if self._recipe.normalizes else None)
+
+    def _has_drawn(self, chance: Chance, pieces: Sequence[range] = ()) -> None:
+        if self.kind.draws or self._repeated:
+            if not self._repeated:
+                self._replays.add(self._state, Drawn(chance, pieces))
+            advance(self._device, chance.seed)
+
+    def plain(self) -> Any:
+        repeated = self._repeated
+        if repeated is not None and repeated.chance is not None and not self.has_parts:
+            return self._repeat(repeated.pieces)
+        result = _call(self._module, self._given)
+        if not (repeated or self.has_parts or self.kind.draws is False) and state_of(self._device) != self._state:
+            self._replays.add(self._state, Drawn())
+        return result
+
+    def _repeat(self, pieces: Sequence[range]) -> Any:
+        """Compute the shards of an earlier call on this machine, so that each row gets its random numbers again."""
+        result = MISSING
+        if len(pieces) > 1 and pieces[-1].stop == self.rows and not self._recipe.obstacle and self.prepare():
+            with suppress(Contradicted):
+                result = self._assemble([self.shard(rows)[0] for rows in pieces], pieces, {})
+        return self._seeded() if result is MISSING else result
+
+    def _seeded(self) -> Any:
+        chance, first = self._chance, next_node_number()
+        with own_random(self._device, number_of(chance.seed, 0)):
+            result = _call(self._module, self._given)
+        self.kind.doubts.see(self.kind.costs.num_calls, {"nodes": next_node_number() - first})
+        self._has_drawn(chance)
+        return result
+
+    def whole(self) -> tuple[Any, bytes]:
+        result = self._seeded() if self.is_training else _call(self._module, self._given)
+        try:
+            tree = take_apart(result, objects=True)
+        except Opaque:
+            return result, pack([], False)
+        tensors, form = tensors_of(tree), Form.of(tree)
+        chosen = self._travelling(form, [each.nbytes for each in tensors])
+        if not self.kind.costs.num_shared:
+            self.kind.costs.result_bytes = float(
+                sum(each.nbytes for each, travels in zip(tensors, chosen, strict=True) if travels)
+            )
+        is_usual = self._recipe.form is not None and form.matches(self._recipe.form)
+        return result, pack(
+            [describe(each, travels=travels) for each, travels in zip(tensors, chosen, strict=True)], is_usual
+        )
+
+    def _travelling(self, form: Form, sizes: Sequence[int]) -> list[bool]:
+        in_objects = {number for number, place in enumerate(form.places) if place in form.tree.in_objects}
+        return travelling(sizes, in_objects, is_training=self.is_training)
+
+    # shards
+
+    def _make_shards(self) -> Shards | None:
+        assert self._arguments is not None
+        if self._shards is None:
+            shards = Shards(
+                self._module,
+                self._parameters,
+                self._arguments,
+                self._recipe,
+                self.rows,
+                self._chance,
+                self.exchanges.gain,
+            )
+            if has_hooks(shards.layers, shards.parameters):
+                self.kind.refuse(HOOKS)
+            elif all(isinstance(each, nn.Parameter) for each in shards.parameters):  # `functional_call` replaces them
+                self._shards = shards
+        return self._shards
+
+    def prepare(self) -> bool:
+        assert self._arguments is not None
+        leaves = self._arguments.leaves
+        if self.rows in self._arguments.lengths:
+            return False
+        if (shards := self._make_shards()) is None:
+            return False
+        if not self._is_tried and self._needs_trial(shards.watch):
+            self.run_trial()
+            if self._recipe.obstacle:
+                return False
+        for is_last in (False, True) if "mean" in self._recipe.joins else ():
+            self._weights, disagreement = counts.weights_of(self._recipe.counts, leaves, self._recipe.cuts)
+            if float(disagreement.max()) <= AGREEMENT:
+                break
+            if is_last:  # otherwise each call would get a trial
+                self.kind.refuse(MEANS)
+            if is_last or not self._weights.any():
+                return False
+            order = disagreement.argsort(stable=True).tolist()
+            self.run_trial([order[-1], order[0], order[-2]])
+            if self._recipe.obstacle:
+                return False
+        return bool(self._recipe.num_rows) and self.rows == shards.size and self._make_shards() is not None
+
+    def shard(self, rows: range) -> tuple[bytes, bool]:
+        recipe = self._recipe
+        assert self._shards is not None
+        assert recipe.form is not None
+        shard, fraction = self._shards.first(rows), len(rows) / self.rows
+        self._check_graph(shard)
+        pairs = list(zip(shard.results, recipe.joins, strict=True))
+        if any(
+            isinstance(join, int) and (result.dim() <= join or result.shape[join] % len(rows)) for result, join in pairs
+        ):
+            raise Contradicted(RESULTS)
+        sizes = [
+            result.nbytes // len(rows) * self.rows if isinstance(join, int) else result.nbytes for result, join in pairs
+        ]
+        share = float(self._shards.part_of(self._weights, 0, rows).sum()) if "mean" in recipe.joins else 0.0
+        results = []
+        for (result, join), travels in zip(pairs, self._travelling(recipe.form, sizes), strict=True):
+            if (
+                not (travels or result.dtype in (torch.float32, torch.bfloat16, torch.float16, torch.bool))
+                or result.is_complex()
+            ):
+                raise Contradicted("it has large results that float32 can't hold")
+            dim = join if isinstance(join, int) else SAME if join == "same" else ADDED
+            results.append(describe(result, travels=travels, dim=dim, weight=weight_of(join, share, fraction)))
+        if shard.statistics:
+            flat = [each.flatten().to(torch.promote_types(each.dtype, torch.float32)) for each in shard.statistics]
+            vector = torch.cat([each.to(self._shards.device) for each in flat])
+            results.append(describe(vector, travels=True, dim=ADDED, weight=fraction))
+        if all(each.value is None or each.value.is_cpu for each in results):
+            self.wait_for_device()
+        results = on_host(results)
+        checked = (each.value for each in results if each.weight and each.dtype.is_floating_point)
+        return pack(results, [self._shards.chance.shuffle]), not any(
+            each is not None and each.isnan().any() for each in checked
+        )
+
+    def take(self, entry: Entry) -> Any:
+        sources = {rows: entry.sources[shard] for shard, rows in rows_of(entry.division).items()}
+        try:
+            data = split(entry.data)
+        except ValueError:
+            return MISSING
+        return self._assemble(data, [*sources] or [range(self.rows)], sources)
+
+    def _assemble(self, data: Sequence[bytes], all_rows: Sequence[range], sources: dict[range, int]) -> Any:
+        """Return the result of the call from the packed results of its shards, or MISSING."""
+        form, is_exact, is_divided = self._recipe.form, self.exchanges.is_exact, bool(sources) or len(all_rows) > 1
+        try:
+            unpacked = [unpack(each) for each in data]
+        except ValueError:
+            return MISSING
+        if (
+            form is None
+            or len(unpacked) != len(all_rows)
+            or not all(extra and extra == unpacked[0][1] for _, extra in unpacked)
+            or (shards := self._make_shards()) is None
+        ):
+            return MISSING
+        count = len(form.places) + bool(shards.statistics and is_divided)
+        if any(len(results) != count for results, _ in unpacked):
+            return MISSING
+        columns = list(zip(*(results for results, _ in unpacked), strict=True))
+        if any(each.travels and each.value is None for column in columns for each in column):
+            if is_exact:
+                return MISSING
+            self.exchanges.has_zeros = True
+        if not all(_fit(column, all_rows) for column in columns):
+            self.kind.refuse(RESULTS)
+            return MISSING
+        match unpacked[0][1]:
+            case [int(shuffle)]:
+                shards.chance = shards.chance._replace(shuffle=shuffle % (1 << 63))
+            case _ if is_divided:
+                shards.chance = shards.chance._replace(shuffle=None)
+        if sources and self.kind.untried_step is None and not self._is_tried:
+            self.kind.untried_step = self.exchanges.gain.steps + 1
+        self._has_drawn(shards.chance, all_rows)
+        shards.kept = {rows: shard for rows, shard in shards.kept.items() if sources.get(rows) == self.exchanges.slot}
+        call = DividedCall(self.exchanges, self._pending, self.kind, shards, sources, all_rows)
+        if count > len(form.places):
+            vector = upload(_join(columns.pop()), shards.device)
+            values = vector.split_with_sizes([each.numel() for each in shards.statistics])
+            for statistic, value in zip(shards.statistics, values, strict=True):
+                statistic.data.copy_((value if statistic.is_floating_point() else value.round()).view(statistic.shape))
+        result = form.build(self._results(call, columns))
+        if not self._recipe.fills:
+            return result
+        filled = self._given[0][0]
+        for key in filled.keys() - result.keys():
+            del filled[key]
+        filled.update(result)
+        return filled
+
+    def _results(self, call: DividedCall, columns: Sequence[Sequence[Packed]]) -> list[Tensor]:
+        """Return the whole results as tensors of the script's graph."""
+        recipe, results, tokens = self._recipe, dict[int, Tensor](), dict[int, list[Tensor]]()
+        token, earlier = (
+            call.token([each for each in self._inputs if each.requires_grad]),
+            set().union(*recipe.depends.values()),
+        )
+        needs = {number: recipe.depends.get(number, ()) for number in range(len(columns)) if number not in recipe.twins}
+        for number in [*(each for each in needs if not needs[each]), *recipe.depends]:
+            column, first = columns[number], columns[number][0]
+            device = torch.device("cpu") if number in recipe.on_host else call.shards.device
+            before = [*token, *(each for other in needs[number] for each in tokens[other])] * first.requires_grad
+            weights = {rows: each.weight for rows, each in zip(call.pieces, column, strict=True)}
+            output = Output(partial(_result_of, number), first.dim, weights)
+            if first.travels:
+                value = upload(call.shards.in_order(_join(column), first.dim, call.pieces), device)
+                results[number] = call.attach(before, output, value)
+                tokens[number] = call.token_of(token, output, results[number]) if number in earlier else []
+            else:
+                self._unread.add(call)
+                like = torch.empty(_shape(column), dtype=first.dtype, device="meta")
+                results[number] = later = LazyResult.make(call, before, output, like, device)
+                tokens[number] = later.tokens[1:]
+        return [results[recipe.twins.get(number, number)] for number in range(len(columns))]
+
+
+def _result_of(number: int, shard: Shard) -> Tensor:
+    return shard.results[number]
+
+
+def _shape(column: Sequence[Packed]) -> list[int]:
+    shape, dim = list(column[0].shape), column[0].dim
+    if dim >= 0:
+        shape[dim] = sum(each.shape[dim] for each in column)
+    return shape
+
+
+def _fit(column: Sequence[Packed], all_rows: Sequence[range]) -> bool:
+    """Return whether one result of all shards can be joined."""
+    first, dim = column[0], column[0].dim
+    for each, rows in zip(column, all_rows, strict=True):
+        if (each.dtype, each.dim, each.travels, each.requires_grad, len(each.shape)) != (
+            first.dtype,
+            dim,
+            first.travels,
+            first.requires_grad,
+            len(first.shape),
+        ):
+            return False
+        if any(
+            a * (len(all_rows[0]) if number == dim else 1) != b * (len(rows) if number == dim else 1)
+            for number, (a, b) in enumerate(zip(each.shape, first.shape, strict=True))
+        ):
+            return False
+        if (
+            dim == SAME
+            and each.value is not None
+            and first.value is not None
+            and each is not first
+            and not torch.equal(each.value, first.value)
+        ):
+            return False
+    return True
+
+
+def _join(column: Sequence[Packed]) -> Tensor:
+    """Return one result of all shards as a whole one. It is zero if the log has forgotten its values."""
+    first, values = column[0], [each.value for each in column if each.value is not None]
+    if len(values) < len(column):
+        return torch.zeros(_shape(column), dtype=first.dtype, device="cpu")
+    if first.dim != ADDED:
+        return torch.cat(values, first.dim) if first.dim >= 0 else values[0].clone()
+    total = torch.zeros(first.shape, dtype=torch.float64, device="cpu")
+    for each, value in zip(column, values, strict=True):
+        if each.weight:  # the mean of a shard without tokens is NaN
+            total += each.weight * value.double()
+    return total.to(first.dtype)

@@ -1,0 +1,209 @@
+"""Computes rows of one call of a module, now or later, always with the same random numbers and without changing the module."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+import torch
+from torch import Tensor, nn
+
+from grapevine.script.daemon_connection import ClusterError
+from grapevine.script.shared_calls.calls.replays import Chance
+from grapevine.script.shared_calls.profile.gain import Gain
+from grapevine.script.shared_calls.profile.recipe import KEEPS, RESULTS, Contradicted, Recipe, raising
+from grapevine.script.shared_calls.tensors.call_context import Precision, own_random, statistics_of
+from grapevine.script.shared_calls.tensors.digests import number_of
+from grapevine.script.shared_calls.tensors.graphs import twins_of
+from grapevine.script.shared_calls.tensors.rows import Rows, cut_rows, take_rows
+from grapevine.script.shared_calls.tensors.trees import (
+    Form,
+    Opaque,
+    Tree,
+    has_changed,
+    is_filled,
+    take_apart,
+    tensors_of,
+)
+from grapevine.script.shared_calls.trials.watch import Watch
+from grapevine.system.exit_codes import ExitCode
+from grapevine.system.torch_internals import call_module, next_node_number, version_of
+
+STALE: Final = (
+    "this machine must compute rows of a call again, but the script has changed the weights since that call; read its results and "
+    "gradients before you change the weights, or use --split loader"
+)
+
+
+class Shard:
+    """inputs: its differentiable arguments. results: the tensors of its result. statistics: the running statistics after it.
+    derived: functions of the results that were needed. keeps_all: whether large ones stay there too. num_nodes: of its graph."""
+
+    def __init__(self, rows: range, inputs: list[Tensor], results: list[Tensor], statistics: list[Tensor]) -> None:
+        self.rows, self.inputs, self.results, self.statistics = rows, inputs, results, statistics
+        self.derived: dict[object, Tensor] = {}
+        self.keeps_all, self.num_nodes = False, 0
+
+
+class Shards:
+    """The shards of a call with `size` rows. kept: those that wait for their backward pass. trained: the parameters that get gradients.
+    records: whether there is a backward pass. old_weights: copies of parameters that have changed since the call.
+
+    With BatchNorm, the rows of a shard are a range in a random order of the batch. Otherwise an ordered batch would bias its statistics."""
+
+    def __init__(
+        self,
+        module: nn.Module,
+        parameters: list[nn.Parameter],
+        arguments: Tree,
+        recipe: Recipe,
+        size: int,
+        chance: Chance,
+        gain: Gain,
+    ) -> None:
+        self.size, self._gain = size, gain
+        self.layers, self.parameters = list(module.modules()), parameters
+        self.records = torch.is_grad_enabled()
+        self.trained = [each for each in self.parameters if each.requires_grad and self.records]
+        self.statistics = statistics_of(self.layers)
+        self.device = self.parameters[0].device
+        self.kept: dict[range, Shard] = {}
+        self.old_weights: dict[Tensor, Tensor] = {}
+        self._module, self._recipe, self.chance = module, recipe, chance
+        self._places = [
+            place
+            for place, leaf in enumerate(arguments.leaves)
+            if self.records and getattr(leaf, "requires_grad", False)
+        ]
+        # The script may reuse the memory of its batch.
+        self._arguments = arguments._replace(
+            leaves=[leaf.detach().clone() if isinstance(leaf, Tensor) else leaf for leaf in arguments.leaves]
+        )
+        self._precision = Precision(self.device)
+        self.watch = Watch(self.layers, self.statistics)
+        self._versions = _versions(self.parameters)
+        self._were_trained = [each.requires_grad for each in self.parameters]
+
+    def numbers_of(self, rows: range) -> Rows:
+        """Return the rows of the batch that a shard computes. They keep their order, which can be that of their lengths."""
+        if self.chance.shuffle is None or len(rows) == self.size:
+            return rows
+        order = torch.randperm(self.size, generator=torch.Generator().manual_seed(self.chance.shuffle), device="cpu")
+        return order[rows.start : rows.stop].sort().values
+
+    def part_of(self, whole: Tensor, dim: int, rows: range) -> Tensor:
+        return take_rows(whole, dim, self.numbers_of(rows), self.size)
+
+    def in_order(self, joined: Tensor, dim: int, pieces: Sequence[range]) -> Tensor:
+        """Return the concatenated results of these shards in the order of the batch."""
+        if self.chance.shuffle is None or len(pieces) < 2 or dim < 0:
+            return joined
+        numbers = torch.cat([torch.as_tensor(self.numbers_of(rows), device="cpu") for rows in pieces])
+        return take_rows(joined, dim, numbers.argsort(), self.size).clone(memory_format=torch.contiguous_format)
+
+    @property
+    def input_dims(self) -> list[int]:
+        return [self._recipe.cuts.get(place, -1) for place in self._places]
+
+    @property
+    def num_bytes(self) -> int:
+        return sum(each.nbytes for each in tensors_of(self._arguments))
+
+    def first(self, rows: range) -> Shard:
+        """Compute a shard during the call, and keep it. Raises Contradicted."""
+        try:
+            shard = self._run(rows, None, self.watch)
+        except (Contradicted, torch.OutOfMemoryError):
+            self.watch.undo_shard()
+            raise
+        except Exception as error:  # the whole call shows whether the script has an error
+            self.watch.undo_shard()
+            raise Contradicted(raising(error)) from None
+        self.kept[rows] = shard
+        return shard
+
+    def take(self, rows: range) -> Shard:
+        """Return a shard for its backward pass."""
+        return self.kept.pop(rows, None) or self.compute(rows)
+
+    def compute(self, rows: range, aliases: Sequence[Tensor] | None = None) -> Shard:
+        """Compute a shard after the call. aliases: tensors that stand for the differentiable arguments and the trained parameters."""
+        versions = zip(self.parameters, _versions(self.parameters), self._versions, strict=True)
+        if any(now != before and each not in self.old_weights for each, now, before in versions):
+            raise ClusterError(STALE, ExitCode.INCOMPLETE)
+        # The script may have called `eval` or `requires_grad_` since then.
+        now, pairs = Watch(self.layers, self.statistics), zip(self.parameters, self._were_trained, strict=True)
+        toggled = [each for each, was_trained in pairs if each.requires_grad != was_trained]
+        self.watch.restore(only_modules=True)
+        present = {each: each.data for each in self.old_weights}
+        try:
+            _toggle(toggled)
+            _set_data(self.old_weights)
+            with self._gain.computing_again(len(rows)):
+                return self._run(rows, aliases, None)
+        finally:
+            _set_data(present)
+            _toggle(toggled)
+            now.restore(only_modules=True)
+
+    def _run(self, rows: range, aliases: Sequence[Tensor] | None, watch: Watch | None) -> Shard:
+        before = [each.clone() for each in self.statistics]
+        try:
+            with self._precision.restored(), own_random(self.device, number_of(self.chance.seed, rows.start)):
+                leaves = list(self._arguments.leaves)
+                for place, alias in zip(self._places, aliases or (), strict=False):
+                    leaves[place] = alias
+                leaves = (
+                    leaves if len(rows) == self.size else cut_rows(leaves, self._recipe.cuts, self.numbers_of(rows))
+                )
+                for place in self._places if aliases is None else ():
+                    leaves[place] = leaves[place].detach().requires_grad_()
+                arguments = self._arguments.build(leaves)
+                first = next_node_number()
+                result = self._call(arguments, aliases)
+                num_nodes = next_node_number() - first
+            after = [each.clone() for each in self.statistics]
+        finally:
+            for statistic, old in zip(self.statistics, before, strict=True):
+                statistic.data.copy_(old)
+        try:
+            tree = take_apart(result, objects=True)
+        except Opaque:
+            raise Contradicted(RESULTS) from None
+        if watch is not None:
+            given, fills = self._arguments._replace(leaves=leaves), self._recipe.fills
+            if watch.has_changed() or (not is_filled(arguments, result) if fills else has_changed(given, arguments)):
+                raise Contradicted(KEEPS)
+            if (
+                self._recipe.form is None
+                or not Form.of(tree).matches(self._recipe.form)
+                or twins_of(tensors_of(tree)) != self._recipe.twins
+            ):
+                raise Contradicted(RESULTS)
+        shard = Shard(rows, [leaves[place] for place in self._places], tensors_of(tree), after)
+        shard.keeps_all, shard.num_nodes = aliases is not None, num_nodes
+        return shard
+
+    def _call(self, arguments: Any, aliases: Sequence[Tensor] | None) -> Any:
+        args, options = arguments
+        if aliases is None:
+            return call_module(self._module, *args, **options)
+        names = {id(each): name for name, each in self._module.named_parameters()}
+        replaced = {
+            names[id(each)]: alias for each, alias in zip(self.trained, aliases[len(self._places) :], strict=True)
+        }
+        return torch.func.functional_call(self._module, replaced, args, options)
+
+
+def _versions(parameters: Sequence[Tensor]) -> list[int]:
+    return [0 if each.is_inference() else version_of(each) for each in parameters]
+
+
+def _set_data(values: Mapping[Tensor, Tensor]) -> None:
+    for parameter, value in values.items():
+        parameter.data = value
+
+
+def _toggle(parameters: Sequence[Tensor]) -> None:
+    for each in parameters:
+        each.requires_grad_(not each.requires_grad)

@@ -1,0 +1,240 @@
+"""Deals the micro-batches of a step of Hugging Face's Trainer to the machines, so that batches of one with accumulation gain.
+
+`training_step` only collects the micro-batches. With the last one, the whole step is one `Work`, whose rows are the micro-batches. All
+machines read all of them, so Trainer counts their tokens as it does alone."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any, Final
+
+import torch
+from torch import Tensor, nn
+
+from grapevine.protocols.shared_calls.fingerprints import Fingerprint
+from grapevine.protocols.shared_calls.messages import Entry, split
+from grapevine.script.shared_calls.calls.work import MISSING, Work, rows_of, size_of
+from grapevine.script.shared_calls.exchanges import Exchanges
+from grapevine.script.shared_calls.profile.kinds import Kind
+from grapevine.script.shared_calls.profile.recipe import HOOKS, KEEPS, Contradicted, Recipe
+from grapevine.script.shared_calls.reduction.gradient_layout import Gradients
+from grapevine.script.shared_calls.reduction.gradients import Backward, PendingGradients, add_zeros, captured
+from grapevine.script.shared_calls.tensors.call_context import has_hooks, own_random
+from grapevine.script.shared_calls.tensors.digests import fingerprint, number_of
+from grapevine.script.shared_calls.tensors.packing import describe, on_host, pack, unpack
+from grapevine.script.shared_calls.tensors.transfers import synchronize
+from grapevine.script.shared_calls.trials.watch import Watch
+from grapevine.system.torch_internals import tree_leaves
+
+#: A trainer collects figures for its log in attributes whose names contain one of these words. Their changes travel with the loss.
+FIGURES: Final = ("metric", "total_train_tokens")
+#: Micro-batches are dealt if there are so many, or if there are as many as each has rows. Otherwise their rows are divided.
+MANY: Final = 8
+
+#: The first step often fills a cache, so the second one is a trial too.
+FIRST_TRIALS: Final = 2
+
+#: (the keys that lead to a figure, "add", "extend", "set" or "mirror", the value). A mirror is a list with the value of a counter.
+Change = tuple[list[str], str, Any]
+
+
+def tensors_in(batch: Any) -> list[Tensor]:
+    return [
+        leaf for leaf in tree_leaves(dict(batch) if isinstance(batch, Mapping) else batch) if isinstance(leaf, Tensor)
+    ]
+
+
+def is_worth_dealing(trainer: Any) -> bool:
+    count = trainer.args.gradient_accumulation_steps
+    return bool(count >= 2 and count >= min(trainer.args.per_device_train_batch_size, MANY))
+
+
+def _figures(values: Mapping[str, Any], keys: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
+    """Yield the numbers and lists of numbers in nested dicts, each with its keys. Other values are yielded as they are."""
+    for key, value in values.items():
+        if isinstance(value, dict):
+            yield from _figures(value, (*keys, key))
+        else:
+            yield (*keys, key), value
+
+
+def _is_figure(value: Any) -> bool:
+    values = value.values() if isinstance(value, dict) else value if isinstance(value, list) else None
+    has_names = not isinstance(value, dict) or all(isinstance(key, str) for key in value)
+    return type(value) in (int, float) if values is None else has_names and all(map(_is_figure, values))
+
+
+class TrainerStep(Work):
+    """step: the trainer's own `training_step`. batches: the arguments of its calls in this step."""
+
+    def __init__(
+        self,
+        exchanges: Exchanges,
+        pending: PendingGradients,
+        kind: Kind,
+        trainer: Any,
+        step: Callable[..., Tensor],
+        batches: Sequence[tuple[Any, ...]],
+    ) -> None:
+        self._inputs = [each for batch in batches for each in tensors_in(batch[1])]
+        name = f"{kind.number} {number_of([tuple(each.shape) for each in self._inputs])}"
+        super().__init__(exchanges, kind, name, len(batches), max(size_of(self._inputs), 1), is_training=True)
+        self._pending, self._trainer, self._step, self._batches = pending, trainer, step, batches
+        self._model: nn.Module = batches[0][0]
+        self._parameters = list(self._model.parameters())
+        self._trained = [each for each in self._parameters if each.requires_grad]
+        self._names = [
+            name for name, value in vars(trainer).items() if any(word in name for word in FIGURES) and _is_figure(value)
+        ]
+        self._own: dict[range, Gradients] = {}
+        self._is_trial = kind.costs.num_calls >= kind.due
+        self._model.train()
+
+    def _fingerprint(self) -> Fingerprint:
+        return fingerprint(self.exchanges.settings, self._parameters, self._inputs)
+
+    def wait_for_device(self) -> None:
+        synchronize(self._parameters[0].device)
+
+    @property
+    def is_pure(self) -> bool:
+        return self.kind.recipe is not None and not self.kind.recipe.obstacle
+
+    @property
+    def has_parts(self) -> bool:
+        # The calls inside need no trial if the first steps show that micro-batches can be dealt.
+        return not self.is_pure and self.kind.costs.num_calls > FIRST_TRIALS
+
+    def _watch(self) -> Watch:
+        return Watch(list(self._model.modules()), objects=[self._trainer], ignored=self._names)
+
+    def _run(self, number: int) -> Tensor:
+        model, inputs, *rest = self._batches[number]
+        return self._step(model, copy.copy(inputs), *rest)  # a trainer may take the labels out
+
+    def plain(self) -> Tensor:
+        """The first steps are the trial: they show whether a step changes more than gradients and figures."""
+        if not self._is_trial:
+            return sum(map(self._run, range(1, self.rows)), self._run(0))
+        watch, buffers = self._watch(), [(each, each.clone()) for each in self._model.buffers()]
+        loss = sum(map(self._run, range(1, self.rows)), self._run(0))
+        keeps = watch.has_changed() or not self._has_figures() or not all(torch.equal(*pair) for pair in buffers)
+        self.kind.learn(
+            Recipe(HOOKS if has_hooks(list(self._model.modules()), self._parameters) else KEEPS if keeps else "")
+        )
+        return loss
+
+    def _has_figures(self) -> bool:
+        return all(_is_figure(getattr(self._trainer, name)) for name in self._names)
+
+    def _compute(self, rows: range) -> tuple[Tensor, list[Change]]:
+        """Compute micro-batches. Return (the sum of their losses, what they have changed in the figures)."""
+        losses, changes = [], list[Change]()
+        for number in rows:
+            before = copy.deepcopy(dict(_figures({name: getattr(self._trainer, name) for name in self._names})))
+            with own_random(self._parameters[0].device, number_of(torch.initial_seed(), self.position, number)):
+                losses.append(self._run(number))
+            if self._has_figures():
+                changes += _changes(
+                    before, dict(_figures({name: getattr(self._trainer, name) for name in self._names}))
+                )
+        return sum(losses[1:], losses[0]), changes
+
+    def whole(self) -> tuple[Tensor, bytes]:
+        loss, changes = self._compute(range(self.rows))
+        return loss, pack([describe(loss, travels=True)], changes)
+
+    def prepare(self) -> bool:
+        return not has_hooks(list(self._model.modules()), self._parameters)
+
+    @contextmanager
+    def _undone(self, gradients: Gradients) -> Iterator[None]:
+        """Compute inside a `with` block without changing `.grad` and the figures."""
+        figures = {name: copy.deepcopy(getattr(self._trainer, name)) for name in self._names}
+        try:
+            with captured(self._trained, gradients), torch.enable_grad():
+                yield
+        finally:
+            vars(self._trainer).update(figures)
+
+    def shard(self, rows: range) -> tuple[bytes, bool]:
+        watch = self._watch()
+        with self._undone(self._own.setdefault(rows, {})):
+            loss, changes = self._compute(rows)
+            keeps = watch.has_changed() or not self._has_figures()
+        if keeps:
+            watch.undo_shard()
+            raise Contradicted(KEEPS)
+        (packed,) = on_host([describe(loss, travels=True)])
+        return pack([packed], changes), packed.value is not None and not packed.value.isnan()
+
+    def take(self, entry: Entry) -> Any:
+        try:
+            unpacked = [unpack(each) for each in split(entry.data)]
+            losses = [results[0].value for results, _ in unpacked if results[0].value is not None]
+        except (ValueError, IndexError):
+            return MISSING
+        if not losses or len(losses) < len(unpacked):
+            return MISSING
+        for _, changes in unpacked:
+            _apply(self._names, vars(self._trainer), changes)
+        sources = {rows: entry.sources[shard] for shard, rows in rows_of(entry.division).items()}
+
+        def add(machine: int, gradients: Gradients) -> None:
+            for rows in (rows for rows, source in sources.items() if source == machine):
+                if (computed := self._own.pop(rows, None)) is None:
+                    with self._undone(gradients):
+                        self._compute(rows)
+                for parameter, gradient in (computed or {}).items():
+                    gradients[parameter] = gradients[parameter].add_(gradient) if parameter in gradients else gradient
+
+        if sources:
+            if self.exchanges.is_exact:
+                add(self.exchanges.slot, self._pending.own)
+            counts = {
+                machine: sum(len(rows) for rows in sources if sources[rows] == machine)
+                for machine in sorted(sources.values())
+            }
+            self._pending.add(Backward(self.kind, self._trained, counts, (), 0, add))
+        else:
+            add_zeros(self._trained)
+        return sum(losses[1:], losses[0]).to(self._trainer.args.device)
+
+
+def _changes(before: Mapping[tuple[str, ...], Any], after: Mapping[tuple[str, ...], Any]) -> list[Change]:
+    counters = {
+        keys: value for keys, value in after.items() if not isinstance(value, list) and value != before.get(keys, 0)
+    }
+    changes: list[Change] = [(list(keys), "add", value - before.get(keys, 0)) for keys, value in counters.items()]
+    for keys, value in after.items():
+        if isinstance(value, list) and value != (old := before.get(keys, [])):
+            if counter := next((each for each in counters if value == [counters[each]]), None):
+                changes.append((list(keys), "mirror", list(counter)))
+            else:
+                changes.append(
+                    (list(keys), "extend", value[len(old) :])
+                    if value[: len(old)] == old
+                    else (list(keys), "set", value)
+                )
+    return changes
+
+
+def _apply(names: Sequence[str], attributes: dict[str, Any], changes: Sequence[Change]) -> None:
+    """Repeat the changes of some micro-batches. names: the attributes that they may change."""
+
+    def place(keys: Sequence[str]) -> dict[str, Any]:
+        found = attributes
+        for key in keys[:-1]:
+            found = found[key] if hasattr(found, "default_factory") else found.setdefault(key, {})
+        return found
+
+    for keys, how, value in changes:
+        if keys[0] not in names or (how == "mirror" and value[0] not in names):
+            continue
+        owner, key = place(keys), keys[-1]
+        if how == "mirror":
+            owner[key] = [place(value)[value[-1]]]
+        else:
+            owner[key] = value if how == "set" else owner.get(key, 0 if how == "add" else []) + value

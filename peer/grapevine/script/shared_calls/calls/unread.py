@@ -1,0 +1,53 @@
+"""Keeps a `LazyResult` right that the script reads after its step. If a machine is late then, others must compute its rows with
+the weights of the call."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Iterable
+from contextlib import suppress
+
+import torch
+from torch import Tensor
+
+from grapevine.script.shared_calls.calls.divided import DividedCall
+
+
+class UnreadCalls:
+    """The divided calls with large results that the script still holds. Usually the results of the next call replace them."""
+
+    def __init__(self) -> None:
+        self._new, self._old = list[weakref.ref[DividedCall]](), list[weakref.ref[DividedCall]]()
+        self._has_stepped = False
+
+    def add(self, call: DividedCall) -> None:
+        self._new = [*(each for each in self._new if each() not in (None, call)), weakref.ref(call)]
+
+    def before_training_call(self) -> None:
+        if self._has_stepped:
+            self._old, self._new, self._has_stepped = self._old + self._new, [], False
+
+    def before_step(self, changing: Iterable[Tensor]) -> None:
+        """Gather the results that have outlived a whole step, and copy the weights for the newer ones."""
+        old, self._old, self._has_stepped = _alive(self._old), [], True
+        for call in old:
+            for result in [each() for each in call.large_results]:
+                if result is not None:
+                    result.whole()
+            call.shards.old_weights = {}
+        calls = [call for call in _alive(self._new) if any(map(_is_unread, call.large_results))]
+        wanted, copies = set(changing) if calls else set(), dict[Tensor, Tensor]()
+        with suppress(torch.OutOfMemoryError):  # `Shards.compute` raises an error if it needs them
+            for shards in (call.shards for call in calls):
+                for each in wanted.intersection(shards.parameters).difference(shards.old_weights):
+                    if each not in copies:
+                        copies[each] = each.detach().clone()
+                    shards.old_weights[each] = copies[each]
+
+
+def _alive(calls: list[weakref.ref[DividedCall]]) -> list[DividedCall]:
+    return [call for each in calls if (call := each()) is not None]
+
+
+def _is_unread(result: weakref.ref[Tensor]) -> bool:
+    return not getattr(result(), "is_gathered", True)

@@ -1,0 +1,263 @@
+"""Decides for each call of a model, and for each step of a Trainer: take it from the log, divide it, or compute it whole."""
+
+from __future__ import annotations
+
+import time
+import traceback
+from abc import ABC, abstractmethod
+from functools import cached_property
+from typing import Any, Final
+
+import torch
+from torch import Tensor
+
+from grapevine.protocols.shared_calls.fingerprints import Fingerprint
+from grapevine.protocols.shared_calls.messages import Division, Entry, Position, Shards, Whole, join
+from grapevine.protocols.shared_calls.planning import divide_rows
+from grapevine.script.shared_calls.calls.logged import log
+from grapevine.script.shared_calls.exchanges import LAST, Exchanges
+from grapevine.script.shared_calls.profile.advice import whole_account
+from grapevine.script.shared_calls.profile.kinds import Kind
+from grapevine.script.shared_calls.profile.recipe import Contradicted
+from grapevine.system.own_process import print_notice
+
+#: `Work.take` returns this if an entry is of no use.
+MISSING: Final = object()
+#: A whole call is logged with its fingerprint if it is one of the first ones, each so many, or longer than so many seconds. A machine
+#: begins to fast-forward only at such a call.
+FIRST_MARKED: Final = 4
+MARKED_EVERY: Final = 16
+MARKED_SECONDS: Final = 0.02
+NO_MEMORY: Final = (
+    "warning: the device has no memory for {} samples of {}; this machine computes at most {} from now on"
+)
+
+
+class Work(ABC):
+    """One call. name: as in `Entry`. rows, work: as in `Cost`."""
+
+    def __init__(self, exchanges: Exchanges, kind: Kind, name: str, rows: int, work: int, *, is_training: bool) -> None:
+        self.exchanges, self.kind, self.name, self.rows, self.work, self.is_training = (
+            exchanges,
+            kind,
+            name,
+            rows,
+            work,
+            is_training,
+        )
+        self.position: Position = ()
+        self.num_computing = 0  # the rows that this machine has last begun to compute
+
+    @property
+    def num_samples(self) -> int:
+        """The size of the batch, also if the call has no rows to divide."""
+        return self.rows
+
+    @cached_property
+    def mark(self) -> Fingerprint:
+        return self.exchanges.drift.widen(self._fingerprint())
+
+    @abstractmethod
+    def _fingerprint(self) -> Fingerprint: ...
+
+    def wait_for_device(self) -> None:  # noqa: B027
+        """Wait until the device has done its work, so that the clock measures it."""
+
+    @property
+    @abstractmethod
+    def is_pure(self) -> bool:
+        """Whether the call does nothing but compute its results, so that a machine may leave it out."""
+
+    @property
+    @abstractmethod
+    def has_parts(self) -> bool:
+        """Whether the calls inside this one may be divided instead."""
+
+    @abstractmethod
+    def prepare(self) -> bool:
+        """Return whether this very call can be divided."""
+
+    @abstractmethod
+    def shard(self, rows: range) -> tuple[bytes, bool]:
+        """Compute some rows. Return (the packed results, whether they are free of NaN). Raises Contradicted."""
+
+    @abstractmethod
+    def take(self, entry: Entry) -> Any:
+        """Return the result of the call from its entry, or MISSING."""
+
+    @abstractmethod
+    def whole(self) -> tuple[Any, bytes]:
+        """Compute a pure call. Return (its result, the packed result)."""
+
+    @abstractmethod
+    def plain(self) -> Any:
+        """Compute the call as the script would."""
+
+
+def rows_of(division: Division) -> dict[int, range]:
+    """Return the rows of each shard."""
+    found, start = {}, 0
+    for shard, count in division.items():
+        found[shard], start = range(start, start + count), start + count
+    return found
+
+
+def carry_out(work: Work, position: Position) -> Any:
+    """Return the result of a call. If the device has too little memory for its rows, another machine must compute them."""
+    exchanges, work.position = work.exchanges, position
+    work.kind.add_call(work.rows, work.work, exchanges.gain.steps, is_training=work.is_training)
+    try:
+        with exchanges.gain.sheet.also_in(work.kind.costs.laps.accounts), exchanges.gain.sheet.on("sharing"):
+            return _carry_out(work, position)
+    except torch.OutOfMemoryError as error:
+        if not (work.is_pure and work.num_computing and exchanges.is_exact and exchanges.link.view.can_copy):
+            raise
+        traceback.clear_frames(error.__traceback__)  # they hold the activations
+        with exchanges.inside():
+            if (entry := exchanges.wait_for(position)) is None:
+                raise
+            costs, half = work.kind.costs, max(work.num_computing // 2, 1)
+            if not 0 < costs.max_rows <= half:
+                costs.max_rows = half
+                exchanges.gain.report_at_once()
+                print_notice(NO_MEMORY.format(work.num_computing, work.kind.label, half))
+            if not entry.division:
+                exchanges.fall_behind()
+            if (result := _take(work, entry)) is MISSING:
+                raise
+            return result
+
+
+def _carry_out(work: Work, position: Position) -> Any:
+    exchanges, kind = work.exchanges, work.kind
+    sheet, account = exchanges.gain.sheet, whole_account(kind)
+    entry = exchanges.lookup(position, will_exchange=kind.number in exchanges.link.view.plan.teams, kind=kind.number)
+    team = exchanges.link.view.plan.teams.get(kind.number)
+    if team and exchanges.is_exact:
+        with sheet.on(sheet.phase):
+            _ = work.mark  # this waits for the earlier work of the device, which is no time of the call
+    if entry is not None or team:
+        with exchanges.inside():
+            if team and exchanges.is_open(position):
+                entry = _share(work, team)
+            if entry is not None and entry.position == position and (result := _take(work, entry)) is not MISSING:
+                return result
+    kind.costs.laps.add("whole", work.work)
+    if work.is_training:
+        exchanges.gain.whole_calls.setdefault(kind, 0.0)
+    is_inside = entry is not None and entry.position != position
+    if (work.has_parts and not (work.is_pure and entry is not None and not is_inside)) or (
+        is_inside and not exchanges.is_exact
+    ):
+        with exchanges.scope(position), sheet.on(account):
+            result = work.plain()
+        return _log(work, (*position, LAST), result)
+    with sheet.on(sheet.phase):
+        work.wait_for_device()
+    began, work.num_computing = time.monotonic(), work.rows
+    with exchanges.inside(account):
+        result, data = work.whole() if work.is_pure else (work.plain(), None)
+        work.wait_for_device()
+    seconds = time.monotonic() - began
+    kind.whole_seconds += seconds
+    if work.is_training:
+        exchanges.gain.whole_calls[kind] += seconds
+    exchanges.gain.add_rows(work.num_samples, work.num_samples, is_training=work.is_training)
+    if data is None:
+        exchanges.drift.see_whole_call()
+        return _log(work, position, result)
+    was_measured = kind.costs.whole_rate
+    kind.costs.add_whole(work.work, seconds)
+    is_marked = position[0] <= FIRST_MARKED or not position[0] % MARKED_EVERY or seconds > MARKED_SECONDS
+    exchanges.record(
+        Entry(
+            position,
+            work.name,
+            work.mark if is_marked and work.is_training else None,
+            seconds=seconds,
+            data=join([data]),
+        )
+    )
+    exchanges.drift.see_whole_call()
+    if kind.costs.whole_rate and not was_measured and exchanges.is_exact:  # so the plan arrives before the next call
+        exchanges.gain.report_at_once()
+        with exchanges.inside():
+            exchanges.ask("", (*position, 0))
+    return result
+
+
+def _share(work: Work, team: dict[int, float]) -> Entry | None:
+    """Return the entry of a call that the plan shares. If one machine can't divide it, none does, and all adopt its obstacle."""
+    exchanges, kind = work.exchanges, work.kind
+    answer = _divide(work, team)
+    if answer is None and exchanges.is_open(work.position):
+        answer = exchanges.veto(work.position, kind.number, kind.recipe.obstacle if kind.recipe else "")
+    if not isinstance(answer, Whole):
+        return answer
+    if answer.obstacle and kind.recipe is not None and not kind.recipe.obstacle:
+        kind.refuse(answer.obstacle)
+    return exchanges.lookup(work.position)  # a machine that has passed the call can have an entry of an earlier leader
+
+
+def _divide(work: Work, team: dict[int, float]) -> Entry | Whole | None:
+    """Exchange the shards of a call, if it can be divided."""
+    exchanges, kind = work.exchanges, work.kind
+    if kind.recipe is None or kind.recipe.obstacle or kind.is_whole or not work.is_pure:
+        return None
+    division = divide_rows(team, work.rows, exchanges.gain.min_rows(kind))
+    if len(division) < 2 or not work.prepare():
+        return None
+    done: dict[range, tuple[bytes, bool]] = {}
+
+    def compute(shard: int, division: Division) -> tuple[bytes, bool]:
+        if (rows := rows_of(division)[shard]) not in done:
+            began, work.num_computing = time.monotonic(), len(rows)
+            with exchanges.gain.sheet.on("shards again" if done else "shards"):
+                done[rows] = work.shard(rows)
+            seconds, fraction = time.monotonic() - began, len(rows) / work.rows
+            if len(done) == 1:
+                kind.costs.add_shard(work.work * fraction, seconds)
+                exchanges.gain.add_shard(kind, fraction, seconds)
+            exchanges.gain.add_rows(len(rows), 0, is_training=work.is_training)
+        return done[rows]
+
+    try:
+        return exchanges.gather(Shards(work.position, work.name, work.mark, kind.number, division), compute)
+    except Contradicted as error:
+        kind.refuse(error.args[0])
+        return None
+
+
+def _take(work: Work, entry: Entry) -> Any:
+    exchanges, costs = work.exchanges, work.kind.costs
+    may_skip = exchanges.link.view.may_skip and entry.fingerprint is not None
+    if not work.is_pure or (exchanges.is_exact and not entry.division and not may_skip):
+        return MISSING
+    if not exchanges.accepts(entry, work.name, lambda: work.mark, is_training=work.is_training):
+        return MISSING
+    if not entry.division:
+        exchanges.fall_behind()
+    elif sum(entry.division.values()) != work.rows:
+        return MISSING
+    result = work.take(entry)
+    if result is not MISSING:
+        exchanges.gain.add_rows(0, work.rows, is_training=work.is_training)
+        has_rows = exchanges.slot in entry.sources.values()
+        costs.laps.add(
+            "shared" if has_rows and exchanges.is_exact else "logged" if entry.division else "skipped", work.work
+        )
+        if not has_rows:
+            exchanges.gain.add_foreign(work.kind, work.work)
+        if entry.division:
+            costs.result_bytes = len(entry.data) + (costs.result_bytes if costs.num_shared else 0.0)
+            costs.num_shared, costs.num_exchanges = costs.num_shared + 1, costs.num_exchanges + 1
+    return result
+
+
+def _log(work: Work, position: Position, result: Any) -> Any:
+    """Log the result of a call that every machine must run. A machine that fast-forwards replaces its wrong values by the logged ones."""
+    return log(work.exchanges, position, work.name, result, is_training=work.is_training)
+
+
+def size_of(tensors: list[Tensor]) -> int:
+    return sum(each.numel() for each in tensors)

@@ -1,0 +1,421 @@
+"""Connects shared calls to torch: it sees the calls of modules, the steps of optimizers, and the steps of a Trainer."""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+import time
+import weakref
+from array import array
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.amp.grad_scaler import GradScaler
+from torch.nn.parameter import is_lazy
+from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+from torch.utils.data import DataLoader
+
+from grapevine.script.group_of_one import refuse_other_parallelism
+from grapevine.script.patching import Method, outside_compiler, patched, replaced_code
+from grapevine.script.shared_calls.calls.lazy_result import LazyResult
+from grapevine.script.shared_calls.calls.logged import log
+from grapevine.script.shared_calls.calls.module_call import ModuleCall
+from grapevine.script.shared_calls.calls.replays import Replays
+from grapevine.script.shared_calls.calls.trainer import TrainerStep, is_worth_dealing
+from grapevine.script.shared_calls.calls.unread import UnreadCalls
+from grapevine.script.shared_calls.calls.work import Work, carry_out
+from grapevine.script.shared_calls.exchanges import Exchanges
+from grapevine.script.shared_calls.profile.advice import whole_account
+from grapevine.script.shared_calls.profile.kinds import Kind
+from grapevine.script.shared_calls.profile.recipe import ARGUMENTS, Recipe
+from grapevine.script.shared_calls.recovery.fast_forward import FastForward
+from grapevine.script.shared_calls.recovery.reads import Reads, seen_reads
+from grapevine.script.shared_calls.reduction.compressing import compressed_fraction, planned_bytes
+from grapevine.script.shared_calls.reduction.gradients import PendingGradients
+from grapevine.script.shared_calls.reduction.group import Group
+from grapevine.script.shared_calls.tensors.call_context import is_transformed
+from grapevine.script.shared_calls.tensors.digests import fingerprint, number_of
+from grapevine.script.shared_calls.tensors.transfers import Stopwatch, fetch, has_streams
+from grapevine.script.shared_calls.tensors.trees import Opaque, Tree, take_apart
+from grapevine.system.torch_internals import ORIGINAL_MODULE, UNSCALE_GRADIENTS, loaded_compiler, tree_map_only
+
+#: A module has at most so many kinds of calls. Others are computed as if there were no cluster.
+MAX_KINDS = 64
+#: So many first calls of a model show whether the script changes weights between its backward pass and its step.
+WATCHED_CALLS = 3
+#: So many optimizers, each with its own backward pass, can make the first step together.
+MAX_OPTIMIZERS = 4
+
+
+class Hooks:
+    """connect: returns the interface to the protocol, when the script first needs it. on_first_step: called before the first training call.
+    has_trained: whether there has been one."""
+
+    def __init__(self, connect: Callable[[], Exchanges], group: Group) -> None:
+        self.on_first_step: Callable[[], object] = lambda: None
+        self.has_trained = False
+        self.is_active = False
+        self._connect, self._group = connect, group
+        self._parts: tuple[Exchanges, PendingGradients, FastForward] | None = None
+        self._kinds: dict[int, dict[object, Kind]] = {}  # by the id of their module or trainer
+        self._unread, self._replays = UnreadCalls(), Replays()
+        self._weights: bytes | None = None  # samples, after the last backward pass
+        self._is_new = False  # the kind of the last call
+        self._loss: Tensor | None = None
+        self._is_scaled = False  # whether the next backward pass has a scaled loss
+        self._patches = ExitStack()
+        self._knows_trainer = False
+        self._step_began_at = 0.0
+        self._stepped = weakref.WeakKeyDictionary[Optimizer, int]()  # the last step of each
+        self._num_passes = 0  # since the last step of an optimizer
+        self._last_pass: tuple[Stopwatch, float] | None = None  # of whole calls, and the seconds of the host in it
+        self.has_partial_loss = False  # whether `loss` is that of one of several backward passes
+
+    @property
+    def parts(self) -> tuple[Exchanges, PendingGradients, FastForward]:
+        if self._parts is None:
+            exchanges = self._connect()
+            self._parts = exchanges, PendingGradients(exchanges, self._group), FastForward(exchanges)
+        return self._parts
+
+    @property
+    def is_connected(self) -> bool:
+        return self._parts is not None
+
+    @contextmanager
+    def active(self) -> Iterator[None]:
+        """Share the calls inside a `with` block."""
+        os.register_at_fork(after_in_child=self._stop) if hasattr(os, "register_at_fork") else None
+        with self._patches as patches:
+            patches.enter_context(patched(nn.Module, "__call__", self._calling))
+            patches.enter_context(patched(torch.autograd, "backward", self._seeing_loss))
+            patches.enter_context(patched(GradScaler, "scale", self._seeing_scaler))
+            patches.enter_context(replaced_code("get_total_norm", partial(self._logging, "norm")))
+            patches.enter_context(patched(GradScaler, UNSCALE_GRADIENTS, partial(self._logging, "overflow")))
+            patches.enter_context(patched(DataLoader, "__init__", self._finding_trainer))
+            patches.enter_context(seen_reads(self._reads))
+            patches.callback(register_optimizer_step_pre_hook(outside_compiler(self._before_step)).remove)
+            patches.callback(register_optimizer_step_post_hook(outside_compiler(self._after_step)).remove)
+            patches.callback(self._stop)
+            patches.callback(self._group.close)
+            self.is_active = True
+            yield
+
+    def _stop(self) -> None:
+        self.is_active = False
+
+    def _is_outside(self) -> bool:
+        """Return whether the script's own code runs now, in a process that shares its calls."""
+        if not self.is_active:
+            return False
+        if self._parts is None:
+            return True
+        exchanges = self._parts[0]
+        if not self.has_trained and not exchanges.depth and torch.is_grad_enabled():
+            exchanges.thread = threading.get_ident()
+        return exchanges.link.is_open and exchanges.is_outside()
+
+    def _reads(self) -> Reads | None:
+        if self._parts is None or not (self.has_trained and self._is_outside()) or self._parts[0].is_nested:
+            return None
+        return self._parts[2].reads
+
+    # calls
+
+    def _calling(self, call: Method) -> Method:
+        def __call__(module: nn.Module, *args: Any, **options: Any) -> Any:
+            if (
+                torch.compiler.is_compiling()
+                or not self._is_outside()
+                or (work := self._work(module, args, options)) is None
+            ):
+                return call(module, *args, **options)
+            return self._carry_out(work)
+
+        return __call__
+
+    def _work(self, module: nn.Module, args: tuple[Any, ...], options: dict[str, Any]) -> Work | None:
+        if not isinstance(next(module.parameters(), None), nn.Parameter) or is_transformed():
+            return None
+        given, arguments = (args, options), None
+        with suppress(Opaque):
+            arguments = take_apart(given)
+        leaves = [] if arguments is None else arguments.leaves
+        if any(isinstance(leaf, LazyResult) for leaf in leaves):
+            args, options = given = tree_map_only(LazyResult, LazyResult.whole, given)
+            arguments = take_apart(given)
+        is_training = torch.is_grad_enabled() and any(
+            getattr(each, "requires_grad", False) for group in (leaves, module.parameters()) for each in group
+        )
+        key = module.training, is_training, arguments and _pattern(arguments)
+        if (
+            kind := self._kinds.get(id(module), {}).get(key) or self._new_kind(module, key, is_training=is_training)
+        ) is None:
+            return None
+        exchanges, pending, _ = self.parts
+        work = ModuleCall(
+            exchanges, pending, self._unread, self._replays, kind, module, given, arguments, is_training=is_training
+        )
+        kind.costs.num_calls += 1
+        if arguments is None:
+            kind.recipe = Recipe(ARGUMENTS)
+        elif kind.costs.num_calls >= kind.due and not kind.is_whole:
+            self._begin(work)
+            work.run_trial()
+        return work
+
+    def _new_kind(self, owner: Any, key: object, *, is_training: bool, model: nn.Module | None = None) -> Kind | None:
+        parameters = list((model or owner).parameters())
+        if (
+            any(is_lazy(each) or each.is_meta for each in parameters)
+            or len(self._kinds.get(id(owner), ())) >= MAX_KINDS
+        ):
+            return None
+        exchanges, _, forward = self.parts
+        if id(owner) not in self._kinds:
+            refuse_other_parallelism(model or owner)
+            weakref.finalize(owner, self._kinds.pop, id(owner), None)
+        forward.modules.add(model or owner)
+        label = type(getattr(owner, ORIGINAL_MODULE, owner)).__name__
+        number = number_of(label, [tuple(each.shape) for each in parameters], key)
+        kind = Kind(number, label, exchanges.gain.steps)
+        trained = [each for each in parameters if each.requires_grad and is_training]
+        kind.costs.trained_bytes = planned_bytes(trained, exchanges.ratio)
+        kind.compressed = 1.0 if exchanges.ratio else compressed_fraction(trained)
+        self._kinds.setdefault(id(owner), {})[key] = kind
+        exchanges.gain.kinds = [*(each for kinds in self._kinds.values() for each in kinds.values())]
+        return kind
+
+    def _begin(self, work: Work) -> None:
+        """Meet the other machines before the first training call."""
+        if work.is_training and not self.has_trained:
+            self.has_trained = True
+            self.on_first_step()
+            with work.exchanges.inside("start"):
+                work.exchanges.begin(work.mark, work.name)
+            work.exchanges.gain.begin()
+            if not work.exchanges.is_exact:
+                work.exchanges.gain.sheet.enter("fast_forward")
+
+    def _carry_out(self, work: Work) -> Any:
+        exchanges, pending, forward = self.parts
+        self._begin(work)
+        self._watch_compiler()
+        pending.limit()
+        self._is_new = work.kind.costs.num_calls <= WATCHED_CALLS
+        if work.is_training:
+            self._unread.before_training_call()
+        position = exchanges.next_position(is_training=work.is_training)
+        if work.is_training and not forward.optimizers.all() and not exchanges.is_nested:
+            exchanges.gain.steps += 1
+            exchanges.gain.step()
+        forward.before_call(position, is_between_passes=not pending)
+        return carry_out(work, position)
+
+    # steps
+
+    def _before_step(self, optimizer: Optimizer, args: Any, options: Any) -> None:
+        if self._parts is not None and self.has_trained and self._parts[0].is_outside():
+            exchanges, pending, forward = self._parts
+            # Rows that are computed again need the weights of their call.
+            pending.is_eager |= self._weights is not None and self._weights != self._sample_weights()
+            self._weights = None
+            pending.step()
+            pending.compressing.see_step(optimizer)
+            self._replays.step()
+            self._unread.before_step(each for group in optimizer.param_groups for each in group["params"])
+            if not forward.optimizers.all():
+                exchanges.gain.steps = 0
+            forward.before_step(optimizer)
+            self._step_began_at = time.monotonic()
+            if exchanges.is_exact:
+                exchanges.gain.sheet.enter("optimizer")
+
+    def _after_step(self, optimizer: Optimizer, args: Any, options: Any) -> None:
+        if self._parts is not None and self.has_trained and self._parts[0].is_outside():
+            exchanges, _, forward = self._parts
+            if exchanges.link.view.plan.teams and not all(
+                each.is_cpu for each in optimizer.param_groups[0]["params"][:1]
+            ):
+                exchanges.gain.add("launching", time.monotonic() - self._step_began_at)
+            if exchanges.is_exact:
+                exchanges.gain.sheet.enter("script")
+            exchanges.gain.steps += self._begins_step(optimizer)
+            self._stepped[optimizer], self._num_passes = exchanges.gain.steps, 0
+            exchanges.gain.step()
+            with exchanges.gain.sheet.on("sharing"):
+                forward.after_step(optimizer)
+
+    def _begins_step(self, optimizer: Optimizer) -> bool:
+        """Several optimizers make one step together, until one of them repeats. A later new optimizer begins another training."""
+        steps = self.parts[0].gain.steps
+        if optimizer in self._stepped:
+            return self._stepped[optimizer] == steps
+        is_later = steps > 1 or len(self.parts[2].optimizers.all()) > MAX_OPTIMIZERS
+        return not steps or (is_later and self._num_passes > 0)
+
+    @contextmanager
+    def _timed_pass(self, loss: Any) -> Iterator[None]:
+        """Count a backward pass for the largest whole call of the step. Divided calls count their own part of it."""
+        gain = self.parts[0].gain
+        self.has_partial_loss, self._num_passes = self._num_passes > 0, self._num_passes + 1
+        if not gain.whole_calls:
+            yield
+            return
+        before, queued = gain.sheet.read(), 0.0
+        account = max(map(whole_account, gain.whole_calls), key=before.__getitem__)
+        is_queued = type(loss) is Tensor and has_streams(loss.device)
+        began, stopwatch = time.monotonic(), Stopwatch(loss.device) if is_queued else None
+        with gain.sheet.on(account):
+            yield
+        if stopwatch is not None:
+            stopwatch.stop()
+            # Reading this stopwatch would wait for the device, so the pass before stands for this one.
+            if self._last_pass is not None and self._last_pass[0].has_ended():
+                gain.sheet.queue(account, queued := max(self._last_pass[0].seconds() - self._last_pass[1], 0.0))
+            self._last_pass = stopwatch, time.monotonic() - began
+        gain.add_whole_backward(gain.sheet.read()[account] - before[account] + queued)
+
+    def _seeing_loss(self, backward: Method) -> Method:
+        def new(tensors: Any, *args: Any, **options: Any) -> Any:
+            if torch.compiler.is_compiling() or self._parts is None or not self._parts[0].is_outside():
+                return backward(tensors, *args, **options)
+            if not self._is_scaled:
+                self._log_loss(tensors)
+            self._is_scaled = False
+            # A divided call replaces `.grad` during its own pass. A device's thread must not run other nodes of the graph meanwhile.
+            with torch.autograd.set_multithreading_enabled(False), self._timed_pass(tensors):
+                backward(tensors, *args, **options)
+            self._weights = self._sample_weights() if self._is_new else None
+            if self._is_new and not self._parts[2].optimizers.all():  # no step has shown yet whether the weights stay
+                self._parts[1].add_up()
+            return self._parts[1].after_backward()
+
+        return new
+
+    def _sample_weights(self) -> bytes:
+        parameters = [each for module in self.parts[2].modules.alive() for each in module.parameters()]
+        return array("d", fingerprint((), parameters, ()).weights).tobytes()
+
+    def _log_loss(self, loss: Any) -> None:
+        """A loss can contain a penalty on the weights, which are old in a fast-forward."""
+        if type(loss) is Tensor and not (loss.dim() or loss.is_meta or is_transformed()):
+            exchanges = self.parts[0]
+            self._loss = fetch([loss.detach()])[0] if exchanges.is_exact else loss.detach()
+            if self.has_trained and self._is_outside():
+                log(exchanges, exchanges.next_position(), "loss", self._loss, is_training=True)
+
+    def _watch_compiler(self) -> None:
+        """This is repeated for each call, because the compiler is imported late and `torch.compiler.reset` removes its callbacks."""
+        compiler = loaded_compiler()
+        if compiler is not None and self._before_compiling not in compiler.start_callbacks():
+            compiler.on_start(self._before_compiling)
+            compiler.untraced_classes().add(LazyResult)
+
+    def _before_compiling(self, *_: object) -> None:
+        """Compiled code outside the calls, such as the step of an optimizer, can read `.grad` unnoticed."""
+        if self.is_active and self._parts is not None and self._parts[0].is_outside():
+            self._parts[1].is_eager = True
+            self._parts[1].add_up()
+
+    def _logging(self, name: str, compute: Method) -> Method:
+        """A machine that fast-forwards has no gradients. But scripts record their norm, and skip the steps in which they overflow."""
+
+        def new(*args: Any, **options: Any) -> Any:
+            result = compute(*args, **options)
+            if torch.compiler.is_compiling() or not self.has_trained or not self._is_outside() or is_transformed():
+                return result
+            exchanges = self.parts[0]
+            log(exchanges, exchanges.next_position(), name, result, is_training=True)
+            return result
+
+        return new
+
+    def _seeing_scaler(self, scale: Method) -> Method:
+        def new(scaler: GradScaler, outputs: Any) -> Any:
+            if self._parts is not None and scaler.is_enabled():
+                self._parts[2].scalers.add(scaler)
+                if self._parts[0].ratio:
+                    with self._parts[0].inside():
+                        self._parts[1].compressing.scale = scaler.get_scale()
+                if self._parts[0].is_outside():
+                    self._log_loss(outputs)
+                    self._is_scaled = True
+            return scale(scaler, outputs)
+
+        return new
+
+    @property
+    def loss(self) -> float | None:
+        """The loss of the last backward pass."""
+        return None if self._loss is None else float(self._loss)
+
+    def show_loss(self, loss: float) -> None:
+        self._loss, self.has_partial_loss = torch.tensor(loss, device="cpu"), False
+
+    # Trainer
+
+    def _finding_trainer(self, make: Method) -> Method:
+        """A Trainer makes a loader before it trains, and has been imported by then."""
+
+        def new(loader: Any, *args: Any, **options: Any) -> None:
+            trainer = getattr(sys.modules.get("transformers.trainer"), "Trainer", None)
+            if self.is_active and not self._knows_trainer and hasattr(trainer, "get_batch_samples"):
+                self._knows_trainer = True
+                self._patches.enter_context(patched(trainer, "get_batch_samples", self._dealing))
+            make(loader, *args, **options)
+
+        new.__wrapped__ = make  # type: ignore[attr-defined]  # frameworks read the signature
+        return new
+
+    def _dealing(self, read: Method) -> Method:
+        def new(trainer: Any, *args: Any, **options: Any) -> Any:
+            samples = read(trainer, *args, **options)
+            if self._is_outside() and is_worth_dealing(trainer) and samples[0] and "training_step" not in vars(trainer):
+                trainer.training_step = self._collecting(trainer, len(samples[0]))
+            return samples
+
+        return new
+
+    def _collecting(self, trainer: Any, count: int) -> Method:
+        """Return a `training_step` for one step. It returns the loss of all micro-batches with the last one."""
+        step, batches = trainer.training_step, list[tuple[Any, ...]]()
+
+        def training_step(model: nn.Module, inputs: Any, num_items_in_batch: Any = None) -> Tensor:
+            batches.append((model, inputs, num_items_in_batch))
+            if len(batches) < count and not trainer.accelerator.sync_gradients:
+                return torch.zeros((), device=trainer.args.device)
+            del trainer.training_step
+            kind = self._kinds.get(id(trainer), {}).get("step") or self._new_kind(
+                trainer, "step", is_training=True, model=model
+            )
+            if kind is None or not self._is_outside():
+                return sum((step(*each) for each in batches[1:]), step(*batches[0]))  # type: ignore[no-any-return]
+            exchanges, pending, _ = self.parts
+            kind.costs.num_calls += 1
+            loss: Tensor = self._carry_out(TrainerStep(exchanges, pending, kind, trainer, step, batches))
+            self._loss, self.has_partial_loss = loss.detach(), False
+            return loss
+
+        return training_step
+
+
+def _pattern(arguments: Tree) -> tuple[object, ...]:
+    """Return what the calls of one kind have in common: containers, options, and which dimensions of the tensors can be their rows."""
+    sizes = next(
+        (leaf.shape[:2] for leaf in arguments.leaves if isinstance(leaf, Tensor) and leaf.dim() and not leaf.is_nested),
+        (),
+    )
+    pattern: list[object] = [arguments.shape, [size == 1 for size in sizes].count(True)]
+    for leaf in arguments.leaves:
+        if isinstance(leaf, Tensor) and not leaf.is_nested:
+            fitting = tuple(own == size for own in leaf.shape[:2] for size in sizes)
+            pattern.append((leaf.dim(), str(leaf.dtype), fitting, leaf.requires_grad, leaf.is_leaf))
+        else:
+            pattern.append(leaf if isinstance(leaf, bool | None) else type(leaf).__name__)
+    return tuple(pattern)

@@ -1,0 +1,167 @@
+"""The requests of a script to its daemon, and the entries of the log that it has received in advance."""
+
+from __future__ import annotations
+
+import time
+from bisect import bisect_left, insort
+from collections.abc import Callable
+from contextlib import suppress
+from multiprocessing.connection import Connection
+from typing import Final
+
+import torch
+from torch import Tensor
+
+from grapevine.channel import messages as channel
+from grapevine.protocols.shared_calls.messages import (
+    FAILED,
+    Ask,
+    Entry,
+    Message,
+    Notice,
+    Position,
+    Progress,
+    View,
+    decode,
+    encode,
+    join,
+    split,
+)
+from grapevine.system.own_process import print_notice
+
+#: A script reports to its daemon after so many seconds: before a call that it computes whole, and before one that it shares.
+REPORT_SECONDS: Final = 0.05
+SHARING_REPORT_SECONDS: Final = 0.5
+
+
+class Link:
+    """view: the last reply. outbox: encoded messages for the next request. has_stream: whether the daemon waits for the
+    end of a streamed sum. on_lost: called if the daemon has ended."""
+
+    def __init__(self, connection: Connection, on_lost: Callable[[], object]) -> None:
+        self.is_open = True
+        self.has_stream = False
+        self.view = View()
+        self.outbox: list[bytes] = []
+        self._connection = connection
+        self._on_lost = on_lost
+        self._entries: dict[Position, Entry] = {}
+        self._positions: list[Position] = []
+        self._memory, self._new_file = torch.zeros(0, dtype=torch.uint8, device="cpu"), ""
+        self._is_half, self._size = False, 0  # of the vector in that memory
+        self._num_summed = 0  # as in `Progress`
+        self._replied_at = 0.0
+        self._shown = ""
+        self._number = 0  # of the last request
+        self._is_broken = False
+
+    def is_due(self, *, will_exchange: bool) -> bool:
+        """Return whether the script should report to its daemon. An exchange does that too."""
+        return time.monotonic() > self._replied_at + (SHARING_REPORT_SECONDS if will_exchange else REPORT_SECONDS)
+
+    def ask(self, ask: Ask, *messages: Message) -> list[Message]:
+        """Send a request with these messages, and wait for the reply. Return the answers to them."""
+        self.send(ask, *messages)
+        return self.answers()
+
+    def send(self, ask: Ask, *messages: Message) -> None:
+        """The first half of `ask`."""
+        if self.is_open and not self._is_broken:
+            data, self.outbox, self._number = join([*self.outbox, *map(encode, messages)]), [], self._number + 1
+            file, self._new_file, cached = self._new_file, "", self.view.frontier
+            with suppress(OSError):
+                self._send(
+                    ask._replace(cached=cached, vector=file, is_half=self._is_half, number=self._number, data=data)
+                )
+
+    def answers(self) -> list[Message]:
+        """The second half of `ask`."""
+        if self._is_broken:  # the daemon has ended, or a signal has interrupted a message and the script goes on
+            self.close()
+            self._on_lost()
+        if not self.is_open or self.view.number == self._number:
+            return []
+        try:
+            while not (isinstance(view := self._receive(None), View) and view.number == self._number):
+                pass
+        except (EOFError, OSError):
+            self.close()
+            self._on_lost()
+            return []
+        self.view, self._replied_at = view, time.monotonic()
+        self.has_stream, self._num_summed = view.role not in ("", "group"), 0
+        answers: list[Message] = []
+        for message in map(decode, split(view.data)):
+            if isinstance(message, Notice):
+                self.show(message.sentence)
+            elif not isinstance(message, Entry):
+                answers.append(message)
+            elif message.position not in self._entries:
+                self._entries[message.position] = message
+                insort(self._positions, message.position)
+        return answers
+
+    def show(self, sentence: str) -> None:
+        """Print a notice, but only once if several machines send it."""
+        if sentence != self._shown:
+            self._shown = sentence
+            print_notice(sentence)
+
+    def _send(self, message: Message) -> None:
+        self._is_broken = True
+        self._connection.send_bytes(encode(message))
+        self._is_broken = False
+
+    def _receive(self, seconds: float | None) -> Message | None:
+        """The daemon has the deadlines."""
+        if not self._connection.poll(seconds):
+            return None
+        self._is_broken = True
+        data, self._is_broken = self._connection.recv_bytes(), False
+        return decode(data)
+
+    def send_progress(self, stop: int) -> None:
+        """Send a `Progress`, unless the stream has ended."""
+        self.has_stream &= not self._is_broken
+        if self.has_stream:
+            with suppress(OSError):  # the next request notices it
+                self._send(Progress(stop))
+
+    def progress(self, *, waits: bool) -> int:
+        """Return how many elements of the streamed sum are complete, or FAILED. waits: for the next message."""
+        while self.has_stream:
+            try:
+                message = Progress(FAILED) if self._is_broken else self._receive(None if waits else 0.0)
+            except (EOFError, OSError):
+                message = Progress(FAILED)
+            if message is None:
+                break
+            if isinstance(message, Progress):
+                self._num_summed, waits = message.stop, False
+                self.has_stream = FAILED < message.stop < self._size
+        return self._num_summed
+
+    def entry(self, position: Position) -> Entry | None:
+        """Return the entry at this position, or the first one inside the call there. Forget those of earlier events."""
+        first = bisect_left(self._positions, position[:2])
+        for earlier in self._positions[:first]:
+            del self._entries[earlier]
+        del self._positions[:first]
+        at = bisect_left(self._positions, position)
+        is_inside = at < len(self._positions) and self._positions[at][: len(position)] == position
+        return self._entries[self._positions[at]] if is_inside else None
+
+    def vector(self, size: int, dtype: torch.dtype) -> Tensor:
+        """Return memory for the next sum [size], which the daemon can use too. dtype: float32 or bfloat16. Raises OSError."""
+        if (num_bytes := size * dtype.itemsize) > len(self._memory):
+            path = channel.make_file(num_bytes + 2)  # the daemon uses a multiple of four bytes
+            with torch.inference_mode(False):
+                self._memory, self._new_file = channel.map_vector(path, num_bytes, torch.uint8), str(path)
+        self._is_half, self._size = dtype is torch.bfloat16, size
+        return self._memory[:num_bytes].view(dtype)
+
+    def close(self) -> None:
+        self.is_open, self.has_stream, self._is_broken, self.view = False, False, False, View()
+        self._entries.clear()
+        self._positions.clear()
+        self._connection.close()

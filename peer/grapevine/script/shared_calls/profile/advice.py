@@ -1,0 +1,138 @@
+"""Finds the largest measured part of the steps' time that can shrink, and says how."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from grapevine.members.script_status import TIME_PARTS
+from grapevine.protocols.shared_calls.messages import SMALL_BYTES, Plan
+from grapevine.script.shared_calls.profile.kinds import Kind
+from grapevine.script.shared_calls.profile.timesheet import parts_of
+
+#: The fixed cost of an exchange matters for calls that are shorter than this.
+SHORT_SECONDS: Final = 0.05
+#: So many calls of a kind are whole until the machines have measured them and agreed on a plan.
+FIRST_CALLS: Final = 4
+#: `--compress` is suggested if it leaves at most this fraction of the bytes, and can raise the gain by this factor.
+WORTH_COMPRESSING, WORTH_SUGGESTING = 0.5, 1.2
+
+CURES: Final = {
+    "loading": "every machine repeats that; if it is loading, use more workers, or --split loader",
+    "optimizer": "every machine repeats its step; use larger batches, accumulation, or a fused optimizer",
+    "codec": "its cost for each step is fixed; use larger batches or accumulation, or no --compress on a fast link",
+    "short": "each call of the model ({milliseconds:.0f} ms) has the fixed cost of an exchange; use larger batches",
+    "flat": "a shard of {label} takes almost as long as a whole batch; use larger batches",
+    "results": (
+        "the results of {label} are too large for the link ({results:.1f} MB); compute the loss inside the model, or use --split loader"
+    ),
+    "gradients": "the all-reduce of the gradients ({gradients:.1f} MB) is slow; {fewer_bytes}",
+    "rows": "the batches of {label} are too small to divide; use larger ones",
+    "norm": "BatchNorm needs {min_rows} samples on each machine; use larger batches, or lower --min-batch-norm",
+    "waiting": "the others reach each exchange later; their summaries (with --local, add --log-dir) show what they do meanwhile",
+    "trials": "the first calls are tried and measured; a longer training gains more",
+    "slower": "some machines are much slower than the fastest one",
+    "whole": "{label} can't be divided: {obstacle}; try --split loader",
+    "late": "some machines were late, lost or out of the cluster for a part of the time",
+    "saving": "it saves its state for checkpoints or late machines; raise --checkpoint-every",
+    "again": "this machine computes rows again, for late machines or for further backward passes of one call",
+}
+_OF_PART: Final = {"script": "loading", "sharing": "short"}
+
+
+def whole_account(kind: Kind) -> str:
+    return f"whole {kind.number}"
+
+
+class Advice(NamedTuple):
+    """sums: the accounts and counts of some steps, as in gain.py. gain: in these steps. steps: of the whole training.
+    is_remote: whether there are several hosts."""
+
+    sums: defaultdict[str, float]
+    gain: float
+    steps: int
+    kinds: Sequence[Kind]
+    plan: Plan
+    num_machines: int
+    min_batch_norm: int
+    is_remote: bool
+
+    def limit(self) -> tuple[str, str]:
+        """Return (the key in CURES, a sentence with the part and its cure)."""
+        parts = parts_of(self.sums)
+        main = max(self.kinds, key=lambda kind: (kind.costs.forward, self.sums[whole_account(kind)]))
+        whole = max(self.kinds, key=lambda kind: self.sums[whole_account(kind)])
+        savings = {name: seconds for name, seconds in parts.items() if name not in ("start", "fast_forward")}
+        savings["shards"] -= self.sums["alone"] / self.num_machines
+        # Batches that are too small for shared calls are too small for --split loader too. Very short steps gain from neither.
+        is_small = parts["whole"] > parts["shards"] and self._why_whole(whole) in ("norm", "rows")
+        if is_small or self.sums["all"] < SHORT_SECONDS / 4 * self.sums["steps"]:
+            savings["script"] = savings["optimizer"] = 0.0
+        part = max(savings, key=savings.__getitem__)
+        kind = whole if part == "whole" else main
+        causes = {"whole": self._why_whole, "shards": self._why_shards, "link": self._why_link}
+        name = causes[part](kind) if part in causes else _OF_PART.get(part, part)
+        if part == "sharing" and self.sums["sharing state"] > parts[part] / 2:
+            name = "saving"
+        cure = CURES[name].format(
+            label=kind.label
+            if kind.costs.factor > 1 or kind.costs.trained_bytes
+            else f"{kind.label} in generation or evaluation",
+            milliseconds=1000 * kind.costs.seconds,
+            results=kind.costs.result_bytes / max(kind.costs.num_shared, 1) / 1e6,
+            gradients=kind.costs.trained_bytes / 1e6,
+            fewer_bytes=self._fewer_bytes(kind),
+            min_rows=self.min_batch_norm,
+            obstacle="the script differentiates it with torch.autograd.grad"
+            if kind.is_whole
+            else kind.recipe and kind.recipe.obstacle,
+        )
+        return name, f"{parts[part] / self.sums['all']:.0%} of the steps' time goes to {TIME_PARTS[part]}: {cure}"
+
+    def _why_whole(self, kind: Kind) -> str:
+        if kind.last_step < FIRST_CALLS < self.steps:  # such as the calls in the first step of a Trainer
+            return "trials"
+        if kind.recipe is None or kind.recipe.obstacle or kind.is_whole:
+            return "whole"
+        is_first = kind.costs.num_calls - kind.costs.num_shared <= FIRST_CALLS
+        obstacle = self.plan.obstacles.get(kind.number, "trials" if is_first else "late")
+        if obstacle == "short" and kind.costs.seconds > SHORT_SECONDS:
+            return "flat"
+        return _too_few(kind) if obstacle == "rows" else obstacle
+
+    def _why_shards(self, kind: Kind) -> str:
+        """Return why the shards take longer than an equal part of the time alone."""
+        sums, team = self.sums, self.plan.teams.get(kind.number)
+        excess = sums["shards"] - sums["alone"] / self.num_machines
+        if sums["shards again"] > excess:
+            return "again"
+        if sums["inefficient"] > excess / 2:
+            return "flat"
+        if kind.recipe is not None and kind.costs.rows < self.num_machines * min_rows(kind, self.min_batch_norm):
+            return _too_few(kind)
+        return "late" if team and len(team) < self.num_machines - 1 else "slower"
+
+    def _why_link(self, kind: Kind) -> str:
+        costs, are_gradients = kind.costs, self.sums["link gradients"] > self.sums["link results"]
+        if are_gradients:
+            return "gradients" if costs.trained_bytes > SMALL_BYTES else "short"
+        return "results" if costs.result_bytes > SMALL_BYTES * costs.num_shared else "short"
+
+    def _fewer_bytes(self, kind: Kind) -> str:
+        sums, saved = self.sums, self.sums["link gradients"] * (1 - kind.compressed)
+        for account in {whole_account(each) for each in self.kinds if self._why_whole(each) == "gradients"}:
+            saved += sums[account] * (1 - 1 / self.num_machines)
+        gain = min(self.gain * sums["all"] / max(sums["all"] - saved, 1e-9), self.num_machines)
+        if not self.is_remote or kind.compressed > WORTH_COMPRESSING or gain < WORTH_SUGGESTING * self.gain:
+            return "use larger batches or accumulation"
+        return f"with --compress, which changes the result a little, expect a gain of up to {gain:.1f}"
+
+
+def min_rows(kind: Kind, min_batch_norm: int) -> int:
+    assert kind.recipe is not None
+    return max(kind.recipe.min_rows, min_batch_norm if kind.recipe.normalizes else 1)
+
+
+def _too_few(kind: Kind) -> str:
+    return "norm" if kind.recipe is not None and kind.recipe.normalizes else "rows"

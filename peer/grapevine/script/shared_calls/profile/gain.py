@@ -1,0 +1,250 @@
+"""Measures how much sooner a script ends than on one machine, and reports that with the parts of its time."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import Counter, defaultdict, deque
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Final, TypeAlias
+
+from grapevine.protocols.shared_calls.messages import Cost, Obstacle, Totals, View
+from grapevine.script.shared_calls.profile.advice import CURES, FIRST_CALLS, Advice, min_rows
+from grapevine.script.shared_calls.profile.kinds import Kind
+from grapevine.script.shared_calls.profile.timesheet import Timesheet, describe, parts_of
+from grapevine.system.own_process import print_notice
+
+#: The accounts of a `Timesheet`, further seconds, and numbers of rows and steps.
+Sums: TypeAlias = defaultdict[str, float]
+
+#: The gain is poor below this fraction of the number of machines.
+GOOD: Final = 0.75
+#: A line about a poor gain appears after so many seconds with the same number of machines.
+NEWS_SECONDS: Final = 10.0
+#: The page and the metrics show the gain since the oldest of so many marks, with so many seconds between two of them.
+NUM_MARKS: Final = 4
+MARK_SECONDS: Final = 10.0
+#: The costs of so many kinds of calls are reported, after each pause.
+MAX_KINDS: Final = 64
+COSTS_SECONDS: Final = 0.2
+#: One machine alone would not have these parts of the time.
+OF_CLUSTER: Final = ("trials", "shards", "waiting", "link", "codec", "sharing")
+
+
+class Gain:
+    """kinds: all kinds of calls. steps: of the optimizers. loss: of the last backward pass. num_machines: the most that were connected.
+    num_local: the processes of this host. whole_calls: the seconds of the whole training calls in this step."""
+
+    def __init__(self, slot: int) -> None:
+        self.kinds: list[Kind] = []
+        self.steps = 0
+        self.loss = math.nan
+        self.num_machines = 1
+        self.min_batch_norm = self.num_local = 1
+        self.sheet = Timesheet()
+        self.whole_calls = defaultdict[Kind, float](float)
+        self._backward = 0.0  # the seconds of their backward passes
+        self._before = self.sheet.read()  # at `begin`
+        self._slot = slot
+        self._view = View()
+        self._obstacles: dict[int, Obstacle] = {}  # the last one of each kind, also if it is shared again
+        self._sums = defaultdict[str, float](float)
+        self._at_step = self._sums.copy()  # the same up to the last step
+        self._marks = deque([self._sums.copy()], NUM_MARKS)  # earlier values of that
+        self._totals = Totals()
+        self._counted = 0.0  # the seconds since `begin` that the totals contain
+        self._began_at: float | None = None
+        self._logged_at = self._reported_at = time.monotonic()
+        self._news_at = math.inf
+        self._first_step = 0  # the measurement begins again after a fast-forward
+
+    # measurements
+
+    def begin(self) -> None:
+        """Measure from now on."""
+        self._began_at = self._logged_at = time.monotonic()
+        self.sheet.enter("script")
+        self._first_step, self._before = self.steps, self.sheet.read()
+        self._sums.clear()
+        self._at_step.clear()
+        self._marks, self._counted = deque([self._sums.copy()], NUM_MARKS), 0.0
+        if self._totals.differs:  # it has copied the state of the others
+            self.set_problem("", differs=False)
+        for kind in self.kinds:
+            kind.whole_seconds = 0.0
+
+    def interrupt(self) -> None:
+        """Measure nothing until `begin`, because the steps of a fast-forward say nothing about the gain."""
+        self.sheet.enter("fast_forward")
+        self._began_at, self._news_at = None, self._news_at if self._news_at == math.inf else math.nan
+
+    def add(self, name: str, amount: float) -> None:
+        self._sums[name] += amount
+
+    @contextmanager
+    def computing_again(self, rows: int) -> Iterator[None]:
+        """Record that a `with` block computes rows after their call has ended."""
+        self.add("own rows", rows)
+        with self.sheet.on("shards again"):
+            yield
+
+    def add_rows(self, own: int, total: int, *, is_training: bool) -> None:
+        self.add("own rows", own)
+        self.add("rows", total)
+        self._totals = self._totals._replace(samples=self._totals.samples + own * is_training)
+
+    def add_recomputed(self, rows: Mapping[int, int]) -> None:
+        """Record that this machine computes so many rows of each machine. Its own ones do not count."""
+        if others := {owner: count for owner, count in rows.items() if owner != self._slot}:
+            self._totals = self._totals._replace(recomputed=Counter(self._totals.recomputed) + Counter(others))
+
+    def set_problem(self, problem: str, *, differs: bool) -> None:
+        self._totals = self._totals._replace(problem=problem, differs=differs)
+        self.report_at_once()
+
+    def add_shard(self, kind: Kind, fraction: float, seconds: float) -> None:
+        """Record that this machine has computed a fraction of a call in this time."""
+        speeds, costs = self._view.plan.teams.get(kind.number, {}), kind.costs
+        relative = speeds.get(self._slot, 0.0) / max(speeds.values()) if self._slot in speeds else 1.0
+        self.add("alone", seconds / fraction * relative * costs.efficiency)
+        self.add("inefficient", seconds * (1 - costs.efficiency))
+
+    def add_whole_backward(self, seconds: float) -> None:
+        """Record a backward pass without its divided calls. It counts for the whole calls of the step, by their forward passes."""
+        forward, self._backward = sum(self.whole_calls.values()), self._backward + seconds
+        for kind, own in self.whole_calls.items() if forward else ():
+            kind.costs.laps.accounts["whole"] += seconds * own / forward
+            kind.costs.whole_backward = self._backward / forward
+
+    def add_foreign(self, kind: Kind, work: float) -> None:
+        """Record a call of which this machine has computed nothing."""
+        fastest = max([kind.costs.whole_rate, *self._view.plan.teams.get(kind.number, {}).values()])
+        self.add("alone", work * kind.costs.factor / fastest if fastest else 0.0)
+
+    def gap(self) -> float:
+        """Return the seconds since the last entry of the log."""
+        before, self._logged_at = self._logged_at, time.monotonic()
+        return self._logged_at - before
+
+    def step(self) -> None:
+        """Record the end of a step."""
+        self.whole_calls.clear()
+        self._backward = 0.0
+        if self._began_at is not None:
+            seconds = time.monotonic() - self._began_at - self._sums["all"]
+            self.add("all", seconds)
+            self.add("steps", 1)
+            self.add("incomplete", seconds * (self._view.num_machines < self.num_machines))
+            self._at_step = self._sums | {name: now - self._before[name] for name, now in self.sheet.read().items()}
+
+    def see(self, view: View) -> None:
+        self._view, now = view, time.monotonic()
+        if view.plan.obstacles and view.num_machines > 1:
+            known = self._obstacles | view.plan.obstacles
+            self._obstacles = {kind.number: known[kind.number] for kind in self.kinds if kind.number in known}
+        if view.num_machines > self.num_machines:
+            self.num_machines, self._news_at = view.num_machines, math.nan
+        if math.isnan(self._news_at) and self._began_at is not None:
+            self._news_at = now + NEWS_SECONDS
+        if now > self._news_at and self._at_step["all"] > NEWS_SECONDS:
+            self._news_at = math.inf
+            if reason := self.reason():
+                print_notice(f"{self._sentence()}; it is not more because {reason}")
+
+    def report(self) -> tuple[dict[int, Cost] | None, Totals]:
+        """Return the fields `costs` and `totals` of a request."""
+        is_new = any(
+            1 < kind.costs.num_calls < FIRST_CALLS and kind.whole_seconds > COSTS_SECONDS / 10 for kind in self.kinds
+        )
+        if time.monotonic() < self._reported_at + COSTS_SECONDS and not is_new:
+            return None, self._totals
+        self._reported_at = time.monotonic()
+        divisible = [
+            kind for kind in self.kinds if kind.recipe is not None and not (kind.recipe.obstacle or kind.is_whole)
+        ]
+        divisible.sort(key=lambda kind: -kind.whole_seconds - kind.costs.forward)
+        costs = {
+            kind.number: kind.costs.report(self.min_rows(kind), self.steps - kind.first_step)._replace(label=kind.label)
+            for kind in divisible[:MAX_KINDS]
+        }
+        parts = parts_of(self._at_step)
+        computing = self._at_step["all"] - parts["waiting"] - parts["link"]
+        seconds, self._counted = (
+            self._totals.seconds + max(computing - self._counted, 0.0),
+            max(computing, self._counted),
+        )
+        limit, reason = self._limit(recent := self._recent())
+        self._totals = self._totals._replace(
+            steps=self.steps,
+            seconds=seconds,
+            loss=self.loss,
+            gain=_gain(recent),
+            limit=limit,
+            reason=reason,
+            milliseconds=tuple(int(1000 * each) for each in parts_of(self.sheet.read()).values() if self.kinds),
+        )
+        return costs, self._totals
+
+    def _recent(self) -> Sums:
+        """Return the increase of the sums in the last half minute, or in the last steps if these are long."""
+        now = self._at_step.copy()
+        if now["all"] >= self._marks[-1]["all"] + MARK_SECONDS:
+            self._marks.append(now)
+        return defaultdict(float, {name: value - self._marks[0][name] for name, value in now.items()})
+
+    def report_at_once(self) -> None:
+        self._reported_at = -math.inf
+
+    def min_rows(self, kind: Kind) -> int:
+        return min_rows(kind, self.min_batch_norm)
+
+    # results
+
+    @property
+    def gain(self) -> float:
+        """The time that the fastest machine would have needed alone from the first step to the last, divided by the time together."""
+        return _gain(self._at_step)
+
+    def reason(self) -> str:
+        """Return the largest cause of a poor gain, and its cure. Empty if the gain is good."""
+        return self._limit(self._at_step)[1]
+
+    def _limit(self, sums: Sums) -> tuple[str, str]:
+        """Return (the key in CURES, the sentence) for `reason`."""
+        if self.num_machines == 1 or _gain(sums) >= GOOD * self.num_machines or not sums["all"] or not self.kinds:
+            return "", ""
+        if sums["incomplete"] > (1 - GOOD) * sums["all"]:
+            return "late", CURES["late"]
+        plan, is_remote = self._view.plan._replace(obstacles=self._obstacles), self.num_machines > self.num_local
+        return Advice(
+            sums, _gain(sums), self.steps, self.kinds, plan, self.num_machines, self.min_batch_norm, is_remote
+        ).limit()
+
+    def _sentence(self) -> str:
+        return f"{self.num_machines} machines: {self.gain:.1f} times as fast as the fastest one alone"
+
+    def summary(self) -> Iterator[str]:
+        """Yield the sentences for the end of the script."""
+        sums = self._at_step
+        share = (
+            f"; this one computed {sums['own rows'] / sums['rows']:.0%} of the samples"
+            if self.num_machines > 1 and sums["rows"]
+            else ""
+        )
+        before = f"fast-forwarded to step {self._first_step}, then " if self._first_step else ""
+        yield f"{before}{self.steps - self._first_step} steps in {sums['all']:.1f} s{share}"
+        if self.num_machines > 1 and sums["all"]:
+            yield self._sentence()
+            if reason := self.reason():
+                yield f"it is not more because {reason}"
+        yield describe(parts_of(self.sheet.read()))
+
+
+def _gain(sums: Sums) -> float:
+    parts = parts_of(sums)
+    alone = sums["all"] - sum(parts[name] for name in OF_CLUSTER) + sums["alone"]
+    alone -= sums["uploading"] - sums["sharing upload"]  # the parts lack the first upload of a sum
+    # Alone, the host launches a step while the device is still in the backward pass.
+    alone -= min(sums["launching"], sums["alone"] / 2)
+    return max(alone, 0.0) / sums["all"] if sums["all"] else 1.0

@@ -1,0 +1,276 @@
+"""The end of a fast-forward: one machine saves its state after a step, and the other one loads it after the same step."""
+
+from __future__ import annotations
+
+import json
+import time
+import weakref
+from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
+from typing import Any, Final, Generic, TypeVar
+
+from torch import Tensor, nn
+from torch.amp.grad_scaler import GradScaler
+from torch.optim import Optimizer
+
+from grapevine.channel import messages as channel
+from grapevine.checkpoints.snapshot import BadSnapshot, pack_tree, unpack_tree
+from grapevine.protocols.shared_calls.messages import Offer, Position
+from grapevine.script.daemon_connection import ClusterError
+from grapevine.script.shared_calls.exchanges import OTHER_BEGINNING, OTHER_TRAINING, Exchanges
+from grapevine.script.shared_calls.recovery.healing import heal
+from grapevine.script.shared_calls.recovery.reads import Reads
+from grapevine.script.shared_calls.recovery.state import Training, read_state, restore_state
+from grapevine.script.shared_calls.recovery.variables import Variables, small_tensors
+from grapevine.script.shared_calls.tensors.digests import settings_of
+from grapevine.script.state.optimizer_state import StateError, parameters_of
+from grapevine.system.exit_codes import ExitCode
+from grapevine.system.own_process import print_notice
+from grapevine.system.torch_internals import version_of
+
+#: The speed of a fast-forward is measured for so many seconds before a line says how long it will take.
+MEASURED_SECONDS: Final = 1.0
+UNFIT: Final = "the state of the other machine does not fit this script"
+PREMATURE: Final = (
+    "the training has not continued: the script has ended after {} steps, but its checkpoint has {}. The checkpoint stays; let the "
+    "script make more steps, or turn its early stopping off, and add --resume-changed"
+)
+WITHOUT_WEIGHTS: Final = (
+    "this machine has ended before it got the weights of the others, or has loaded a file that it has not written; take the results from "
+    "a machine that did not fast-forward"
+)
+
+T = TypeVar("T")
+
+
+class Used(Generic[T]):
+    """Objects in the order of their first use, without keeping them alive."""
+
+    def __init__(self) -> None:
+        self._all: list[weakref.ref[Any]] = []
+        self._by_id: dict[int, weakref.ref[Any]] = {}
+
+    def add(self, used: T) -> None:
+        if (known := self._by_id.get(id(used))) is None or known() is not used:
+            self._by_id[id(used)] = weakref.ref(used)
+            self._all.append(self._by_id[id(used)])
+
+    def all(self) -> list[T | None]:
+        return [each() for each in self._all]
+
+    def alive(self) -> list[T]:
+        return [each for each in self.all() if each is not None]
+
+
+class FastForward:
+    """has_all_weights: whether the last state that this machine has loaded has replaced all its weights. describe: returns the
+    digests of the script's files, and further values for a checkpoint. on_checkpoint, on_resume: get these values at the first step
+    towards a checkpoint, and after it is loaded. accepts_changes: `--resume-changed`."""
+
+    def __init__(self, exchanges: Exchanges) -> None:
+        self.describe: Callable[[], tuple[Mapping[str, str], object]] = lambda: ({}, None)
+        self.on_checkpoint: Callable[[Any], object] = lambda values: None
+        self.on_resume: Callable[[Any], object] = lambda values: None
+        self.accepts_changes = False
+        self.optimizers, self.modules, self.scalers = Used[Optimizer](), Used[nn.Module](), Used[GradScaler]()
+        self.has_all_weights = True
+        self.reads = Reads(exchanges, lambda: not exchanges.is_exact or self._follows_end)
+        exchanges.before_event = self.reads.flush
+        self._exchanges = exchanges
+        self._variables: Variables | None = None
+        self._follows_end = False  # whether the last step has loaded a final state, which has no variables
+        self._state: dict[str, Any] | None = None  # of another machine
+        self._final: dict[str, Any] | None = None  # a final state that was loaded, until the script trains on
+        self._hidden: list[tuple[Tensor, Tensor]] = []
+        self._versions = 0  # of the trained parameters after the last step
+        self._held: object = None  # what another machine may need after the script has dropped it
+        self._first_settings: list[float] | None = None  # of the first step
+        self._began: tuple[float, int, int] | None = None  # the time, this machine's position and that of the others
+
+    @property
+    def training(self) -> Training:
+        return Training(self.optimizers.all(), self.modules.alive(), self.scalers.alive())
+
+    @property
+    def failure(self) -> ClusterError | None:
+        """Why a script that ends now lacks the result of the training."""
+        exchanges = self._exchanges
+        if exchanges.failure is not None or exchanges.is_exact:
+            return exchanges.failure
+        if exchanges.link.view.can_resume and self._state is not None:
+            return ClusterError(PREMATURE.format(exchanges.gain.steps, self._state["steps"]), ExitCode.CONFIG)
+        return ClusterError(WITHOUT_WEIGHTS, ExitCode.INCOMPLETE)
+
+    # events
+
+    def begin(self) -> None:
+        exchanges, self._variables = self._exchanges, Variables()
+        self._began = time.monotonic(), exchanges.position[0], max([0, *exchanges.link.view.head[:1]])
+
+    def see_reply(self) -> None:
+        view, position = self._exchanges.link.view, self._exchanges.position
+        if view.state:
+            self._state = _read(Path(view.state))
+            self.reads.is_logged = self._state is None or "variables" in self._state
+        self.reads.is_lenient = self.accepts_changes
+        if view.can_resume or self._exchanges.drift.is_copying:
+            self._began = None  # a line has named the checkpoint, and drift needs none
+        if self._began is not None and (seconds := time.monotonic() - self._began[0]) > MEASURED_SECONDS and view.head:
+            behind, gaining = (
+                view.head[0] - position[0],
+                (position[0] - self._began[1]) - (view.head[0] - self._began[2]),
+            )
+            self._began = None
+            if behind > 1:
+                how_long = (
+                    f"for about {behind * seconds / gaining:.0f} s"
+                    if gaining > 0
+                    else "until they end, because its script is no faster without the model"
+                )
+                print_notice(
+                    f"this machine is {behind} calls of the model behind the others, and fast-forwards {how_long}"
+                )
+
+    def before_step(self, optimizer: Optimizer) -> None:
+        """Let an optimizer do nothing during a fast-forward. Its first step creates its state."""
+        self.optimizers.add(optimizer)
+        if self._first_settings is None:
+            self._first_settings = own = [*settings_of(optimizer.param_groups)]
+            if self._exchanges.link.view.can_resume and self._state is not None:
+                self.on_checkpoint(self._state["values"])
+            is_checked = self._exchanges.link.view.can_resume and not self.accepts_changes
+            if is_checked and self._state is not None and self._state["first settings"] not in (None, own):
+                raise ClusterError(OTHER_TRAINING.format(OTHER_BEGINNING["settings"]), ExitCode.REFUSED)
+        if not self._exchanges.is_exact and optimizer.state:
+            self._hidden = [(each, each.grad) for each in parameters_of(optimizer) if each.grad is not None]
+            for parameter, _ in self._hidden:
+                parameter.grad = None
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        exchanges, self._final, self._follows_end = self._exchanges, None, False
+        for parameter, gradient in self._hidden:
+            parameter.grad = gradient
+        heal(exchanges, self.training, optimizer)
+        self._hidden, position = [], exchanges.next_position()
+        if not exchanges.is_exact:
+            # If this is the last step, the script must not reach its last lines without the weights.
+            while self._has_no_state(position) and exchanges.link.view.stepped <= position:
+                exchanges.ask("step", position)
+                if not exchanges.link.view.state:
+                    break
+            self._load_if_due(position)
+        exchanges.settings = settings_of(optimizer.param_groups)
+        if exchanges.is_exact:
+            exchanges.status = exchanges.status._replace(stepped=position)
+            self._versions = _versions(self.optimizers.alive())
+            self._held = (self.optimizers.alive(), self.modules.alive()) if exchanges.link.view.is_needed else None
+            self._save_if_due(position)
+
+    def before_call(self, position: Position, *, is_between_passes: bool) -> None:
+        """A script without an optimizer saves and loads its state before a call."""
+        self.renew()
+        if is_between_passes and not self.optimizers.all():
+            if self._exchanges.is_exact:
+                self._save_if_due(position)
+            else:
+                if self._has_no_state(position):
+                    self._exchanges.lookup(position)
+                self._load_if_due(position)
+
+    def renew(self) -> None:
+        """Load a final state once more. It already contains what the script does after its last step, such as a moving average."""
+        if self._final is not None:
+            final, self._final = self._final, None
+            restore_state(self.training, final)
+
+    def finish(self) -> None:
+        """Wait until no machine needs the log or the final state of this one."""
+        exchanges = self._exchanges
+        end = exchanges.position[0] + 1, 0
+        self.reads.flush()
+        exchanges.gain.report_at_once()
+        with exchanges.gain.sheet.on("waiting"):
+            exchanges.ask("end", end)
+        while exchanges.link.view.save_after is not None:
+            optimizers = self.optimizers.alive()
+            is_unchanged = bool(optimizers) and self._versions == _versions(optimizers) and exchanges.is_exact
+            offer, file = (
+                self._save(exchanges.status.stepped, is_final=True) if is_unchanged else (Offer((), 0, True), "")
+            )
+            with exchanges.gain.sheet.on("waiting"):
+                exchanges.ask("end", end, offer, saved=file)
+
+    # states
+
+    def _has_no_state(self, position: Position) -> bool:
+        return self._state is None or self._state["position"] < position
+
+    def _save_if_due(self, position: Position) -> None:
+        exchanges = self._exchanges
+        if (after := exchanges.link.view.save_after) is not None and after <= position:
+            with exchanges.inside("sharing state"):
+                offer, file = self._save(position, is_final=False)
+                exchanges.ask("", position, offer, saved=file)
+
+    def _save(self, position: Position, *, is_final: bool) -> tuple[Offer, str]:
+        began, (sources, values) = time.monotonic(), self.describe()
+        steps = self._exchanges.gain.steps
+        facts = {"position": position, "is_final": is_final, "steps": steps, "values": values}
+        variables = [] if is_final else [(path, each.detach()) for path, each in small_tensors().items()]
+        facts |= {"first settings": self._first_settings, "variables": variables}
+        try:
+            packed = pack_tree(facts | read_state(self.training, is_final=is_final))
+            path = channel.make_file(packed.numel())
+            path.write_bytes(packed.numpy().data)
+        except (StateError, BadSnapshot, OSError) as error:
+            print_notice(f"can't save the state of the training: {getattr(error, 'strerror', error)}")
+            return Offer(position, 0, is_final, steps=steps), ""
+        offer = Offer(position, packed.numel(), is_final, time.monotonic() - began, steps, json.dumps(sources))
+        return offer, str(path)
+
+    def _load_if_due(self, position: Position) -> None:
+        exchanges, state = self._exchanges, self._state
+        if state is None or state["position"] > position:
+            return
+        self._state = None
+        if state["position"] < position:
+            return
+        try:
+            if self._variables is not None:
+                self._variables.restore(dict(state.get("variables", ())))
+            self.has_all_weights = restore_state(self.training, state)
+        except StateError as error:
+            raise ClusterError(str(error), ExitCode.REFUSED) from None
+        except (KeyError, TypeError, ValueError, AttributeError, RuntimeError) as error:
+            raise ClusterError(f"{UNFIT}: {error!r}", ExitCode.REFUSED) from None
+        exchanges.is_exact, exchanges.status = True, exchanges.status._replace(loaded=position)
+        self._follows_end, exchanges.has_zeros = state["is_final"], False
+        self._final, self._began = state if state["is_final"] else None, None
+        for kind in exchanges.gain.kinds:
+            if kind.recipe is not None and kind.recipe.obstacle:
+                kind.due = 0  # its trial has seen wrong weights
+        exchanges.gain.begin()
+        if exchanges.link.view.can_resume:
+            self.on_resume(state["values"])
+        if exchanges.drift.is_copying:
+            exchanges.drift.is_copying = False
+            return
+        source = "its checkpoint" if exchanges.link.view.can_resume else "the others"
+        print_notice(
+            f"this machine has fast-forwarded to step {exchanges.gain.steps}, and has the weights of {source} now"
+        )
+
+
+def _read(path: Path) -> dict[str, Any] | None:
+    """Return the state in a file, and delete the file. None: it is invalid, so the daemon must fetch another one later."""
+    try:
+        state = unpack_tree(path.read_bytes())
+        return {**state, "position": tuple(map(int, state["position"])), "is_final": bool(state["is_final"])}
+    except (BadSnapshot, OSError, KeyError, TypeError, ValueError, OverflowError):
+        return None
+    finally:
+        channel.remove(path)
+
+
+def _versions(optimizers: Iterable[Optimizer]) -> int:
+    return sum(version_of(each) for optimizer in optimizers for each in parameters_of(optimizer))

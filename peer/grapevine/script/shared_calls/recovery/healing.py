@@ -1,0 +1,89 @@
+"""Repairs drift (drift.py): after a step, one machine broadcasts its weights and the state of its optimizers to those that have drifted.
+
+The broadcast is a sum with one term. Unlike a fast-forward, it hides no result and no gradient from the script."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from typing import Final
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from grapevine.protocols.shared_calls.fingerprints import Fingerprint
+from grapevine.protocols.shared_calls.messages import GRADIENTS
+from grapevine.script.shared_calls.exchanges import LAST, Exchanges, Sum
+from grapevine.script.shared_calls.recovery.state import Training, can_travel
+from grapevine.script.shared_calls.tensors.digests import number_of
+from grapevine.script.state.optimizer_state import parameters_of
+from grapevine.system.torch_internals import tree_leaves
+
+#: A trained weight has at most so many copies, such as moving averages. More weights of its shape are a frozen backbone.
+MAX_COPIES: Final = 4
+
+
+def heal(exchanges: Exchanges, training: Training, stepped: Optimizer) -> None:
+    """Send or receive the weights after the step of an optimizer, if a machine has drifted. If they do not arrive, fast-forward instead."""
+    drift = exchanges.drift
+    source, drift.source = drift.source, None
+    if not (exchanges.is_exact and exchanges.link.is_open):
+        return
+    optimizers = [each for each in training.optimizers if each is not None]
+    drift.see_step(parameters_of(stepped), len(optimizers))
+    if source is None:
+        return
+    with exchanges.inside(), torch.no_grad():
+        has_arrived = _broadcast(exchanges, source, _changing(optimizers, training.modules))
+    if source != exchanges.slot:
+        drift.was_healed = True
+        if not has_arrived and exchanges.link.view.can_copy:
+            drift.is_copying = True
+            exchanges.fall_behind()
+
+
+def _changing(optimizers: Sequence[Optimizer], modules: Sequence[nn.Module]) -> list[Tensor]:
+    """Return the tensors that can drift, each once. A frozen weight can if it follows a trained one. Counters can't."""
+    trained = [
+        each
+        for optimizer in optimizers
+        for each in parameters_of(optimizer)
+        if each.requires_grad or each in optimizer.state
+    ]
+    states = [optimizer.state.get(each, {}) for optimizer in optimizers for each in parameters_of(optimizer)]
+    shapes = Counter(each.shape for each in trained)
+    parameters = {id(each): each for module in modules for each in module.parameters()}.values()
+    counts = Counter(each.shape for each in parameters)
+    found = [
+        *trained,
+        *tree_leaves([state[key] for state in states for key in sorted(state, key=str)]),
+        *(each for each in parameters if counts[each.shape] <= MAX_COPIES * shapes[each.shape]),
+        *(each for module in modules for each in module.buffers() if not each.is_inference()),
+    ]
+    tensors = {id(each): each for each in found if isinstance(each, Tensor) and each.numel()}
+    return [each for each in tensors.values() if each.dtype not in (torch.bool, torch.int32, torch.int64)]
+
+
+def _broadcast(exchanges: Exchanges, source: int, tensors: Sequence[Tensor]) -> bool:
+    """Give these tensors the values that they have on the source. Return whether that has worked."""
+    if exchanges.is_nested or not tensors or not all(can_travel(each) and each.itemsize <= 4 for each in tensors):
+        return False
+    sizes, is_own = [each.numel() for each in tensors], False
+
+    def fill(_: Sequence[int], vector: Tensor) -> None:
+        nonlocal is_own
+        is_own = True
+        for part, each in zip(vector.split_with_sizes(sizes), tensors, strict=True):
+            part.view(each.shape).copy_(each)
+
+    # This position shifts no other sum, so the other machines need not take part. The name keeps the vector out of checkpoints.
+    position, name = (*exchanges.position[:2], 2 * LAST), f"{GRADIENTS} healed {number_of(sizes)}"
+    vector = exchanges.add_up_at(position, Sum(name, 0, Fingerprint(), {source: 1}, sum(sizes), fill))
+    entry = exchanges.link.entry(position)
+    if is_own or vector is None or entry is None or entry.sources != {source: source}:
+        return False
+    for part, each in zip(vector.split_with_sizes(sizes), tensors, strict=True):
+        if not torch.equal(value := part.view(each.shape).to(each), each):  # a constant can be an expanded tensor
+            each.data.copy_(value)
+    return True

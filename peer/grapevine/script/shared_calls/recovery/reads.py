@@ -1,0 +1,250 @@
+"""Logs the values that a script reads from tensors, as with `item()`, and gives them to a script that fast-forwards.
+
+Its own tensors can come from old weights, or from zeros in place of large results. With the logged values, it still decides as the others
+have: about an early stop, a learning rate or its best model. All reads between two events are one entry. A read is identified by its line
+and by its rank among those of this line, so a line that only one machine runs shifts no other one.
+
+The log can lack values, but it keeps a checksum of each line. So a script goes on if its own values are right, such as random indices."""
+
+from __future__ import annotations
+
+import json
+import linecache
+import sys
+from base64 import b64decode, b64encode
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import lru_cache, partial, wraps
+from types import FrameType
+from typing import Any, Final, NamedTuple
+from zlib import crc32
+
+import numpy
+import torch
+from torch import Tensor
+
+from grapevine.protocols.shared_calls.messages import Entry, join, split
+from grapevine.script.daemon_connection import ClusterError
+from grapevine.script.patching import Method, patched
+from grapevine.script.shared_calls.exchanges import Exchanges
+from grapevine.script.shared_calls.tensors.packing import CALL_BYTES, EVALUATION_BYTES, FEW
+from grapevine.system.exit_codes import ExitCode
+from grapevine.system.own_process import print_warning
+from grapevine.system.torch_internals import LoaderIterator, script_operators
+
+METHODS: Final = ("item", "tolist", "numpy", "__bool__", "__float__", "__int__", "__index__", "__repr__")
+#: These are methods, and also functions of torch.
+FUNCTIONS: Final = ("equal", "allclose", "is_nonzero")
+#: Other results are no values, such as the symbols of a tracer.
+PLAIN: Final = (int, float, complex, str, list, numpy.ndarray)
+#: The reads of these modules decide nothing for the script.
+OPTIMIZER: Final = "torch.optim.optimizer"
+IGNORED: Final = ("grapevine.", OPTIMIZER, "torch._", "safetensors")
+#: A line is told apart by so many of the functions that have called it.
+NUM_CALLERS: Final = 8
+#: A full log keeps the first values of each line, if they have at most so many characters. Of longer ones it keeps a checksum.
+SHORT: Final = 400
+#: A checksum begins with this character.
+CHECKSUM: Final = "#"
+UNKNOWN: Final = "{} reads a value that is not in the log, and that may come from the zeros which replace large results in a fast-forward"
+TO_RESUME: Final = (
+    "The checkpoint stays. If this value decides nothing, such as an early stop, add --resume-changed; otherwise begin again in another "
+    "folder, and reduce large results with torch before you read them"
+)
+TO_JOIN: Final = "Reduce large results with torch before you read them, or start all machines together with --min-peers"
+_ENCODER: Final = json.JSONEncoder(default=lambda number: {"real": number.real, "imag": number.imag})
+
+
+class Line(NamedTuple):
+    """All reads of a line since the last event."""
+
+    num_reads: int = 0
+    checksum: int = 0
+
+
+class Reads:
+    """The reads since the last event. is_replaying: returns whether the tensors of the script may be wrong.
+
+    is_lenient: whether an unknown value causes only a warning. is_logged: False if the log is from a version that had no reads."""
+
+    def __init__(self, exchanges: Exchanges, is_replaying: Callable[[], bool]) -> None:
+        self.is_lenient, self.is_logged = False, True
+        self._exchanges, self._is_replaying = exchanges, is_replaying
+        self._lines: dict[str, Line] = {}
+        self._unproven: dict[str, str] = {}  # the places of the lines whose checksum must confirm this machine's values
+        self._values: dict[str, list[str]] = {}
+        self._room = CALL_BYTES
+        self._logged: tuple[dict[str, Line], dict[str, list[str]]] | None = None
+        self._has_warned = False
+
+    def see(self, name: str, value: Any, caller: FrameType) -> Any:
+        """Return the right result of a read. value: this machine's result. Raises ClusterError."""
+        if not isinstance(value, PLAIN) or (key := _key(name, caller)) is None:
+            return value
+        if self._is_replaying():
+            value = self._replay(key, value, f"{caller.f_code.co_filename}:{caller.f_lineno}", name != "__repr__")
+            if self._exchanges.failure is not None:
+                raise self._exchanges.failure
+        elif self._add(key, text := _encode(value)).num_reads <= FEW or self._room > 0:
+            text = text if len(text) <= max(self._room, SHORT) else _checksum(text)
+            self._values.setdefault(key, []).append(text)
+            self._room -= len(text) + 4
+        return value
+
+    def _add(self, key: str, text: str) -> Line:
+        num_reads, checksum = self._lines.get(key, (0, 0))
+        self._lines[key] = line = Line(num_reads + 1, crc32(f"{text} ".encode(), checksum))
+        return line
+
+    def _replay(self, key: str, value: Any, place: str, may_decide: bool) -> Any:
+        lines, values = self._logged = self._logged or _unpack(self._exchanges.lookup_reads())
+        is_known = False
+        with suppress(LookupError, ValueError, TypeError):
+            if (text := values[key][self._lines.get(key, Line()).num_reads]).startswith(CHECKSUM):
+                is_known = text == _checksum(_encode(value))
+            else:
+                value, is_known = _decode(text, value), True
+        own, logged = self._add(key, _encode(value)), lines.get(key, Line())
+        if not is_known and self._exchanges.has_zeros:
+            if may_decide and own.num_reads <= logged.num_reads:
+                self._unproven[key] = place
+            else:  # a value that the others have not read has decided nothing for them
+                self._lack(place, may_decide=may_decide and not self.is_logged)
+        if own.num_reads == logged.num_reads and self._unproven.pop(key, "") != "" and own != logged:
+            self._lack(place, may_decide=True)
+        return value
+
+    def _lack(self, place: str, *, may_decide: bool) -> None:
+        """Handle a value that may be wrong."""
+        exchanges, sentence = self._exchanges, UNKNOWN.format(place)
+        if may_decide and not self.is_lenient:
+            cure = TO_RESUME if exchanges.link.view.can_resume else TO_JOIN
+            exchanges.failure = ClusterError(f"{sentence}. {cure}", ExitCode.INCOMPLETE)
+        elif not self._has_warned:
+            self._has_warned = True
+            print_warning(sentence)
+
+    def flush(self) -> None:
+        """Log the reads, before the next event or the end."""
+        while self._unproven:
+            self._lack(self._unproven.popitem()[1], may_decide=True)
+        if self._values:
+            first = {
+                key: [text if len(text) <= SHORT else _checksum(text) for text in texts[:FEW]]
+                for key, texts in self._values.items()
+            }
+            parts = self._lines, first, {key: texts for key, texts in self._values.items() if texts != first[key]}
+            data = join([join(json.dumps(each).encode() for each in parts)])
+            self._exchanges.record(Entry(self._exchanges.reads_position, "reads", data=data))
+        self._lines.clear()
+        self._values, self._room, self._logged = {}, CALL_BYTES, None
+
+
+@contextmanager
+def seen_reads(current: Callable[[], Reads | None]) -> Iterator[None]:
+    """Pass all reads inside a `with` block to the object that `current` returns, if any."""
+    is_busy = False  # these methods call each other
+
+    def replace(name: str, method: Method) -> Method:
+        @wraps(method)
+        def new(*args: Any, **options: Any) -> Any:
+            nonlocal is_busy
+            if name in FUNCTIONS and torch.compiler.is_compiling() and args:  # it no longer knows torch's own function
+                return getattr(torch.ops.aten, name)(*args, **options)
+            if torch.compiler.is_compiling() or is_busy:
+                return method(*args, **options)
+            if _module(caller := sys._getframe(1)) == OPTIMIZER or (reads := current()) is None:
+                return method(*args, **options)
+            is_busy = True
+            while caller.f_back is not None and _module(caller) == Tensor.__format__.__module__:
+                caller = caller.f_back
+            try:
+                return reads.see(name, method(*args, **options), caller)
+            finally:
+                is_busy = False
+
+        return new
+
+    def unseen(load: Method) -> Method:
+        """The reads of a data set are many, and are never logged."""
+
+        def new(iterator: Any) -> Any:
+            nonlocal is_busy
+            if torch.compiler.is_compiling() or is_busy or current() is None:
+                return load(iterator)
+            is_busy = True
+            try:
+                return load(iterator)
+            finally:
+                is_busy = False
+
+        return new
+
+    with ExitStack() as patches:
+        patches.enter_context(patched(LoaderIterator, "__next__", unseen))
+        for name in (*METHODS, *FUNCTIONS):
+            patches.enter_context(patched(Tensor, name, partial(replace, name)))
+        operators = script_operators()
+        for name in FUNCTIONS:
+            patches.enter_context(patched(torch, name, partial(replace, name)))
+            operators[number := id(getattr(torch, name))] = f"aten::{name}"
+            patches.callback(operators.pop, number)
+        yield
+
+
+def _module(frame: FrameType) -> str:
+    return frame.f_globals.get("__name__") or ""
+
+
+def _key(name: str, caller: FrameType) -> str | None:
+    """Return a name for the line of a read, which depends neither on paths nor on other lines. None: the read is not logged."""
+    if _module(caller).startswith(IGNORED):
+        return None
+    frame, callers = caller, [caller.f_code.co_name]
+    while frame.f_back is not None and callers[-1] != "<module>":
+        frame = frame.f_back
+        if (module := _module(frame)).startswith("torch.utils.data"):
+            return None
+        if not module.startswith(("grapevine.", "torch.")):
+            callers.append(frame.f_code.co_name)
+    return _name_of(caller.f_code.co_filename, caller.f_lineno, name, *callers[:NUM_CALLERS])
+
+
+@lru_cache(maxsize=4096)
+def _name_of(path: str, line: int, *names: str) -> str:
+    return _checksum(" ".join([*names, linecache.getline(path, line).strip()]))
+
+
+def _checksum(text: str) -> str:
+    return text if text.startswith(CHECKSUM) else f"{CHECKSUM}{crc32(text.encode()):x}"
+
+
+def _encode(value: Any) -> str:
+    if not isinstance(value, numpy.ndarray):
+        return _ENCODER.encode(value)
+    if value.nbytes > EVALUATION_BYTES:
+        return f"{CHECKSUM}{crc32(numpy.ascontiguousarray(value).data):x}"
+    return json.dumps([value.shape, b64encode(value.tobytes()).decode()])
+
+
+def _decode(text: str, own: Any) -> Any:
+    """Return a logged value with the type of this machine's one. Raises ValueError or TypeError."""
+    value = json.loads(text, object_hook=lambda parts: complex(**parts))
+    if not isinstance(own, numpy.ndarray):
+        return type(own)(value)
+    array = numpy.frombuffer(b64decode(value[1]), own.dtype).reshape(value[0])
+    if array.shape != own.shape:
+        return array.copy()
+    if array.tobytes() != own.tobytes():  # the array must still share its memory with the tensor
+        own[...] = array
+    return own
+
+
+def _unpack(entry: Entry | None) -> tuple[dict[str, Line], dict[str, list[str]]]:
+    """Return for each line (its reads, the values that the log still has)."""
+    with suppress(ValueError, IndexError, TypeError, AttributeError, RecursionError):
+        if entry is not None:
+            lines, *parts = map(json.loads, split(split(entry.data)[0]))
+            values = {key: [*map(str, texts)] for part in parts for key, texts in part.items()}
+            return {key: Line(*map(int, line)) for key, line in lines.items()}, values
+    return {}, {}

@@ -1,0 +1,58 @@
+"""Finds the user's files that define a training. A checkpoint records them, because a fast-forward can't notice a changed script."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from grapevine.checkpoints.script_checkpoints import digest_of
+
+#: An argument of the script that names a file with such a suffix is a configuration. JSON files are results just as often.
+CONFIGURATIONS: Final = (".yaml", ".yml", ".toml", ".ini", ".cfg", ".gin")
+
+
+class Sources:
+    """digests: of each file, as it was when it was first seen. Modules have relative paths, because other machines can use other folders.
+    words: the script and its arguments."""
+
+    def __init__(self, words: Sequence[str]) -> None:
+        self.digests = {words[0]: digest} if (digest := digest_of(Path(words[0]))) else {}
+        self._start, self._arguments = Path.cwd(), words[1:]
+        self._seen: set[str] = set()
+
+    def update(self) -> None:
+        """Add the configurations, and the modules that the script has imported from its own folder or from the current one."""
+        names = {each for module in [*sys.modules.values()] if isinstance(each := _file_of(module), str)}
+        named = {word.rpartition("=")[2] for word in self._arguments if word.endswith(CONFIGURATIONS)}
+        self.digests = {
+            name: digest for name in named - self._seen if (digest := digest_of(self._start / name))
+        } | self.digests
+        script = self._start / (_file_of(sys.modules["__main__"]) or "__main__")
+        own = self._start, script.parent
+        installed = [Path(__file__).parents[3], Path(os.__file__).parent]
+        for path in (_beside(script, self._start / name) for name in names - self._seen):
+            is_own = any(map(path.is_relative_to, own)) and not any(map(path.is_relative_to, installed))
+            if is_own and not {"site-packages", "dist-packages"} & {*path.parts} and (digest := digest_of(path)):
+                self.digests.setdefault(os.path.relpath(path, self._start), digest)
+        self._seen |= names | named
+
+
+def _beside(script: Path, path: Path) -> Path:
+    """Return the path of a module beside a script that is a link. In a ConfigMap, each pod has another real folder."""
+    with suppress(ValueError, OSError):
+        if script.is_symlink() and (near := script.parent / path.relative_to(script.resolve().parent)).samefile(path):
+            return near
+    return path
+
+
+def _file_of(module: object) -> str | None:
+    """Lazy modules import something if `getattr` reads an attribute."""
+    try:
+        file: str | None = object.__getattribute__(module, "__dict__").get("__file__")
+    except AttributeError:
+        return None
+    return file

@@ -1,0 +1,270 @@
+"""The state of a script that another machine loads at the end of its fast-forward: weights, optimizers and random generators.
+
+The script's own variables need no copy, because the other machine has run every line. But it has run them with wrong weights. So the state
+has all modules of the process, and all lists and dicts that mirror the trained parameters, such as a moving average or the best model.
+Large tensors that the training has not changed are left out (constants.py)."""
+
+from __future__ import annotations
+
+import gc
+import random
+import sys
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from types import FrameType
+from typing import Any, NamedTuple
+
+import numpy
+import torch
+from torch import Tensor, nn
+from torch.amp.grad_scaler import GradScaler
+from torch.optim import Optimizer
+
+from grapevine.checkpoints.packing import DTYPES
+from grapevine.script.shared_calls.tensors.digests import number_of
+from grapevine.script.state.constants import check_constant, save
+from grapevine.script.state.optimizer_state import (
+    StateError,
+    parameters_of,
+    read_optimizer,
+    restore_numbers,
+    restore_optimizer,
+    schedulers_of,
+)
+from grapevine.script.state.step_settings import numbers
+from grapevine.script.state.weights import named_weights, names_in, outermost_modules
+from grapevine.system.torch_internals import tree_leaves
+from grapevine.training.devices import accelerators_of, generator_state, restore_generator
+
+
+class Training(NamedTuple):
+    """What the script has used so far, each in the order of its first use. An optimizer that no longer exists is None."""
+
+    optimizers: Sequence[Optimizer | None]
+    modules: Sequence[nn.Module]
+    scalers: Sequence[GradScaler]
+
+
+def read_state(training: Training, *, is_final: bool) -> dict[str, Any]:
+    """Return the state, without copying its tensors. is_final: the script has ended, so only weights count. Raises StateError."""
+    optimizers = [each for each in training.optimizers if each is not None]
+    groups = _groups(training)
+    state: dict[str, Any] = {
+        "groups": {key: {name: save(tensor) for name, tensor in group.items()} for key, group in groups.items()},
+        "optimizers": [each and read_optimizer(each) for each in training.optimizers],
+    }
+    state["names"] = names_in(state["groups"], named_weights(trained_parameters(training)))
+    if is_final:
+        for each in filter(None, state["optimizers"]):
+            each["settings"] = []  # the schedulers have gone on after the last step
+        return state
+    return state | {
+        "gradients": {
+            key: {
+                name: tensor.grad
+                for name, tensor in group.items()
+                if tensor.is_leaf and tensor.grad is not None and not tensor.grad.is_sparse
+            }
+            for key, group in groups.items()
+        },
+        "schedulers": [numbers(vars(each)) for each in schedulers_of(optimizers)],
+        "scalers": [each.state_dict() for each in training.scalers],
+        "random": random_state(_accelerators(training)),
+    }
+
+
+def restore_state(training: Training, state: Mapping[str, Any]) -> bool:
+    """Load a state. Return whether it has contained all weights of this process. Raises StateError."""
+    groups = _groups(training, [each for each in tree_leaves(state) if isinstance(each, Tensor)])
+    for key, group in groups.items():
+        if key.startswith("optimizer") and key not in state["groups"]:
+            raise StateError(
+                "the other machine trains other parameters; run the same script with the same options on all machines"
+            )
+        for name, tensor in group.items():
+            if isinstance(value := state["groups"].get(key, {}).get(name), list):
+                check_constant(tensor, value)
+            elif value is not None and value.shape == tensor.shape:
+                tensor.data.copy_(value)
+            if tensor.requires_grad and tensor.is_leaf and key in state.get("gradients", ()):
+                gradient = state["gradients"][key].get(name)
+                tensor.grad = None if gradient is None else torch.empty_like(tensor).copy_(gradient)
+    with torch.no_grad():
+        for optimizer, saved in zip(training.optimizers, state["optimizers"], strict=False):
+            if optimizer is not None and saved is not None:
+                restore_optimizer(optimizer, saved)
+    if "random" in state:
+        for scheduler, values in zip(
+            schedulers_of([each for each in training.optimizers if each is not None]), state["schedulers"], strict=False
+        ):
+            restore_numbers(vars(scheduler), values)
+        for scaler, values in zip(training.scalers, state["scalers"], strict=False):
+            if values:
+                scaler.load_state_dict(values)
+        restore_random(state["random"], _accelerators(training))
+    return all(key in state["groups"] for key, group in groups.items() if group)
+
+
+def _accelerators(training: Training) -> list[torch.device]:
+    return accelerators_of(each for module in training.modules for each in module.parameters())
+
+
+def random_state(accelerators: Sequence[torch.device]) -> list[Any]:
+    """Return the state of the global random generators of torch on the CPU, of Python, of numpy, and of these devices."""
+    of_numpy: Any = numpy.random.get_state(legacy=False)
+    keys = of_numpy["state"].get("key")
+    return [
+        torch.get_rng_state(),
+        random.getstate(),
+        None if keys is None else [keys.tolist(), of_numpy["state"]["pos"], of_numpy["has_gauss"], of_numpy["gauss"]],
+        [[device.type, generator_state(device)] for device in accelerators],
+    ]
+
+
+def restore_random(state: Sequence[Any], accelerators: Sequence[torch.device]) -> None:
+    of_torch, (version, words, gauss), of_numpy, of_devices = state
+    torch.set_rng_state(of_torch)
+    for device, (kind, of_device) in zip(accelerators, of_devices, strict=False):
+        if device.type == kind:
+            restore_generator(device, of_device)
+    random.setstate((version, tuple(words), gauss))
+    if of_numpy is not None:
+        numpy.random.set_state(("MT19937", *of_numpy))
+
+
+def _groups(training: Training, loaded: Iterable[Tensor] = ()) -> dict[str, dict[str, Tensor]]:
+    """Return the tensors that may depend on the training, each once. Their owners have the same keys on all machines.
+
+    loaded: the tensors of another machine's state, which would otherwise count as mirrors."""
+    gc.collect()
+    objects = gc.get_objects()
+    of_optimizers = [parameters_of(each) if each is not None else [] for each in training.optimizers]
+    trained = _trained(training)
+    shapes, seen = {each.shape for group in trained for each in group}, {each.data_ptr() for each in loaded}
+
+    def new(tensors: Iterable[tuple[Any, Tensor]]) -> dict[str, Tensor]:
+        found = {str(name): each for name, each in tensors if can_travel(each) and each.data_ptr() not in seen}
+        seen.update(each.data_ptr() for each in found.values())
+        return found
+
+    groups = {
+        f"optimizer {number} {_signature(each)}": new(enumerate(each))
+        for number, each in enumerate(of_optimizers)
+        if each
+    }
+    roots = outermost_modules(objects)
+    for key, root in _keys({id(root): root for root in roots}, lambda root: [*root.parameters()], training).items():
+        # A frozen weight only changes if it follows a trained one.
+        changing = [
+            (name, each) for name, each in root.named_parameters() if each.requires_grad or each.shape in shapes
+        ]
+        groups[key] = (
+            new([*changing, *root.named_buffers()])
+            if any(True for _ in root.parameters()) or any(True for _ in root.buffers())
+            else {}
+        )
+    known = {
+        each.grad.data_ptr() for group in trained for each in group if each.grad is not None and not each.grad.is_sparse
+    }
+    seen |= known | {
+        value.data_ptr()
+        for each in training.optimizers
+        if each is not None
+        for state in each.state.values()
+        for value in state.values()
+        if type(value) is Tensor
+    }
+    wanted = [Counter(each.shape for each in group) for group in trained if group]
+    mirrors = {
+        id(each): each for each in objects if issubclass(type(each), dict | list) and _is_mirror(each, wanted, seen)
+    }
+    for key, mirror in _keys(mirrors, _values, training).items():
+        groups[key] = new(enumerate(_values(mirror)))
+    return {key: group for key, group in groups.items() if group}
+
+
+def trained_parameters(training: Training) -> list[Tensor]:
+    return [each for group in _trained(training) for each in group]
+
+
+def _trained(training: Training) -> list[list[Tensor]]:
+    """Return the parameters of each optimizer, or without one those of each module."""
+    return [found for each in training.optimizers if each is not None and (found := parameters_of(each))] or [
+        [each for each in module.parameters() if each.requires_grad] for module in training.modules
+    ]
+
+
+def can_travel(tensor: Tensor) -> bool:
+    return (
+        type(tensor) in (Tensor, nn.Parameter)
+        and tensor.dtype in DTYPES
+        and tensor.layout is torch.strided
+        and not tensor.is_meta
+        and tensor.numel() > 0
+    )
+
+
+def _values(container: Any) -> list[Tensor]:
+    return list(dict.values(container) if isinstance(container, dict) else container)
+
+
+def _is_mirror(container: Any, wanted: Sequence[Counter[torch.Size]], seen: set[int]) -> bool:
+    first = next(iter(dict.values(container) if issubclass(type(container), dict) else list.__iter__(container)), None)
+    if type(first) not in (Tensor, nn.Parameter):
+        return False
+    values = _values(container)
+    if not all(type(each) in (Tensor, nn.Parameter) and can_travel(each) for each in values) or all(
+        each.data_ptr() in seen for each in values
+    ):
+        return False
+    shapes = Counter(each.shape for each in values)
+    return any(each <= shapes for each in wanted)
+
+
+def _signature(tensors: Sequence[Tensor]) -> int:
+    return number_of([tuple(each.shape) for each in tensors])
+
+
+def _keys(owners: Mapping[int, Any], tensors_of: Any, training: Training) -> dict[str, Any]:
+    """Return these owners by their keys. Those with equal shapes are numbered by their first call, and then by their variables' names."""
+    alike: dict[str, list[Any]] = defaultdict(list)
+    for owner in owners.values():
+        alike[f"{type(owner).__name__} {_signature(tensors_of(owner))}"].append(owner)
+    names = _names([owner for group in alike.values() if len(group) > 1 and tensors_of(group[0]) for owner in group])
+    order = {id(module): number for number, module in enumerate(training.modules)}
+    trained = {
+        id(each) for optimizer in training.optimizers if optimizer is not None for each in parameters_of(optimizer)
+    }
+
+    def rank(owner: Any) -> tuple[bool, int, list[str]]:
+        return (
+            trained.isdisjoint(map(id, tensors_of(owner))),
+            order.get(id(owner), len(order)),
+            sorted(names[id(owner)]),
+        )
+
+    return {
+        f"{key} {number}": owner
+        for key, group in sorted(alike.items())
+        for number, owner in enumerate(sorted(group, key=rank))
+    }
+
+
+def _names(owners: Sequence[Any]) -> dict[int, set[str]]:
+    """Return the names of the variables, attributes and keys under which the script holds each of these objects."""
+    names: dict[int, set[str]] = defaultdict(set)
+    tables = (
+        [each if type(each) is dict else getattr(each, "__dict__", None) for each in gc.get_referrers(*owners)]
+        if owners
+        else []
+    )
+    frame: FrameType | None = sys._getframe()
+    while frame is not None and owners:
+        if not frame.f_globals.get("__name__", "").startswith("grapevine."):
+            tables.append(dict(frame.f_locals))
+        frame = frame.f_back
+    for table in tables:
+        for name, value in list(table.items()) if type(table) is dict else ():
+            if isinstance(name, str):
+                names[id(value)].add(name)
+    return names

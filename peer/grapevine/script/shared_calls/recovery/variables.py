@@ -1,0 +1,104 @@
+"""The small tensors in the variables of a script, such as its best loss or the sum of an epoch.
+
+A fast-forward may have computed them from zeros, so they are a part of the state. Both scripts are in the same step then, and so the way
+from a variable to a tensor identifies it."""
+
+from __future__ import annotations
+
+import sys
+import weakref
+from collections import deque
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from itertools import islice
+from types import FrameType, FunctionType, ModuleType
+from typing import Any, Final
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader, Dataset
+
+from grapevine.script.shared_calls.recovery.state import can_travel
+from grapevine.system.torch_internals import CHILDREN, version_of
+
+#: A small tensor has at most so many bytes, and all together at most so many.
+SMALL_BYTES, TOTAL_BYTES = 1 << 17, 1 << 23
+#: The search follows so many references: of one object, and in total.
+MAX_ITEMS, MAX_REFERENCES = 20_000, 300_000
+_SKIPPED: Final = (str, int, float, type(None), type, ModuleType, FunctionType, Tensor, Optimizer, DataLoader, Dataset)
+_OF_MODULES: Final = vars(nn.Module()).keys() - {CHILDREN}
+
+
+def small_tensors() -> dict[str, Tensor]:
+    """Return the small tensors that the running functions can reach, by their paths."""
+    found, seen, queue = dict[str, Tensor](), set[int](), deque(roots := _roots())
+    room, num_left = TOTAL_BYTES, MAX_REFERENCES + len(roots)
+    while queue and num_left > 0:
+        path, owner = queue.popleft()
+        for name, value in list(islice(_items(owner), MAX_ITEMS)):
+            num_left -= 1
+            if type(value) is Tensor:
+                if not value.is_nested and can_travel(value) and value.nbytes <= min(SMALL_BYTES, room):
+                    found[f"{path}/{_text(name)}"], room = value, room - value.nbytes
+            elif not issubclass(type(value), _SKIPPED) and id(value) not in seen:
+                seen.add(id(value))
+                queue.append((f"{path}/{_text(name)}", value))
+    return found
+
+
+class Variables:
+    """Remembers the tensors at the beginning of a fast-forward. Those that it does not change stay, because they may be new options."""
+
+    def __init__(self) -> None:
+        self._before = {id(each): (weakref.ref(each), _version(each)) for each in small_tensors().values()}
+
+    def restore(self, saved: Mapping[str, Tensor]) -> None:
+        for path, tensor in small_tensors().items():
+            reference, version = self._before.get(id(tensor), (lambda: None, None))
+            if reference() is tensor and version is not None and version == _version(tensor):
+                continue
+            value = saved.get(path)
+            fits = value is not None and (value.shape, value.dtype) == (tensor.shape, tensor.dtype)
+            if value is not None and fits and not torch.equal(tensor.cpu(), value):  # data can be in read-only memory
+                with suppress(RuntimeError), torch.inference_mode(tensor.is_inference()):  # elements can share memory
+                    tensor.data.copy_(value)
+
+
+def _version(tensor: Tensor) -> int | None:
+    return None if tensor.is_inference() else version_of(tensor)
+
+
+def _text(name: object) -> str:
+    return str(name) if isinstance(name, str | int | float | tuple) else f"object {id(name)}"
+
+
+def _roots() -> list[tuple[str, Any]]:
+    """Return the variables of the script's running functions and of their modules, the outermost first."""
+    roots: dict[str, Any] = {}
+    frame: FrameType | None = sys._getframe()
+    while frame is not None:
+        if not (module := str(frame.f_globals.get("__name__"))).startswith(("grapevine.", "torch.")):
+            roots[module] = frame.f_globals
+            if frame.f_code.co_name == "<module>":
+                break
+            roots[f"{module}:{frame.f_code.co_qualname}"] = dict(frame.f_locals)
+        frame = frame.f_back
+    return [*reversed(roots.items())]
+
+
+def _items(owner: Any) -> Iterable[tuple[Any, Any]]:
+    """Return what an object contains, without running its code."""
+    kind = type(owner)
+    if issubclass(kind, dict):
+        return dict.items(owner)
+    for sequence in (list, tuple, deque):
+        if issubclass(kind, sequence):
+            return enumerate(sequence.__iter__(owner))
+    if not str(kind.__module__).startswith(("grapevine.", "torch.utils.data", "logging")):
+        with suppress(AttributeError, TypeError):
+            state: Any = object.__getstate__(owner)
+            attributes, slots = state if isinstance(state, tuple) else (state, {})
+            known = _OF_MODULES if issubclass(kind, nn.Module) else ()
+            return [pair for pair in {**(attributes or {}), **slots}.items() if pair[0] not in known]
+    return ()

@@ -1,0 +1,312 @@
+"""The gradients of divided calls. Each machine collects those of its shards apart from `.grad`. They are all-reduced and added to `.grad`
+when the script first reads or sets the gradient of any parameter.
+
+So the script never sees a partial gradient, accumulated batches cost one all-reduce, and what every machine computes itself, such as a
+penalty on the weights, stays exact. If the last steps have shown that a backward pass is the last one of its step, the all-reduce of large
+gradients overlaps with it (buckets.py). A wrong guess costs one all-reduce."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from typing import Final, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from grapevine.protocols.shared_calls.messages import GRADIENTS, Division
+from grapevine.script.shared_calls.exchanges import Exchanges, Sum
+from grapevine.script.shared_calls.profile.kinds import Kind
+from grapevine.script.shared_calls.reduction.buckets import Buckets
+from grapevine.script.shared_calls.reduction.compressing import Compressing
+from grapevine.script.shared_calls.reduction.gradient_layout import GRAD, Gradients, Layout
+from grapevine.script.shared_calls.reduction.group import Group
+from grapevine.script.shared_calls.reduction.streaming import Streaming
+from grapevine.script.shared_calls.tensors.digests import fingerprint, number_of
+from grapevine.script.shared_calls.tensors.transfers import Stopwatch, upload
+from grapevine.system.torch_internals import storage_id, storage_use_count
+
+#: Backward passes are kept until the all-reduce, so that the shards of a lost machine can be computed again. They take at most so many
+#: bytes, and there are at most so many.
+MAX_BYTES: Final = 1 << 28
+MAX_PASSES: Final = 256
+
+
+@contextmanager
+def captured(parameters: Sequence[Tensor], gradients: Gradients) -> Iterator[None]:
+    """Inside a `with` block, backward passes add to these gradients instead of `.grad`."""
+    before = [GRAD.__get__(each) for each in parameters]
+    for each in parameters:
+        GRAD.__set__(each, gradients.get(each))
+    try:
+        yield
+    finally:
+        for each, old in zip(parameters, before, strict=True):
+            if (gradient := GRAD.__get__(each)) is not None:
+                gradients[each] = gradient
+            GRAD.__set__(each, old)
+
+
+def add_zeros(parameters: Sequence[Tensor]) -> None:
+    """Give the parameters gradients, so that a script which reads them can fast-forward."""
+    for each in parameters:
+        if GRAD.__get__(each) is None:
+            GRAD.__set__(each, torch.zeros_like(each))
+
+
+def _references(parameter: Tensor) -> tuple[int, int]:
+    """Return numbers that grow with the references to the gradient of a parameter, and to its memory."""
+    gradient = GRAD.__get__(parameter)
+    if gradient is None or gradient.layout is not torch.strided:
+        return 0, 0
+    return sys.getrefcount(gradient), storage_use_count(storage_id(gradient.untyped_storage()))
+
+
+def _are_held(parameters: Iterable[Tensor]) -> bool:
+    """Return whether the script can see a gradient without reading `.grad`."""
+    probe = torch.zeros((), device="cpu")
+    probe.grad = torch.zeros((), device="cpu")
+    usual = _references(probe)
+    return any(found[0] > usual[0] or found[1] > usual[1] for found in map(_references, parameters))
+
+
+class Backward(NamedTuple):
+    """The backward pass of a divided call. rows: how many each machine has computed. seeds: the gradients of its results.
+    add: adds the gradients of a machine's rows, and computes them if necessary."""
+
+    kind: Kind
+    parameters: Sequence[Tensor]
+    rows: Division
+    seeds: Sequence[Tensor]
+    num_bytes: int
+    add: Callable[[int, Gradients], object]
+
+
+class PendingGradients:
+    """The backward passes since the last all-reduce. own: the gradients of this machine's shards in them.
+    is_eager: whether each backward pass ends with an all-reduce."""
+
+    def __init__(self, exchanges: Exchanges, group: Group) -> None:
+        self.own: Gradients = {}
+        self.is_eager = False
+        self.compressing = Compressing(exchanges)
+        self._exchanges, self._streaming = exchanges, Streaming(exchanges, group)
+        self._passes: list[Backward] = []
+        self._seconds = 0.0  # of this machine's shards in them
+        self._last_seconds = 0.0  # of the last one
+        self._lacks_own = False  # after an exception in a later pass
+        self._has_streamed = False  # in vain, for these passes
+        self._last_upload: tuple[Stopwatch, float] | None = None  # and the seconds of the host in it
+
+    def __bool__(self) -> bool:
+        return bool(self._passes)
+
+    def add(self, backward: Backward) -> None:
+        """Record a pass whose own shards are in `own`."""
+        self._passes.append(backward)
+        self._has_streamed = False
+        if len(self._passes) == 1:
+            nn.Parameter.grad = property(self._get, self._set, lambda each: self._set(each, None))  # type: ignore[assignment]
+
+    def run(
+        self, backward: Backward, compute: Callable[[], object], device: torch.device, *, may_stream: bool
+    ) -> float:
+        """Compute this machine's shards of a pass into `own`, and record it. Return how long the device has needed.
+
+        may_stream: whether no other exchange follows in this pass, and each gradient is computed once."""
+        exchanges, passes = self._exchanges, [*self._passes, backward]
+        self._streaming.num_passes += bool(backward.parameters)
+        with exchanges.inside():
+            self._repair_own()
+            opened = None
+            # Other parameters could get gradients from another thread while their sum is added.
+            layout = (
+                _layout_of(passes)
+                if may_stream and not exchanges.ratio and backward.parameters and self._streaming.is_last_pass(device)
+                else None
+            )
+            if layout is not None and layout.is_streamed and len(layout.parameters) == len(backward.parameters):
+                opened = self._streaming.open(layout, self._sum(passes, layout, self._seconds + self._last_seconds))
+            else:
+                layout = None
+            stopwatch, launched_at = Stopwatch(device), time.monotonic()
+            try:
+                with (
+                    opened.watching() if isinstance(opened, Buckets) else nullcontext(),
+                    exchanges.gain.sheet.on("shards"),
+                ):
+                    compute()
+            except BaseException:  # the script may go on, and `own` has a part of this pass
+                self.own.clear()
+                self._lacks_own = bool(self._passes)
+                raise
+            with exchanges.gain.sheet.on("shards"):
+                stopwatch.stop()
+            launching = time.monotonic() - launched_at
+            if backward.parameters:
+                self.add(backward)
+                self._has_streamed = layout is not None
+            has_sum = (
+                layout is not None
+                and opened is not None
+                and self._streaming.finish(opened, layout, self.own, lambda: stopwatch.seconds() - launching)
+            )
+            with exchanges.gain.sheet.on("shards"):
+                seconds = stopwatch.seconds() - (opened.hook_seconds if isinstance(opened, Buckets) else 0.0)
+            self._seconds, self._last_seconds = self._seconds + seconds, seconds
+            if has_sum and layout is not None:
+                self._end(layout)
+        return seconds
+
+    def _repair_own(self) -> None:
+        if self._lacks_own:
+            self.own.clear()
+            for one in self._passes:
+                one.add(self._exchanges.slot, self.own)
+            self._lacks_own = False
+
+    def step(self) -> None:
+        """Add up before the step of an optimizer."""
+        self.add_up()
+        self._streaming.step()
+
+    def _get(self, parameter: Tensor) -> Tensor | None:
+        self._add_up_if_seen()
+        return GRAD.__get__(parameter)  # type: ignore[no-any-return]
+
+    def _set(self, parameter: Tensor, gradient: Tensor | None) -> None:
+        self._add_up_if_seen()
+        GRAD.__set__(parameter, gradient)
+
+    def _add_up_if_seen(self) -> None:
+        if not torch.compiler.is_compiling() and self._exchanges.is_outside():
+            self.add_up()
+
+    def after_backward(self) -> None:
+        """Add up at once if a read of the gradients could pass unnoticed."""
+        if self._passes and (self.is_eager or _are_held(self._passes[-1].parameters)):
+            self.add_up()
+
+    def limit(self) -> None:
+        """Add up early if the passes take too much memory."""
+        if len(self._passes) >= MAX_PASSES or sum(each.num_bytes for each in self._passes) > MAX_BYTES:
+            self.add_up()
+
+    def discard(self) -> None:
+        if self._passes:
+            del nn.Parameter.grad
+        self._passes, self.own, self._seconds, self._lacks_own = [], {}, 0.0, False
+
+    def add_up(self) -> None:
+        """All-reduce the gradients of all passes so far, and add them to `.grad`."""
+        if not self._passes:
+            return
+        exchanges = self._exchanges
+        largest = max((one.kind.costs for one in self._passes), key=lambda costs: costs.trained_bytes)
+        with (
+            exchanges.gain.sheet.also_in(largest.laps.accounts),
+            exchanges.inside(),
+            torch.inference_mode(False),
+            torch.no_grad(),
+        ):
+            try:
+                self._repair_own()
+                total = self._sum(self._passes, layout := _layout_of(self._passes), self._seconds)
+                if (codec := self.compressing.codec_for(layout)) is not None:
+                    if not self.compressing.add_up(codec, total, layout, self.own, self._computing(self._passes)):
+                        add_zeros(layout.parameters)
+                    self._end(layout, num_bytes=4 * sum(codec.sizes))
+                    return
+                opened = self._streaming.open(layout, total) if layout.is_streamed and not self._has_streamed else None
+                if opened is not None and self._streaming.finish(opened, layout, self.own):
+                    self._end(layout)
+                    return
+                if (vector := exchanges.add_up(total)) is None:
+                    add_zeros(layout.parameters)
+                else:
+                    flags = layout.flags(vector).tolist()
+                    if layout.device is not None and not layout.is_streamed:
+                        vector = self._upload(vector, layout.device)
+                    layout.add_to_grad(vector, flags, self.own)
+                self._end(layout)
+            finally:
+                self.discard()
+
+    def _upload(self, vector: Tensor, device: torch.device) -> Tensor:
+        """Return a sum on the device. The copy ends while the script runs, so the gain gets its time with the next sum."""
+        if device.type == "cpu":
+            return vector
+        if self._last_upload is not None:
+            stopwatch, counted = self._last_upload
+            self._exchanges.gain.add("uploading", queued := max(stopwatch.seconds() - counted, 0.0))
+            self._exchanges.gain.sheet.queue("sharing upload", queued)
+        began, stopwatch = time.monotonic(), Stopwatch(device)
+        vector = upload(vector, device)
+        stopwatch.stop()
+        self._last_upload = stopwatch, time.monotonic() - began
+        return vector
+
+    def _computing(self, passes: Sequence[Backward]) -> Callable[[Sequence[int]], None]:
+        """Return a function that makes `own` the gradients of the rows of some machines."""
+        gradients, done = self.own, {self._exchanges.slot} & {machine for one in passes for machine in one.rows}
+
+        def compute(machines: Sequence[int]) -> None:
+            if not done <= set(machines):
+                done.clear()
+                gradients.clear()
+            for machine in sorted(set(machines) - done):
+                with self._exchanges.gain.sheet.on("shards again"):
+                    for one in passes:
+                        one.add(machine, gradients)
+                done.add(machine)
+
+        return compute
+
+    def _sum(self, passes: Sequence[Backward], layout: Layout, seconds: float) -> Sum:
+        """Describe the all-reduce of these passes."""
+        rows, gradients = Counter[int](), self.own
+        for one in passes:
+            rows.update(one.rows)
+        compute = self._computing(passes)
+
+        def fill(machines: Sequence[int], vector: Tensor) -> None:
+            compute(machines)
+            # Large gradients get here only after a failure. They are copied one by one, which needs no memory on the device.
+            is_direct = layout.is_streamed or layout.device in (None, vector.device)
+            flat = vector if is_direct else torch.empty_like(vector, device=layout.device)
+            layout.write(gradients, flat, range(len(layout.parameters)))
+            if not is_direct:
+                vector.copy_(flat)
+            layout.write_flags(gradients, vector)
+
+        name = f"{GRADIENTS} {number_of([(one.kind.number, one.rows) for one in passes], layout.stops)}"
+        mark = fingerprint(self._exchanges.settings, (), [seed for one in passes for seed in one.seeds])
+        division, kind, num_flags = dict(sorted(rows.items())), passes[0].kind.number, len(layout.parameters)
+        return Sum(
+            name,
+            kind,
+            self._exchanges.drift.widen(mark),
+            division,
+            layout.size,
+            fill,
+            seconds,
+            True,
+            num_flags,
+            layout.dtype,
+        )
+
+    def _end(self, layout: Layout, num_bytes: int = 0) -> None:
+        """Record that `.grad` has the sum of all passes. num_bytes: of its factors, if it was compressed."""
+        passes, num_bytes = self._passes, num_bytes or layout.size * layout.dtype.itemsize
+        self._exchanges.drift.see_sum(layout.parameters)
+        for one in passes:
+            one.kind.costs.num_sums += 1 / len(passes)
+            one.kind.costs.gradient_bytes += num_bytes / len(passes)
+        self.discard()
+
+
+def _layout_of(passes: Sequence[Backward]) -> Layout:
+    return Layout(list({id(each): each for one in passes for each in one.parameters}.values()))

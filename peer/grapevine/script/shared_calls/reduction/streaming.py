@@ -1,0 +1,101 @@
+"""Decides when the all-reduce of large gradients is streamed in buckets (buckets.py), and provides the memory for it."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import deque
+from collections.abc import Callable
+from typing import Final
+
+import torch
+from torch import Tensor
+
+from grapevine.protocols.shared_calls.messages import Role
+from grapevine.script.shared_calls.exchanges import Exchanges, Stream, Sum
+from grapevine.script.shared_calls.reduction.buckets import Buckets
+from grapevine.script.shared_calls.reduction.gradient_layout import Gradients, Layout
+from grapevine.script.shared_calls.reduction.group import START_SECONDS, Group
+from grapevine.script.shared_calls.tensors.transfers import Staging, has_streams
+
+#: The other processes of the group may be late by so many seconds, and by so many times the duration of the backward passes.
+GROUP_SECONDS: Final = 2.0
+GROUP_FACTOR: Final = 3.0
+#: The names of so many sums are remembered.
+NUM_NAMES: Final = 64
+
+
+class Streaming:
+    """num_passes: the backward passes of the present step so far; the caller counts them."""
+
+    def __init__(self, exchanges: Exchanges, group: Group) -> None:
+        self.num_passes = 0
+        self._exchanges, self._group = exchanges, group
+        self._last_passes = deque([0, 0], maxlen=2)  # of the last steps
+        self._may_overlap = True
+        self._names: deque[str] = deque(maxlen=NUM_NAMES)
+        self._staging: Staging | None = None
+
+    def step(self) -> None:
+        """Record the step of an optimizer."""
+        if self.num_passes:
+            self._last_passes.append(self.num_passes)
+        self.num_passes = 0
+
+    def is_last_pass(self, device: torch.device) -> bool:
+        """Return whether the all-reduce should overlap with the present backward pass."""
+        is_usual = self._last_passes.count(self.num_passes) == 2
+        return is_usual and self._may_overlap and (device.type == "cpu" or has_streams(device))
+
+    def open(self, layout: Layout, total: Sum) -> Buckets | Stream | None:
+        """Begin a streamed sum. Return its buckets, or only the stream if this machine has no part in it. None: there is no such sum."""
+        assert layout.device is not None
+        group_size, flat, has_room = self._group.size_for(layout.device), None, True
+        if self._exchanges.slot in total.rows and (group_size or layout.device.type != "cpu"):
+            try:  # a backend would add in the type of the vector
+                flat = torch.empty(
+                    layout.size, dtype=torch.float32 if group_size else layout.dtype, device=layout.device
+                )
+            except torch.OutOfMemoryError:
+                self._may_overlap = has_room = False
+        if (opened := self._exchanges.open_stream(total, group_size, takes_part=has_room)) is None:
+            return None
+        # The backward pass does not wait for the leader's answer, unless a group of processes depends on it.
+        is_sender = self._exchanges.slot in total.rows and has_room and not group_size
+        role: Role | None = "vector" if is_sender else opened.role()
+        if not role:
+            return opened
+        # The name has the sizes of the shards. With new ones, a compiler or cuDNN may need long in one of the processes.
+        patience = (GROUP_SECONDS if total.name in self._names else START_SECONDS) + GROUP_FACTOR * total.seconds
+        self._names += [] if total.name in self._names else [total.name]
+        staging, group = (
+            self._staging_for(layout.device, role, opened.vector),
+            None if role == "vector" else self._group,
+        )
+        return Buckets(layout, role, self._exchanges.link, opened, flat, staging, group, patience)
+
+    def _staging_for(self, device: torch.device, role: Role, vector: Tensor) -> Staging | None:
+        if device.type == "cpu" or role in ("group", "member"):
+            return None
+        if self._staging is None or self._staging.device != device or not self._staging.use_for(vector):
+            self._staging = Staging(device, vector.nbytes)
+            self._staging.use_for(vector)
+        return self._staging
+
+    def finish(
+        self, opened: Buckets | Stream, layout: Layout, gradients: Gradients, queued: Callable[[], float] = float
+    ) -> bool:
+        """Add the result of `open` to `.grad`, and return whether that has worked. gradients: as in `Buckets.finish`.
+        queued: returns for how long the device was still in the backward pass."""
+        with torch.no_grad():
+            stream = opened if isinstance(opened, Stream) else opened.stream
+            if isinstance(opened, Stream) or not stream.role():
+                if has_sum := stream.role() is not None and math.isfinite(stream.vector.sum()):
+                    layout.add_to_grad(stream.vector, layout.flags(stream.vector).tolist(), gradients)
+                return has_sum
+            with opened.aborting(), self._exchanges.gain.sheet.on("link gradients"):
+                has_sum = opened.finish(gradients)
+                self._exchanges.gain.sheet.divert("shards", queued())
+        self._exchanges.met_at = time.monotonic()
+        self._may_overlap &= not opened.is_spoiled
+        return has_sum

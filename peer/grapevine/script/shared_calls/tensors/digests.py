@@ -1,0 +1,89 @@
+"""Computes the fingerprints of weights and inputs (grapevine/protocols/shared_calls/fingerprints.py)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from itertools import chain
+from operator import add
+from typing import Any, Final
+from zlib import crc32
+
+import torch
+from torch import Tensor
+
+from grapevine.protocols.shared_calls.fingerprints import TOLERANCE, Fingerprint
+from grapevine.script.shared_calls.tensors.transfers import fetch
+from grapevine.system.torch_internals import as_plain_tensors
+
+#: An input is folded into so many sums. It is a prime, so that another order of the rows gives other sums.
+NUM_SUMS: Final = 13
+#: So many tensors of the inputs and of the weights count, and so many elements of each weight.
+MAX_TENSORS: Final = 12
+NUM_ELEMENTS: Final = 3
+#: The tolerance for inputs with 16 bits.
+HALF_TOLERANCE: Final = 3e-2
+
+
+def number_of(*values: object) -> int:
+    """Return a number that identifies plain values, and is the same in all processes."""
+    return crc32(repr(values).encode())
+
+
+def fingerprint(settings: tuple[float, ...], parameters: Sequence[Tensor], inputs: Sequence[Tensor]) -> Fingerprint:
+    """It waits once for each device."""
+    with torch.no_grad(), as_plain_tensors():
+        inputs = _some([each for each in inputs if _is_dense(each)])
+        trained = _some([each for each in parameters if each.requires_grad] or list(parameters))
+        samples = [_samples(each) for each in trained if _is_dense(each)]
+        values = [each.tolist() for each in fetch([*samples, *chain.from_iterable(map(_sums, inputs))])]
+    weights, sums = values[: len(samples)], values[len(samples) :]
+    is_half = any(each.is_floating_point() and each.itemsize < 4 for each in inputs)
+    return Fingerprint(
+        settings,
+        tuple(map(float, chain.from_iterable(weights))),
+        tuple(map(_folded, sums[::3], sums[1::3], sums[2::3])),
+        HALF_TOLERANCE if is_half else TOLERANCE,
+    )
+
+
+def _is_dense(tensor: Tensor) -> bool:
+    return tensor.layout is torch.strided and not (
+        tensor.is_nested or tensor.is_meta or tensor.is_quantized or tensor.is_complex()
+    )
+
+
+def _some(tensors: list[Tensor]) -> list[Tensor]:
+    """Return at most MAX_TENSORS, evenly spread."""
+    count = min(len(tensors), MAX_TENSORS)
+    return [tensors[number * (len(tensors) - 1) // max(count - 1, 1)] for number in range(count)]
+
+
+def _samples(parameter: Tensor) -> Tensor:
+    """Return elements along the longest dimension. They are the same in each memory format."""
+    if not parameter.dim() or not parameter.numel():
+        return parameter.reshape(-1)
+    size = max(shape := parameter.shape)
+    step = size // NUM_ELEMENTS + 1
+    return parameter.as_strided((-(-size // step),), (step * parameter.stride(shape.index(size)),))
+
+
+def _sums(tensor: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+    """Return (sums over the elements, the last ones that fill no row, the norm). Against the norm, rounding errors of sums are small."""
+    flat = tensor.reshape(-1).float()
+    rows, rest = flat.split_with_sizes([len(flat) - len(flat) % NUM_SUMS, len(flat) % NUM_SUMS])
+    return rows.view(-1, NUM_SUMS).sum(0), rest, torch.linalg.vector_norm(flat)
+
+
+def _folded(sums: Sequence[float], rest: Sequence[float], norm: Any) -> tuple[float, ...]:
+    return *map(add, sums, rest), *sums[len(rest) :], norm
+
+
+def settings_of(groups: Iterable[dict[str, object]]) -> tuple[float, ...]:
+    """Return the sum of each number in the parameter groups of an optimizer."""
+    sums: dict[str, float] = {}
+    for group in groups:
+        for name, value in group.items():
+            for each in value if isinstance(value, tuple | list) and name != "params" else (value,):
+                if isinstance(each, int | float):
+                    sums[name] = sums.get(name, 0.0) + each
+    return tuple(sums[name] for name in sorted(sums))

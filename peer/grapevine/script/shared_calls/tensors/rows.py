@@ -1,0 +1,32 @@
+"""Takes rows out of the arguments and the results of a call."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, TypeAlias
+
+import torch
+from torch import Tensor
+
+from grapevine.script.shared_calls.tensors.transfers import upload
+
+#: Consecutive rows, or the numbers of any rows on the CPU.
+Rows: TypeAlias = range | Tensor
+
+
+def take_rows(tensor: Tensor, dim: int, rows: Rows, size: int) -> Tensor:
+    """Return the part of a tensor that belongs to some of `size` rows. Each row can have several elements in this dimension."""
+    each = tensor.shape[dim] // size
+    if isinstance(rows, range):
+        return tensor.narrow(dim, rows.start * each, len(rows) * each)
+    index: Any = (*[slice(None)] * dim, upload(rows, tensor.device))
+    return tensor[index] if each == 1 else torch.unflatten(tensor, dim, (size, each))[index].flatten(dim, dim + 1)
+
+
+def cut_rows(leaves: Sequence[Any], cuts: Mapping[int, int], rows: Rows) -> list[Any]:
+    """Return the arguments for some rows. Those of the first dimension keep their memory format."""
+    cut = list(leaves)
+    for place, dim in cuts.items():
+        part = take_rows(leaves[place], dim, rows, leaves[place].shape[dim])
+        cut[place] = part.contiguous() if dim else part
+    return cut

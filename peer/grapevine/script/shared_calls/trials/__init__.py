@@ -1,0 +1,1 @@
+"""Finds out by experiment whether a call can be divided. Begin to read at trial.py."""

@@ -1,0 +1,292 @@
+"""The experiments of a trial, for one way to cut the arguments.
+
+1. A few rows go forward and backward. This shows side effects, and the form of the results.
+2. The real batch is computed at once and in two pieces, without gradients.
+3. The few rows are computed in two pieces too, with gradients. These show a dependence that the results hide, as behind a layer of zeros.
+
+Results that differ between shapes must pass two more tests. At the same shape, where a device rounds in the same way, rows must not depend
+on the other rows. And the difference must not exceed the measured effect of rounding (rounding.py)."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, Final
+
+import torch
+from torch import Tensor
+
+from grapevine.script.shared_calls.profile import counts
+from grapevine.script.shared_calls.profile.recipe import (
+    MIXES,
+    RESULTS,
+    SHAPES,
+    UNCLEAR,
+    Contradicted,
+    Recipe,
+)
+from grapevine.script.shared_calls.tensors.rows import cut_rows, take_rows
+from grapevine.script.shared_calls.trials.joins import EQUAL, Pieces, is_telling, weight_of
+from grapevine.script.shared_calls.trials.rounding import SMALL_COUNT, error_of
+from grapevine.script.shared_calls.trials.sandbox import How, Run
+
+#: An error may be so many times the measured one.
+MARGIN: Final = 3.0
+#: No measurement excuses a larger relative error of a result.
+LARGEST_ERROR: Final = 0.5
+#: Gradients with a smaller relative error are equal.
+EQUAL_GRADIENTS: Final = 1e-3
+#: Rounding can switch a ReLU, and change the gradient of a few rows by much. So gradients must differ for so many sets of rows.
+NUM_SETS: Final = 3
+#: A call that decides by random numbers is also tried with these values.
+EXTREMES: Final = (1e-4, 1 - 1e-4)
+
+
+class Comparison:
+    """Compares the results of whole batches with those of their pieces, for one way to cut the arguments. Its methods raise Contradicted,
+    and the errors of the module."""
+
+    def __init__(
+        self,
+        run: Callable[[Sequence[Any], How], Run],
+        leaves: list[Any],
+        cuts: Mapping[int, int],
+        size: int,
+        first_rows: Sequence[int],
+    ) -> None:
+        self.cuts, self.size = cuts, size
+        self._compute, self._leaves, self._first_rows = run, leaves, first_rows
+        self._chance = How().chance
+        self._recipe = Recipe("")
+        self._noise: list[float] = []  # the measured rounding of each result
+        self._gradient_noise: Tensor | None = None
+        self._independent: set[int] = set()  # the results that have passed the test at the same shape
+
+    def _run(self, leaves: Sequence[Any], how: How) -> Run:
+        return self._compute(leaves, how._replace(chance=self._chance))
+
+    def begin(self, count: int = 0, shift: int = 0) -> Run:
+        """Choose a few rows, and compute them with gradients."""
+        count = min(count or (3 if self.size >= 8 else 2), self.size)
+        spread = ((number * (self.size - 1) // max(count - 1, 1) + 2 * shift) % self.size for number in range(count))
+        rows = sorted([*dict.fromkeys([*self._first_rows, *spread])][:count])
+        self._few, self._num_few = cut_rows(self._leaves, self.cuts, torch.tensor(rows, device="cpu")), count
+        self._of_few = self._run(self._few, How(seeds=_seeds))
+        return self._of_few
+
+    def complete(self, recipe: Recipe) -> Recipe:
+        """Return the recipe with its joins."""
+        self._recipe, size = recipe._replace(num_rows=self.size), self.size
+        while True:
+            try:
+                self._compare_batch(size)
+                break
+            except (torch.OutOfMemoryError, MemoryError):
+                if size <= self._num_few:
+                    raise
+                size = max(size // 2, self._num_few)
+        try:
+            self._compare_few(1)
+        except Exception as error:  # `squeeze` and others treat a single row differently
+            if self.size < 4 or (isinstance(error, Contradicted) and error.args[0] != SHAPES):
+                raise
+            self.begin(5)
+            self._compare_few(2)
+        return self._recipe if "mean" in self._recipe.joins else self._recipe._replace(counts={})
+
+    def _compare_batch(self, size: int) -> None:
+        leaves = cut_rows(self._leaves, self.cuts, range(size))
+        whole = self._of_few if self._num_few == self.size else self._run(leaves, How())
+        split = size // 2 if size < 7 else max(3 * size // 8, 2) | 1  # an odd number divides groups of rows
+        self._compare(leaves, whole, [How(self.cuts, rows) for rows in (range(split), range(split, size))])
+        if not any(map(is_telling, whole.results, self._recipe.joins)):
+            raise Contradicted(UNCLEAR)
+
+    def _compare_few(self, split: int) -> None:
+        halves = range(split), range(split, self._num_few)
+        self._recipe = self._recipe._replace(min_rows=split)
+        if self._num_few == self.size and not (self._of_few.gradients or self._of_few.seen.decides):
+            return
+        for number in range(1, NUM_SETS + 1):
+            hows = [How(self.cuts, rows, partial(self._seeds_of, rows)) for rows in halves]
+            if self._has_same_gradients(self._compare(self._few, self._of_few, hows)):
+                break
+            if number == NUM_SETS:
+                raise Contradicted(MIXES)
+            self.begin(self._num_few, number)
+        if self._of_few.seen.decides:
+            self._compare_branches(halves)
+
+    def _compare_branches(self, halves: Sequence[range]) -> None:
+        usual = self._of_few.results
+        for chance in EXTREMES:
+            self._chance = chance
+            self._of_few = run = self._run(self._few, How())
+            if not (_has_nan(run) or all(map(torch.equal, run.results, usual))):
+                self._independent.clear()
+                self._compare(self._few, run, [How(self.cuts, rows) for rows in halves])
+
+    def repeats_results(self) -> bool:
+        """Return whether a second call has the results of the first one."""
+        again = self._run(self._few, How(repeats=True)).results
+        return max(map(error_of, again, self._of_few.results), default=0.0) <= EQUAL
+
+    def _compare(self, leaves: list[Any], whole: Run, hows: Sequence[How]) -> list[Run]:
+        """Compute two pieces, and compare their results with the whole ones. The first comparison finds the joins."""
+        if _has_nan(whole):
+            raise Contradicted(UNCLEAR)
+        runs, recipe = [self._run(leaves, how) for how in hows], self._recipe
+        halves = [how.rows for how in hows if isinstance(how.rows, range)]
+        if not all(recipe.form and run.form.matches(recipe.form) for run in (whole, *runs)):
+            raise Contradicted(RESULTS)
+        denominators = [run.seen.denominators for run in (whole, *runs)]
+        ways = counts.explain(leaves, self.cuts, len(halves[0]), denominators, whole.seen.compared)
+        ways = None if ways is None else counts.narrow(recipe.counts, ways)
+        pieces = Pieces(halves, None if ways is None else [self._share(ways, leaves, rows) for rows in halves])
+        columns = [(each, [run.results[number] for run in runs]) for number, each in enumerate(whole.results)]
+        if any(part.dim() != each.dim() for each, parts in columns for part in parts):
+            raise Contradicted(SHAPES)
+        joins = recipe.joins or tuple(pieces.best_join(*column) for column in columns)
+        self._recipe = recipe._replace(joins=joins, counts=recipe.counts if ways is None else ways)
+        errors = [pieces.error(join, *column) for join, column in zip(joins, columns, strict=True)]
+        del columns
+        runs = [run._replace(results=[]) for run in runs]
+        if unequal := {number: error for number, error in enumerate(errors) if error > EQUAL}:
+            is_rounding = (
+                max(errors) < LARGEST_ERROR
+                and self._are_independent(unequal.keys() - self._independent, leaves, whole, halves[1].stop)
+                and self._are_rounded(unequal, leaves, whole)
+            )
+            if not is_rounding:
+                raise Contradicted(MIXES)
+        return runs
+
+    def _share(self, ways: counts.Counts, leaves: list[Any], rows: range) -> float:
+        return float(counts.weights_of(ways, leaves, self.cuts)[0][rows.start : rows.stop].sum())
+
+    # the same shape
+
+    def _are_independent(self, numbers: set[int], leaves: list[Any], whole: Run, size: int) -> bool:
+        """Return whether these results pass the tests at the same shape. Each test runs once, for all results of its kind."""
+        joins, errors = self._recipe.joins, dict[int, float]()
+        if any(isinstance(joins[number], int) for number in numbers):
+            errors |= self._errors_of_kept_rows(leaves, whole, size)
+        if not all(isinstance(joins[number], int) for number in numbers):
+            errors |= self._errors_of_pairs()
+        self._independent |= errors.keys()
+        if max(errors.values(), default=0.0) <= EQUAL:
+            return True
+        # A kernel that adds with atomics has other results each time. Then only the measured rounding is a limit.
+        again = self._run(leaves, How()).results
+        return max(errors.values()) <= MARGIN**2 * max(map(error_of, again, whole.results))
+
+    def _errors_of_kept_rows(self, leaves: list[Any], whole: Run, size: int) -> dict[int, float]:
+        """Keep a quarter of the rows, and replace the others by the last kept one. Rows that are sorted by length stay so."""
+        kept = range(-(-size // 4))
+        run = self._run(leaves, How(self.cuts, torch.arange(size, device="cpu").clamp(max=kept[-1])))
+        # If the data decide about the shapes inside, as with a mixture of experts, this is no comparison at the same shape.
+        errors = {}
+        for number, join in enumerate(self._recipe.joins):
+            if isinstance(join, int):
+                found, expected = (take_rows(each.results[number], join, kept, size) for each in (run, whole))
+                errors[number] = error_of(found, expected) if run.seen.path == whole.seen.path else 0.0
+        return errors
+
+    def _errors_of_pairs(self) -> dict[int, float]:
+        """For a sum over independent rows, f(a, b) + f(b, a) = f(a, a) + f(b, b)."""
+        numbers = [number for number, join in enumerate(self._recipe.joins) if not isinstance(join, int)]
+        shares = counts.weights_of(self._recipe.counts, self._few, self.cuts)[0]
+        terms, paths = {number: list[Tensor]() for number in numbers}, set()
+        for pair in torch.tensor([[0, 1], [1, 0], [0, 0], [1, 1]], device="cpu"):
+            run = self._run(self._few, How(self.cuts, pair))
+            paths.add(run.seen.path)
+            for number in numbers:
+                weight = weight_of(self._recipe.joins[number], float(shares[pair].sum()), 1.0)
+                terms[number].append(weight * run.results[number].float().nan_to_num())
+            del run
+        errors = dict.fromkeys(numbers, 0.0)
+        for number, (ab, ba, aa, bb) in terms.items() if len(paths) == 1 else ():
+            result, roundoff = self._of_few.results[number], self._of_few.seen.scalar_roundoff
+            roundoff = max(roundoff, torch.finfo(result.dtype).eps if result.is_floating_point() else 0.0)
+            errors[number] = error_of(ab + ba, aa + bb, float(aa.norm() + bb.norm())) - MARGIN * roundoff
+        return errors
+
+    # measured rounding
+
+    def _are_rounded(self, errors: Mapping[int, float], leaves: list[Any], whole: Run) -> bool:
+        """Return whether rounding explains these errors. It is measured with the few rows, and if necessary with these."""
+
+        def explains() -> bool:
+            floors = [whole.seen.roundoff if each.is_floating_point() else 0.0 for each in whole.results]
+            if max(self._noise) > EQUAL:  # a comparison of rounded floats can give another whole number
+                floors = [floor or 1 / SMALL_COUNT / MARGIN for floor in floors]
+            return all(error <= MARGIN * max(self._noise[number], floors[number]) for number, error in errors.items())
+
+        if not self._noise:
+            self._measure(self._few, self._of_few)
+        for _ in range(2):  # one measurement of a single number can be small by chance
+            if not explains():
+                self._measure(leaves, whole)
+        return explains()
+
+    def _measure(self, leaves: list[Any], plain: Run) -> None:
+        run = self._run(leaves, How(seeds=_seeds if plain.gradients else None, jitters=True))
+        noise = [each if each < math.inf else 0.0 for each in map(error_of, run.results, plain.results)]
+        self._noise = [*map(max, noise, self._noise or noise)]
+        if plain.gradients:
+            errors = _gradient_errors(torch.stack(run.gradients), torch.stack(plain.gradients))
+            # The error of a gradient with few elements can be small by chance.
+            errors = errors.clamp(min=max(float(errors.mean()), plain.seen.roundoff))
+            self._gradient_noise = errors if self._gradient_noise is None else errors.maximum(self._gradient_noise)
+
+    # gradients
+
+    def _seeds_of(self, rows: range, _: list[Tensor]) -> list[Tensor | None]:
+        """Return the gradients of a piece's results that belong to those of the few rows."""
+        share, seeds = self._share(self._recipe.counts, self._few, rows), list[Tensor | None]()
+        for seed, join in zip(_seeds(self._of_few.results), self._recipe.joins, strict=True):
+            weight = weight_of(join, share, len(rows) / self._num_few)
+            if seed is None or not weight:
+                seeds.append(None)
+            else:
+                seeds.append(take_rows(seed, join, rows, self._num_few) if isinstance(join, int) else weight * seed)
+        return seeds
+
+    def _has_same_gradients(self, pieces: Sequence[Run]) -> bool:
+        if not self._of_few.gradients:
+            return True
+        expected, first, second = (torch.stack(run.gradients) for run in (self._of_few, *pieces))
+        if not expected.isfinite().all():
+            raise Contradicted(UNCLEAR)
+        errors = _gradient_errors(first + second, expected)
+
+        def explains() -> bool:
+            noise = 0.0 if self._gradient_noise is None else self._gradient_noise
+            return bool((errors <= EQUAL_GRADIENTS + MARGIN * noise).all())
+
+        if not explains():
+            self._measure(self._few, self._of_few)
+        return explains()
+
+
+def _has_nan(run: Run) -> bool:
+    return any(each.is_floating_point() and each.numel() and each.max().isnan() for each in run.results)
+
+
+def _seeds(results: list[Tensor]) -> list[Tensor | None]:
+    """Return irregular gradients of about the same norm for all results."""
+    seeds: list[Tensor | None] = []
+    for number, each in enumerate(results):
+        count, seed = each.numel(), None
+        if count and each.is_floating_point():
+            pattern = torch.arange(min(count, 1021), device=each.device).add(number + 1).square().sin() / count**0.5
+            seed = pattern.to(each.dtype).repeat(-(-count // len(pattern)))[:count].view(each.shape)
+        seeds.append(seed)
+    return seeds
+
+
+def _gradient_errors(found: Tensor, expected: Tensor) -> Tensor:
+    """Return the relative error of each gradient. One that is almost zero is compared with the largest one."""
+    norms = expected.norm(dim=1)
+    return (found - expected).norm(dim=1) / (norms + 0.01 * norms.max() + 1e-30)  # type: ignore[no-any-return]

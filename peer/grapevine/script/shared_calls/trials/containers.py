@@ -1,0 +1,55 @@
+"""Remembers the items of dicts, lists, sets and deques, so that a change is noticed and can be undone.
+
+A large model has thousands of them. So all items stand in one list, and the usual case needs no loop in Python."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import chain, islice
+from operator import is_
+from typing import Any
+
+from grapevine.script.shared_calls.tensors.trees import PLAIN
+
+
+class Containers:
+    """values: those of all dicts."""
+
+    def __init__(self, dicts: Sequence[dict[Any, Any]], others: Sequence[Any]) -> None:
+        self._dicts, self._others = dicts, others
+        self._sizes, self._keys = self._present_sizes(), [*chain.from_iterable(map(dict.keys, dicts))]
+        self.values, self._items = [*self._present_values()], [*chain.from_iterable(others)]
+
+    def _present_sizes(self) -> list[int]:
+        return [*map(dict.__len__, self._dicts), *map(len, self._others)]
+
+    def _present_values(self) -> Iterator[Any]:
+        return chain.from_iterable(map(dict.values, self._dicts))
+
+    def changes(self) -> Iterator[tuple[Any, Any]]:
+        """Yield each container that has changed, with its earlier content."""
+        present = chain(self._present_values(), *self._others)
+        if self._present_sizes() == self._sizes and all(map(is_, present, chain(self.values, self._items))):
+            return
+        keys, items = iter(self._keys), chain(self.values, self._items)
+        for container, size in zip(chain(self._dicts, self._others), self._sizes, strict=True):
+            old, is_dict = [*islice(items, size)], isinstance(container, dict)
+            content = dict(zip(islice(keys, size), old, strict=True)) if is_dict else old
+            now = dict.values(container) if is_dict else container
+            if len(now) != size or not all(map(is_same, old, now)):
+                yield container, content
+
+    def restore(self) -> None:
+        for container, old in self.changes():
+            if isinstance(container, dict):
+                for key in container.keys() - old.keys():
+                    del container[key]
+                for key, value in old.items():  # `Counter.update` would add
+                    container[key] = value
+            else:
+                container.clear()
+                (container.update if isinstance(container, set) else container.extend)(old)
+
+
+def is_same(old: Any, new: Any) -> bool:
+    return old is new or (type(old) is type(new) and isinstance(old, PLAIN) and old == new)

@@ -1,0 +1,108 @@
+"""Remembers what tensors, arrays and random generators contain, so that a change is noticed and can be undone."""
+
+from __future__ import annotations
+
+import random
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import Any, Final
+
+import numpy
+import torch
+from torch import Tensor, nn
+
+from grapevine.script.shared_calls.tensors.transfers import bytes_of
+from grapevine.system.torch_internals import has_storage, storage_id, version_of
+
+#: Tensors and arrays with at most so many elements are copied. A trial sees the writes into larger and trained tensors as operators.
+MAX_ELEMENTS: Final = 1 << 16
+KINDS: Final = (Tensor, numpy.ndarray, random.Random, numpy.random.RandomState, numpy.random.Generator, torch.Generator)
+
+
+class Contents:
+    """values: objects of KINDS, or the modules `random` and `numpy.random`."""
+
+    def __init__(self, values: Sequence[Any]) -> None:
+        self._tensors = [each for each in values if isinstance(each, Tensor) and has_storage(each)]
+        self._data = [each.data for each in self._tensors]  # an assignment to `.data` has no operator and no version
+        self._marks = [*map(_mark, self._tensors)]
+        self._small = defaultdict[torch.device, list[Tensor]](list)
+        for each, data in zip(self._tensors, self._data, strict=True):
+            if _is_copied(each):
+                self._small[each.device].append(data)
+        self._bytes = [*map(_joined, self._small.values())]
+        self._others = [each for each in values if not isinstance(each, Tensor | random.SystemRandom)]
+        self._states = [*map(_state, self._others)]
+
+    def has_changed(self) -> bool:
+        """It waits once for each device that has small tensors."""
+        return (
+            [*map(_mark, self._tensors)] != self._marks
+            or not all(map(torch.equal, map(_joined, self._small.values()), self._bytes))
+            or not all(map(_is_equal, map(_state, self._others), self._states))
+        )
+
+    def restore(self) -> bool:
+        """Undo the changes, and return whether that was possible."""
+        if not self.has_changed():
+            return True
+        is_complete = True
+        for tensor, data, (memory, version) in zip(self._tensors, self._data, self._marks, strict=True):
+            if _mark(tensor)[0] != memory:
+                tensor.data = data
+            if not _is_copied(tensor):
+                is_complete &= _mark(tensor)[1] == version
+        for tensors, old in zip(self._small.values(), self._bytes, strict=True):
+            for each, part in zip(tensors, old.split_with_sizes([each.nbytes for each in tensors]), strict=True):
+                if not torch.equal(bytes_of(each), part):
+                    with torch.inference_mode(each.is_inference()):
+                        each.copy_(part.clone().view(each.dtype).view(each.shape))
+        for other, state in zip(self._others, self._states, strict=True):
+            if not _is_equal(_state(other), state):
+                _set_state(other, state)
+        self._marks = [*map(_mark, self._tensors)]
+        return is_complete
+
+
+def _is_copied(tensor: Tensor) -> bool:
+    is_plain = type(tensor) is Tensor or (type(tensor) is nn.Parameter and not tensor.requires_grad)
+    return (
+        is_plain
+        and 0 < tensor.numel() <= MAX_ELEMENTS
+        and not (tensor.is_nested or tensor.is_meta or tensor.is_quantized)
+    )
+
+
+def _mark(tensor: Tensor) -> tuple[int, int]:
+    return storage_id(tensor.untyped_storage()), 0 if tensor.is_inference() else version_of(tensor)
+
+
+def _joined(tensors: Sequence[Tensor]) -> Tensor:
+    return torch.cat([*map(bytes_of, tensors)])
+
+
+def _state(value: Any) -> Any:
+    if isinstance(value, numpy.ndarray):
+        return value.copy() if value.size <= MAX_ELEMENTS else None
+    if isinstance(value, torch.Generator):
+        return value.get_state().numpy()
+    if isinstance(value, numpy.random.Generator):
+        return value.bit_generator.state
+    return value.getstate() if value is random or isinstance(value, random.Random) else value.get_state(legacy=False)
+
+
+def _set_state(value: Any, state: Any) -> None:
+    if isinstance(value, numpy.ndarray):
+        value[...] = state
+    elif isinstance(value, torch.Generator):
+        value.set_state(torch.from_numpy(state))
+    elif isinstance(value, numpy.random.Generator):
+        value.bit_generator.state = state
+    else:
+        (value.setstate if value is random or isinstance(value, random.Random) else value.set_state)(state)
+
+
+def _is_equal(a: Any, b: Any) -> bool:
+    if isinstance(a, dict):
+        return all(map(_is_equal, a.values(), b.values()))
+    return bool(a.tobytes() == b.tobytes() if isinstance(a, numpy.ndarray) else a == b)

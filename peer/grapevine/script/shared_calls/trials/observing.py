@@ -1,0 +1,240 @@
+"""Sees each operator of a call in a trial. It removes random numbers and the statistics of the batch, and stops the call before it writes
+into a tensor of the script."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import cache, partial
+from typing import Any, Final, NamedTuple, NoReturn
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor
+from torch.overrides import TorchFunctionMode
+
+from grapevine.script.shared_calls.profile.recipe import HOOKS, KEEPS, MIXES, Contradicted
+from grapevine.script.shared_calls.trials.fixed_random import UNIFORM, replace_draw
+from grapevine.script.shared_calls.trials.rounding import jitter, roundoff_of
+from grapevine.system import torch_internals as internals
+
+#: The default generators have this seed in a trial. A generator with another one belongs to the script.
+SEED: Final = 0x6772_6170
+#: The value of the argument `reduction` that means "mean".
+MEAN: Final = 1
+#: The arguments with the probability of dropout in fused operators and their backward operators.
+DROPOUT: Final = ("dropout_p", "dropout")
+#: The order of the sums in these operators can depend on the shape.
+SUMMING: Final = re.compile(r"mm$|mv$|matmul|linear|conv(?!ert)|attention|attn|rnn|transformer")
+COMPARING: Final = ("eq", "ne", "gt", "ge", "lt", "le")
+T: Final[Any] = Tensor
+
+
+class _Facts(NamedTuple):
+    """What the schema of an operator says. written: the arguments that it changes. draws: whether it uses a random generator.
+    dropout: the argument with its probability. is_view: whether it computes nothing. is_usual: whether no rule below applies to it."""
+
+    name: str
+    arguments: Sequence[str] = ()
+    defaults: dict[str, Any] = {}  # noqa: RUF012
+    written: Sequence[str] = ()
+    draws: bool = False
+    dropout: str | None = None
+    sums: bool = True
+    is_view: bool = False
+    is_usual: bool = True
+
+
+@cache
+def _facts_of(operator: Any) -> _Facts:
+    if not hasattr(operator, "overloadpacket"):  # it takes functions, as flex_attention does
+        return _Facts(operator.name())
+    name, declared = operator.overloadpacket.__name__.rstrip("_"), internals.schema_of(operator).arguments
+    arguments, draws = [each.name for each in declared], torch.Tag.nondeterministic_seeded in operator.tags
+    written = [each.name for each in declared if each.alias_info is not None and each.alias_info.is_write]
+    defaults = {each.name: each.default_value for each in declared if each.name in ("reduction", "ignore_index")}
+    dropout = next((each for each in DROPOUT if each in arguments), None)
+    is_named = name in (*COMPARING, "div", "reciprocal", "mean", "sort", "embedding", internals.ITEM_OPERATOR)
+    is_usual = not (written or draws or dropout or defaults or is_named or "running_mean" in arguments)
+    is_view = operator.is_view and name.partition("_")[0] not in ("lift", "to", "reshape", "contiguous", "flatten")
+    return _Facts(name, arguments, defaults, written, draws, dropout, bool(SUMMING.search(name)), is_view, is_usual)
+
+
+def _tensors(values: Iterable[Any]) -> list[Tensor]:
+    found = []
+    for value in values:
+        if isinstance(value, Tensor):
+            found.append(value)
+        elif isinstance(value, list | tuple) and value and type(value[0]) is not int:
+            found += _tensors(value)
+    return found
+
+
+class Seen:
+    """What a call has done.
+
+    denominators: the numbers by which it has divided, also inside a mean. compared: the whole numbers with which it has compared tensors.
+    draws: whether it has drawn random numbers. decides: whether these are single or uniform, as for a decision.
+    normalizes: whether it has used BatchNorm on its batch.
+    path: a hash of its operators and their shapes. roundoff: of its least precise sums. scalar_roundoff: of its reduced values."""
+
+    def __init__(self) -> None:
+        self.denominators: list[float] = []
+        self.compared: set[int] = set()
+        self.draws = self.decides = self.normalizes = False
+        self.path = 0
+        self.roundoff = self.scalar_roundoff = 0.0
+
+
+class Observer(internals.TorchDispatchMode):
+    """statistics: the copies of running statistics, which the call may change. inputs: the tensors with the rows. chance: the random
+    number in decisions. jitters: whether to add rounding errors. obstacle: why it has stopped the call, which may have caught that."""
+
+    supports_higher_order_operators = True
+
+    def __init__(self, statistics: Sequence[Tensor], inputs: Sequence[Tensor], chance: float, jitters: bool) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self.seen, self.obstacle = Seen(), ""
+        self._chance, self._jitters = chance, jitters
+        self._made = set(map(_memory, statistics))
+        self._of_rows = set(map(_memory, inputs))  # the tensors that depend on the inputs
+
+    def has_made(self, tensor: Tensor) -> bool:
+        return _memory(tensor) in self._made
+
+    @contextmanager
+    def observing(self) -> Iterator[None]:
+        with _Functions(self), self:
+            yield
+
+    def stop(self, obstacle: str) -> NoReturn:
+        self.obstacle = obstacle
+        raise Contradicted(obstacle)
+
+    def before_write(self, *written: Any) -> None:
+        if not all(map(self.has_made, _tensors(written))):
+            self.stop(KEEPS)
+
+    def before_read(self, tensor: Tensor) -> None:
+        """A float that leaves torch usually goes to a log, and nothing could take it out again."""
+        if tensor.is_floating_point() and _memory(tensor) in self._of_rows:
+            self.stop(KEEPS)
+
+    def __torch_dispatch__(self, operator: Any, types: Any, args: Any = (), options: Any = None) -> Any:
+        facts, options, seen = _facts_of(operator), options or {}, self.seen
+        if facts.is_view and type(args[0]) in (Tensor, torch.nn.Parameter):
+            return operator(*args, **options)
+        given = set(map(_memory, _tensors((*args, *options.values()))))
+        is_of_rows = not self._of_rows.isdisjoint(given)
+        result = operator(*args, **options) if facts.is_usual else self._run(operator, facts, [*args], {**options})
+        results, is_forward = _tensors((result,)), internals.backward_pass_id() < 0
+        for each in results:
+            memory = _memory(each)
+            (self._of_rows.add if is_of_rows else self._of_rows.discard)(memory)
+            # The memory of an array of numpy can't be resized, and may belong to the script.
+            if memory not in given or (facts.name == "lift_fresh" and each.untyped_storage().resizable()):
+                self._made.add(memory)
+        if is_of_rows and results and (first := results[0]).is_floating_point() and not first.is_nested:
+            if is_forward:
+                seen.path = hash((seen.path, facts.name, *[each.shape for each in results]))
+            if not first.dim():
+                seen.scalar_roundoff = max(seen.scalar_roundoff, torch.finfo(first.dtype).eps / 2)
+            if facts.sums and first.layout is torch.strided:
+                seen.roundoff = max(seen.roundoff, roundoff := roundoff_of(facts.name, first))
+                if self._jitters and self.has_made(first):
+                    jitter(first, roundoff)
+        return result
+
+    def _run(self, operator: Any, facts: _Facts, args: list[Any], options: dict[str, Any]) -> Any:
+        name, named = facts.name, facts.defaults | dict(zip(facts.arguments, args, strict=False)) | options
+        if name == internals.ITEM_OPERATOR:
+            self.before_read(args[0])
+        self.before_write(*map(named.get, facts.written))
+        if named.get("training") or named.get("use_input_stats"):  # their schemas hide this write
+            self.before_write(named.get("running_mean"), named.get("running_var"))
+        if (generator := named.get("generator")) is not None and generator.initial_seed() != SEED:
+            self.stop(KEEPS)
+        if named.get("scale_grad_by_freq"):  # a few rows would rarely show it
+            self.stop(MIXES)
+        if facts.dropout and named.get(facts.dropout):
+            self.seen.draws |= named.get("train", True)
+            if facts.dropout in options:
+                options[facts.dropout] = 0.0
+            else:
+                args[facts.arguments.index(facts.dropout)] = 0.0
+        result = operator(*args, **options)
+        if facts.draws and not facts.dropout and named.get("train", named.get("training")) is not False:
+            decides = name in UNIFORM or (isinstance(result, Tensor) and result.numel() == 1 and result.dim() < 2)
+            self.seen.draws, self.seen.decides = True, self.seen.decides or decides
+            replace_draw(name, named, result, self._chance if decides else 0.5)
+        elif name == "sort" and self.seen.draws and _memory(args[0]) not in self._of_rows:  # a random permutation
+            result[1].copy_(result[1].roll(1, named.get("dim", -1)))
+        elif internals.backward_pass_id() < 0:
+            self._note_division(name, args, named, result)
+        return result
+
+    def _note_division(self, name: str, args: list[Any], named: dict[str, Any], result: Any) -> None:
+        seen = self.seen
+        if name in ("nll_loss_forward", "nll_loss2d_forward"):
+            seen.compared.add(named["ignore_index"])
+            if named["reduction"] == MEAN:
+                seen.denominators.append(float(result[1]) if named["weight"] is None else float("nan"))
+        elif name in COMPARING and type(args[1]) is int:
+            seen.compared.add(args[1])
+        elif name in ("div", "reciprocal"):
+            divisor = args[name == "div"]
+            if isinstance(divisor, int | float) or (isinstance(divisor, Tensor) and not divisor.dim()):
+                seen.denominators.append(float(divisor.detach() if isinstance(divisor, Tensor) else divisor))
+        elif (name == "mean" or named.get("reduction") == MEAN) and isinstance(result, Tensor) and not result.dim():
+            seen.denominators.append(float(args[0].numel()))
+
+
+class _Functions(TorchFunctionMode):
+    """Sees what no operator shows. Instead of BatchNorm, it normalizes each row by itself."""
+
+    _READING = frozenset({"tolist", "numpy", "__array__", "__repr__"})  # by name, because reads.py replaces them
+    _HOOKING = frozenset({T.register_hook, T.register_post_accumulate_grad_hook})
+    _ASSIGNING = frozenset({T.data.__set__, T.grad.__set__})
+
+    def __init__(self, observer: Observer) -> None:
+        self._observer = observer
+
+    def _run_hook(self, hook: Callable[[Tensor], object], gradient: Tensor) -> None:
+        """A hook that replaces a gradient may clip it, which the small gradients of a trial would not show."""
+        if hook(gradient) is not None:
+            self._observer.stop(HOOKS)
+
+    def __torch_function__(self, function: Callable[..., Any], types: Any, args: Any = (), options: Any = None) -> Any:
+        options, observer = options or {}, self._observer
+        if getattr(function, "__name__", "") in self._READING:
+            observer.before_read(args[0])
+        elif function in self._HOOKING:
+            if not observer.has_made(args[0]):
+                observer.stop(HOOKS)
+            args = args[0], partial(self._run_hook, args[1])
+        elif function in self._ASSIGNING and not _is_alias(*args):
+            observer.before_write(args[0])
+        if function is not F.batch_norm or not options.get("training"):
+            return function(*args, **options)
+        observer.before_write(args[1:3])
+        # A checkpoint repeats the layer in the backward pass, where each machine would update the statistics with its own shard.
+        if internals.backward_pass_id() >= 0:
+            observer.stop(KEEPS)
+        observer.seen.normalizes = True
+        x, weight, bias, ones = args[0], options.get("weight"), options.get("bias"), [1] * (args[0].dim() - 2)
+        norm = torch.linalg.vector_norm(x, dim=[*range(1, x.dim())], keepdim=True).float()
+        scale = (norm.square() * (len(x) / x.numel()) + 1).rsqrt()
+        x = x * (scale if weight is None else scale * weight.view(-1, *ones)).to(x.dtype)
+        return x if bias is None else x.add_(bias.view(-1, *ones))
+
+
+def _is_alias(a: Tensor, b: Tensor | None) -> bool:
+    return (
+        b is not None and len({(_memory(each), each.storage_offset(), each.shape, each.dtype) for each in (a, b)}) == 1
+    )
+
+
+def _memory(tensor: Tensor) -> int:
+    """Return a number that views of the same memory have in common."""
+    return internals.storage_id(tensor.untyped_storage()) if internals.has_storage(tensor) else id(tensor)

@@ -1,0 +1,163 @@
+"""Runs a call once for a trial, and leaves no trace in the script."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import Any, NamedTuple, NoReturn, TypeAlias
+
+import torch
+from torch import Tensor, nn
+from torch.autograd.graph import saved_tensors_hooks
+
+from grapevine.script.shared_calls.profile.recipe import KEEPS, RESULTS, Contradicted
+from grapevine.script.shared_calls.reduction.gradients import captured
+from grapevine.script.shared_calls.tensors.call_context import Precision, own_random, statistics_of
+from grapevine.script.shared_calls.tensors.graphs import backward, dependencies, twins_of, uses_foreign
+from grapevine.script.shared_calls.tensors.rows import Rows, cut_rows
+from grapevine.script.shared_calls.tensors.transfers import fetch
+from grapevine.script.shared_calls.tensors.trees import (
+    Form,
+    Opaque,
+    Tree,
+    has_changed,
+    is_filled,
+    take_apart,
+    tensors_of,
+)
+from grapevine.script.shared_calls.trials.observing import SEED, Observer, Seen
+from grapevine.script.shared_calls.trials.rounding import NUM_SUMS, folded
+from grapevine.script.shared_calls.trials.watch import Watch
+from grapevine.system import torch_internals as internals
+
+#: Returns the gradient of each result of a run.
+Seeds: TypeAlias = Callable[[list[Tensor]], Sequence[Tensor | None]]
+
+
+class How(NamedTuple):
+    """rows, cuts: which rows of the arguments to compute; None: all. seeds: None leaves out the backward pass. chance, jitters: as in
+    `Observer`. repeats: whether an equal call precedes it."""
+
+    cuts: Mapping[int, int] = {}
+    rows: Rows | None = None
+    seeds: Seeds | None = None
+    chance: float = 0.5
+    jitters: bool = False
+    repeats: bool = False
+
+
+class Run(NamedTuple):
+    """gradients: folded, of the trained parameters and the differentiable arguments. The other fields are as in `Recipe`."""
+
+    results: list[Tensor]
+    form: Form
+    seen: Seen
+    gradients: list[Tensor]
+    fills: bool
+    depends: Mapping[int, frozenset[int]]
+    twins: Mapping[int, int]
+
+
+def _needs_graph(_: object) -> NoReturn:
+    raise RuntimeError("the trial has not saved the tensors for a backward pass")
+
+
+class Sandbox:
+    """compute: calls the module with (args, kwargs). counters: the numbers outside the module that its calls have changed."""
+
+    def __init__(self, module: nn.Module, arguments: Tree, compute: Callable[[Any], Any]) -> None:
+        self.layers, self.parameters = list(module.modules()), list(module.parameters())
+        self.counters: set[str] = set()
+        self._arguments, self._compute = arguments, compute
+        self._precision = Precision(self.parameters[0].device)
+        self._trained = [each for each in self.parameters if each.requires_grad and self._precision.records]
+        self._statistics = statistics_of(self.layers)
+        self._needs_graph = False
+
+    @contextmanager
+    def opened(self) -> Iterator[None]:
+        """Allow runs inside a `with` block. Compiled code runs as Python there."""
+        device = self.parameters[0].device
+        with ExitStack() as stack:
+            # In inference mode, the observer would see functions such as dropout instead of their operators.
+            stack.enter_context(torch.inference_mode(False))
+            stack.enter_context(own_random(device, SEED))
+            stack.enter_context(self._precision.restored(autocast=False))
+            if internals.loaded_compiler() is not None:
+                stack.enter_context(torch.compiler.set_stance("force_eager"))
+            copies = {id(each): each.clone() for each in self._statistics}
+            for buffers in map(internals.own_buffers, self.layers if copies else ()):
+                if replaced := {name: each for name, each in buffers.items() if id(each) in copies}:
+                    stack.callback(buffers.update, replaced)
+                    buffers.update({name: copies[id(each)] for name, each in replaced.items()})
+            self._copies = [*copies.values()]
+            self._watch = Watch(self.layers, self._copies)
+            yield
+
+    def run(self, leaves: Sequence[Any], how: How) -> Run:
+        """Compute the call. Raises Contradicted, and the errors of the module."""
+        if how.seeds is not None or self._needs_graph or not self._precision.records:
+            return self._run(leaves, how)
+        try:
+            # This needs the memory of `no_grad`, but the module takes the branches of its training.
+            with saved_tensors_hooks(lambda _: None, _needs_graph):
+                return self._run(leaves, how)
+        except RuntimeError as error:
+            if "saved" not in str(error):
+                raise
+        self._needs_graph = True  # the module differentiates inside its call
+        return self._run(leaves, how)
+
+    def _run(self, leaves: Sequence[Any], how: How) -> Run:
+        records = self._precision.records
+        leaves = [each.detach().requires_grad_() if records and _has_gradient(each) else each for each in leaves]
+        inputs = [each for each in leaves if records and _has_gradient(each)]
+        leaves = leaves if how.rows is None else cut_rows(leaves, how.cuts, how.rows)
+        arguments = self._arguments.build([each.clone() if isinstance(each, Tensor) else each for each in leaves])
+        given, first, gradients = take_apart(arguments), internals.next_node_number(), dict[Tensor, Tensor]()
+        others = take_apart((arguments[0][1:], arguments[1]))
+        observer = Observer(self._copies, [each for each in tensors_of(given) if each.dim()], how.chance, how.jitters)
+        try:
+            with captured([*self._trained, *inputs], gradients):
+                with self._precision.restored(), observer.observing():
+                    if how.repeats:
+                        self._compute(given.build(given.leaves))
+                    result = self._compute(arguments)
+                tree, fills = take_apart(result, objects=True), is_filled(arguments, result)
+                results, depends = tensors_of(tree), {}
+                if any(each.layout is not torch.strided or each.is_nested or each.is_quantized for each in results):
+                    raise Opaque
+                if has_changed(others, (arguments[0][1:], arguments[1])) if fills else has_changed(given, arguments):
+                    raise Contradicted(KEEPS)
+                if how.rows is None and not how.jitters:
+                    if uses_foreign(results, [*self._trained, *tensors_of(given)], first, observer.has_made):
+                        raise Contradicted(KEEPS)
+                    depends = dependencies(results) if how.seeds is not None else {}
+                if self._watch.has_changed():
+                    raise Contradicted(KEEPS)
+                if how.seeds is not None and records:
+                    seeds = how.seeds(results)
+                    with observer.observing():
+                        backward(results, seeds)
+                    if self._watch.has_changed():
+                        raise Contradicted(KEEPS)
+        except Opaque:
+            raise Contradicted(RESULTS) from None
+        except Exception:
+            if not observer.obstacle:
+                raise
+        finally:
+            self.counters |= self._watch.counters()
+            self._watch.restore()
+        is_odd = any(how.seeds is None or each.is_sparse or each.is_complex() for each in gradients.values())
+        if observer.obstacle or is_odd:
+            raise Contradicted(observer.obstacle or KEEPS)
+        none = torch.zeros(NUM_SUMS, dtype=torch.float32, device="cpu")
+        owners = () if how.seeds is None else (*self._trained, *inputs)
+        sums = fetch([folded(gradients[each]) if each in gradients else none for each in owners])
+        values = [each.detach().as_subclass(Tensor) for each in results]
+        return Run(values, Form.of(tree), observer.seen, sums, fills, depends, twins_of(results))
+
+
+def _has_gradient(leaf: Any) -> bool:
+    return isinstance(leaf, Tensor) and leaf.requires_grad

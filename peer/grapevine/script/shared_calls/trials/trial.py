@@ -1,0 +1,94 @@
+"""The trial: finds out by experiment whether a kind of call can be divided, and how the results of the shards give the whole ones.
+
+It tries each way to cut the arguments (comparison.py), and leaves no trace (sandbox.py)."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from grapevine.script.shared_calls.profile import counts
+from grapevine.script.shared_calls.profile.recipe import (
+    ARGUMENTS,
+    HOOKS,
+    IMPURE,
+    KEEPS,
+    ONE_ROW,
+    SCRIPTED,
+    Contradicted,
+    Recipe,
+    raising,
+)
+from grapevine.script.shared_calls.tensors.call_context import has_hooks
+from grapevine.script.shared_calls.tensors.trees import Tree
+from grapevine.script.shared_calls.trials.comparison import Comparison
+from grapevine.script.shared_calls.trials.sandbox import How, Run, Sandbox
+
+
+class Trial:
+    """The trial of one call. compute: calls the module with (args, kwargs). min_batch_norm: the rows of a shard with BatchNorm."""
+
+    def __init__(
+        self, module: nn.Module, arguments: Tree, compute: Callable[[Any], Any], min_batch_norm: int = 1
+    ) -> None:
+        self._arguments, self._min_batch_norm = arguments, min_batch_norm
+        self._sandbox = Sandbox(module, arguments, compute)
+
+    def run(self, before: Recipe | None = None, first_rows: Sequence[int] = ()) -> Recipe:
+        """Return what this trial and the one before show. first_rows: rows that must be among the few."""
+        sandbox, found = self._sandbox, list[Recipe]()
+        if has_hooks(sandbox.layers, sandbox.parameters):
+            return Recipe(HOOKS)
+        if any(isinstance(layer, torch.jit.ScriptModule) for layer in sandbox.layers):
+            return Recipe(SCRIPTED)
+        with warnings.catch_warnings(action="ignore"), sandbox.opened():
+            for cuts, size in self._candidates(before):
+                ways = before.counts if before is not None and before.cuts == cuts else {}
+                recipe = self._try(Comparison(self._run, self._arguments.leaves, cuts, size, first_rows), ways)
+                if recipe.obstacle in ("", ONE_ROW, *IMPURE):
+                    return recipe._replace(counters=frozenset(sandbox.counters))
+                found.append(recipe)
+        return found[0] if found else Recipe(ARGUMENTS)
+
+    def _run(self, leaves: Sequence[Any], how: How) -> Run:
+        return self._sandbox.run(leaves, how)
+
+    def _candidates(self, before: Recipe | None) -> Iterator[tuple[dict[int, int], int]]:
+        """Yield the ways to cut the arguments, each with its number of rows."""
+        tensors = {
+            place: leaf for place, leaf in enumerate(self._arguments.leaves) if isinstance(leaf, Tensor) and leaf.dim()
+        }
+        if not tensors or any(leaf.layout is not torch.strided or leaf.is_nested for leaf in tensors.values()):
+            return
+        found = []
+        for dim, size in enumerate(next(iter(tensors.values())).shape[:2]):
+            if size > 0 and (size == 1 or size not in self._arguments.lengths):
+                fitting = {place: leaf.shape[:2] for place, leaf in tensors.items() if size in leaf.shape[:2]}
+                # An argument with this size in two dimensions can be a mask for all rows.
+                dims = (dim if shape[dim : dim + 1] == (size,) else shape.index(size) for shape in fitting.values())
+                found.append((dict(zip(fitting, dims, strict=True)), size))
+        # A batch of one can be the second dimension of a sequence.
+        yield from sorted(found, key=lambda each: before is None or each[0] != before.cuts)
+
+    def _try(self, comparison: Comparison, ways: counts.Counts) -> Recipe:
+        recipe, is_cpu = Recipe(ARGUMENTS), self._sandbox.parameters[0].is_cpu
+        try:
+            run = comparison.begin()
+            on_host = frozenset(number for number, each in enumerate(run.results) if each.is_cpu > is_cpu)
+            recipe = Recipe("", run.form, run.seen.draws, run.seen.normalizes, comparison.cuts, counts=ways)
+            recipe = recipe._replace(fills=run.fills, on_host=on_host, depends=run.depends, twins=run.twins)
+            if self._sandbox.counters and not comparison.repeats_results():
+                return recipe.refused(KEEPS)
+            if comparison.size < 2:
+                return recipe.refused(ONE_ROW)
+            if recipe.normalizes and comparison.size < 2 * self._min_batch_norm:
+                return recipe  # a batch that is large enough gets its own trial
+            return comparison.complete(recipe)
+        except Contradicted as error:
+            return recipe.refused(error.args[0])
+        except Exception as error:
+            return recipe.refused(raising(error))

@@ -1,0 +1,235 @@
+"""Notices whether a call keeps something in Python objects, and undoes that.
+
+It watches the attributes of the modules, the containers and objects in them, and the variables outside that the code of the script's own
+modules names. A global number that changes does not count as kept, because scripts count calls in them.
+A trial restores it, and checks that the results don't depend on it."""
+
+from __future__ import annotations
+
+import os
+import random
+import sys
+from collections import deque
+from collections.abc import Collection, Hashable, Iterable, Sequence
+from contextlib import suppress
+from contextvars import copy_context
+from functools import cache, lru_cache, partial
+from itertools import chain, compress, filterfalse
+from pathlib import Path
+from types import CellType, CodeType, FunctionType, MethodType, ModuleType
+from typing import Any, Final, cast
+
+import numpy
+import torch
+from torch import Tensor, nn
+
+from grapevine.script.daemon_connection import ClusterError
+from grapevine.script.shared_calls.tensors.trees import PLAIN
+from grapevine.script.shared_calls.trials.containers import Containers, is_same
+from grapevine.script.shared_calls.trials.contents import KINDS, Contents
+from grapevine.system.exit_codes import ExitCode
+from grapevine.system.torch_internals import hooks_of, own_buffers, own_children, own_parameters
+
+#: Containers are watched down to this depth. Of larger ones, only the length is watched.
+MAX_DEPTH: Final = 3
+MAX_ITEMS: Final = 2000
+MAX_CLASSES: Final = 1024
+LIBRARIES: Final = (
+    os.path.dirname(os.__file__),
+    os.path.dirname(torch.__path__[0]),
+    f"{Path(__file__).parents[3]}{os.sep}",
+)
+#: The layers of this package keep scratch values of their kernels in objects, and replace them in each call.
+SCRATCH: Final = "bitsandbytes."
+SPOILED: Final = (
+    "the model has begun to change a parameter or a large buffer during its call, after this call was divided; "
+    "make this change outside the call, or use --split loader"
+)
+_CONTAINERS: Final = (dict, list, set, deque)
+_SWITCHES: Final = frozenset({bool, int, float, str, type(None)})
+_MISSING: Final = object()
+#: The attributes that each module has.
+_USUAL: Final = frozenset(vars(nn.Module()))
+
+
+class Watch:
+    """The present state of modules and of other objects. changing, ignored: tensors, and attributes of the objects, that may change."""
+
+    def __init__(
+        self,
+        layers: Sequence[nn.Module],
+        changing: Iterable[Tensor] = (),
+        objects: Sequence[object] = (),
+        ignored: Collection[str] = (),
+    ) -> None:
+        self._dicts, self._collections = list[Any](), list[Any]()
+        self._lengths: list[tuple[Any, int]] = []
+        self._variables: list[tuple[dict[str, Any] | CellType, str, Any]] = [
+            (vars(each), name, value) for each in objects for name, value in vars(each).items() if name not in ignored
+        ]
+        self._num_attributes = len(self._variables)
+        self._held: list[Any] = [random, numpy.random]
+        self._functions: set[FunctionType] = set()
+        self._seen = {id(each) for each in changing}
+        self._add_layers(layers)
+        for _, _, value in self._variables[: self._num_attributes]:
+            self._add(value, 1)
+        for value in copy_context().values():  # transformers collects the results of inner layers there
+            if isinstance(value, _CONTAINERS):
+                self._add(value, 1)
+        for kind in {type(each) for each in (*layers, *objects)}:
+            self._add_class(kind, 0)
+        self._inside = Contents(self._held)
+        self._own = [each for each in layers if _own_classes(cast(type, type(each)))]
+        self._containers = Containers(self._dicts, self._collections)
+
+    def _add_layers(self, layers: Sequence[nn.Module]) -> None:
+        holders: list[Any] = [*map(own_parameters, layers), *map(own_buffers, layers)]
+        tables = chain(holders, map(own_children, layers), chain.from_iterable(map(hooks_of, layers)))
+        self._dicts += [each for each in tables if isinstance(each, dict)]  # the containers of TorchScript are no dicts
+        for layer in layers:
+            self._add_attributes(layer, _USUAL, 0)
+        for holder in filter(None, holders):
+            for tensor in holder.values():
+                self._add(tensor, 2)
+
+    def _add_class(self, kind: type, depth: int) -> None:
+        """Watch the attributes and methods of a class that the script has written, except its constructor."""
+        for each in _own_classes(kind):
+            for name, value in vars(each).items():
+                if isinstance(value, (*_CONTAINERS, *KINDS)) and not name.startswith("__"):
+                    self._add(value, 1)
+                elif name != "__init__" and isinstance(method := getattr(value, "__wrapped__", value), FunctionType):
+                    self._add_variables(method, depth)
+
+    def _add_attributes(self, owner: object, skipped: Collection[str], depth: int) -> None:
+        attributes = vars(owner)
+        self._dicts.append(attributes)
+        for name in filterfalse(skipped.__contains__, attributes):
+            if type(value := attributes[name]) not in _SWITCHES:
+                self._add(value, depth + 1)
+
+    def _add(self, value: Any, depth: int) -> None:
+        if _is_skipped(cast(type, type(value))) or id(value) in self._seen or depth > MAX_DEPTH:
+            return
+        self._seen.add(id(value))
+        if isinstance(value, KINDS):
+            self._held.append(value)
+        elif isinstance(value, FunctionType):
+            self._add_variables(value, depth)
+        elif isinstance(value, MethodType | partial):
+            for each in (value.func, *value.args) if isinstance(value, partial) else (value.__func__,):
+                self._add(each, depth)
+        elif isinstance(value, type):
+            self._add_class(value, depth)
+        elif isinstance(value, (*_CONTAINERS, tuple)):
+            if len(value) > MAX_ITEMS:
+                self._lengths.append((value, len(value)))
+                return
+            if not isinstance(value, tuple):
+                (self._dicts if isinstance(value, dict) else self._collections).append(value)
+            for item in list(value.values() if isinstance(value, dict) else value):
+                self._add(item, depth + 1)
+        elif isinstance(value, ModuleType) or not (depth == 1 or _own_classes(cast(type, type(value)))):
+            return
+        elif isinstance(getattr(value, "__dict__", None), dict):
+            self._add_attributes(value, (), depth)
+
+    def _add_variables(self, function: FunctionType, depth: int) -> None:
+        """Watch the variables outside that a function names, and those of the script's functions that it names."""
+        if function in self._functions or depth > MAX_DEPTH or not _is_own(function.__code__.co_filename):
+            return
+        self._functions.add(function)
+        names, spaces = _names(function.__code__), [function.__globals__]
+        modules = (each for each in map(function.__globals__.get, names) if type(each) is ModuleType)
+        spaces += [vars(each) for each in modules if _is_own(vars(each).get("__file__") or LIBRARIES[0])]
+        places: list[tuple[Any, str]] = [(space, name) for space in spaces for name in names if name in space]
+        for place, name in (*places, *zip(function.__closure__ or (), function.__code__.co_freevars, strict=True)):
+            value = _read(place, name)
+            self._variables.append((place, name, value))
+            if isinstance(value, FunctionType):
+                self._add_variables(value, depth + 1)
+            else:
+                self._add(value, 1)
+
+    def switches(self, arguments: Iterable[object], counters: Collection[str]) -> int:
+        """Return a number for the options among the watched values and these arguments: truth values, texts, and which numbers are zero.
+        Code often takes another branch if one of them changes."""
+        attributes = self._containers.values
+        values = (*arguments, *attributes, *[value for _, name, value in self._variables if name not in counters])
+        options = compress(values, map(_SWITCHES.__contains__, map(type, values)))
+        return hash(tuple([each if type(each) is str else not each for each in options]))
+
+    def numbers(self, counters: Collection[str]) -> dict[Hashable, object]:
+        """Return the numbers that the script's own modules can read, such as the epoch."""
+        named = [((id(place), name), value) for place, name, value in self._variables if name not in counters]
+        named += [((id(layer), name), value) for layer in self._own for name, value in vars(layer).items()]
+        return {name: value for name, value in named if type(value) in (int, float)}
+
+    def counters(self) -> set[str]:
+        """Return the names of the variables outside that have changed."""
+        return {name for place, name, old in self._variables if _read(place, name) is not old}
+
+    def has_changed(self) -> bool:
+        for number, (place, name, old) in enumerate(self._variables):
+            new = _read(place, name)
+            is_counter = (
+                number >= self._num_attributes and isinstance(old, int | float) and isinstance(new, int | float)
+            )
+            if not (is_counter or is_same(old, new)):
+                return True
+        return (
+            any(self._containers.changes())
+            or any(len(container) != length for container, length in self._lengths)
+            or self._inside.has_changed()
+        )
+
+    def undo_shard(self) -> None:
+        """Undo the changes. Raises ClusterError if that is impossible."""
+        if not self.restore():
+            raise ClusterError(SPOILED, ExitCode.REFUSED)
+
+    def restore(self, *, only_modules: bool = False) -> bool:
+        """Undo the changes. Return False if some were inside parameters or large tensors."""
+        self._containers.restore()
+        if only_modules:
+            return True
+        for container, length in self._lengths:
+            if isinstance(container, list):
+                del container[length:]
+        for place, name, old in self._variables:
+            if old is not _MISSING and _read(place, name) is not old:
+                if isinstance(place, CellType):
+                    place.cell_contents = old
+                else:
+                    place[name] = old
+        return self._inside.restore()
+
+
+def _read(place: dict[str, Any] | CellType, name: str) -> Any:
+    if isinstance(place, dict):
+        return place.get(name, _MISSING)
+    with suppress(ValueError):
+        return place.cell_contents
+    return _MISSING
+
+
+def _is_own(path: str) -> bool:
+    return not path.startswith(LIBRARIES) and "site-packages" not in path
+
+
+@lru_cache(MAX_CLASSES)
+def _is_skipped(kind: type) -> bool:
+    return issubclass(kind, (*PLAIN, nn.Module)) or str(kind.__module__).startswith(SCRATCH)
+
+
+@lru_cache(MAX_CLASSES)
+def _own_classes(kind: type) -> tuple[type, ...]:
+    """Return the class and its bases, as far as the script has written them."""
+    files = (getattr(sys.modules.get(each.__module__), "__file__", None) for each in kind.__mro__)
+    return tuple(each for each, file in zip(kind.__mro__, files, strict=True) if file and _is_own(file))
+
+
+@cache
+def _names(code: CodeType) -> frozenset[str]:
+    return frozenset(code.co_names).union(*(_names(inner) for inner in code.co_consts if isinstance(inner, CodeType)))

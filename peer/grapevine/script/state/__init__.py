@@ -1,0 +1,1 @@
+"""Reads and restores the training state of a script: weights, buffers, optimizers and schedulers."""

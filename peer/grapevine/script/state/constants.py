@@ -1,0 +1,110 @@
+"""Finds the large tensors that the training does not change, such as frozen weights and the scales of quantized layers.
+
+All machines have them already, so a copied state contains only a few of their values, to compare. `requires_grad` does not show which
+tensors these are: a frozen weight may have been trained before, or follow a trained one. So checksums compare each tensor with what it was
+at the first step."""
+
+from __future__ import annotations
+
+import gc
+import math
+from collections.abc import Sequence
+from typing import Final, TypeAlias
+
+import torch
+from torch import Tensor, nn
+from torch.nn.parameter import UninitializedBuffer, UninitializedParameter
+from torch.utils.weak import WeakTensorKeyDictionary
+
+from grapevine.script.state.optimizer_state import StateError
+from grapevine.system.torch_internals import (
+    CHILDREN,
+    as_plain_tensors,
+    is_traceable_wrapper_subclass,
+    own_buffers,
+    own_parameters,
+)
+
+#: Smaller tensors always travel.
+MIN_BYTES: Final = 1 << 14
+#: A checksum adds rows of so many elements, and so many rows at a time, which limits its memory.
+ROW, NUM_ROWS = 1021, 4096
+#: So many values stand for a constant tensor. Machines may have them in different types, so they may differ by this fraction.
+NUM_SAMPLES: Final = 16
+TOLERANCE: Final = 0.02
+_INTEGERS: Final = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+
+#: A tensor in a state, or the samples of a constant one.
+Saved: TypeAlias = Tensor | list[float]
+
+_checksums: Final = WeakTensorKeyDictionary()
+
+
+def is_large(tensor: Tensor) -> bool:
+    """Return whether a tensor has a checksum, and is large enough for it."""
+    return has_checksum(tensor) and tensor.nbytes >= MIN_BYTES
+
+
+def has_checksum(tensor: Tensor) -> bool:
+    if (
+        isinstance(tensor, UninitializedParameter | UninitializedBuffer)
+        or tensor.is_meta
+        or tensor.is_quantized
+        or is_traceable_wrapper_subclass(tensor)
+    ):
+        return False
+    return tensor.layout is torch.strided and tensor.itemsize in _INTEGERS
+
+
+def checksum(tensor: Tensor) -> Tensor:
+    """Return a number that changes with any bit of a tensor. It is on the tensor's device, so this does not wait for the device."""
+    words = _flat(tensor).view(_INTEGERS[tensor.itemsize])
+    end = len(words) - len(words) % ROW
+    sums = torch.zeros(ROW, dtype=torch.int64, device=words.device)
+    for rows in words[:end].view(-1, ROW).split(NUM_ROWS):  # type: ignore[no-untyped-call]
+        sums += rows.sum(0)
+    sums[: len(words) - end] += words[end:]
+    return (sums * torch.arange(1, 2 * ROW, 2, device=words.device)).sum()
+
+
+def _flat(tensor: Tensor) -> Tensor:
+    with as_plain_tensors():
+        return tensor.detach().reshape(-1)
+
+
+def record_constants() -> None:
+    """Record the frozen parameters and the buffers of all modules. Call this at the first step, if all machines have built the same
+    modules."""
+    forget_constants()
+    for module in gc.get_objects():
+        if issubclass(type(module), nn.Module) and CHILDREN in vars(module):
+            for tensor in (*own_parameters(module).values(), *own_buffers(module).values()):
+                if tensor is not None and not tensor.requires_grad and is_large(tensor):
+                    _checksums[tensor] = checksum(tensor)
+
+
+def forget_constants() -> None:
+    _checksums.clear()
+
+
+def save(tensor: Tensor) -> Saved:
+    """Return what a state contains for this tensor. It is no copy."""
+    first = _checksums.get(tensor)  # type: ignore[no-untyped-call]
+    if first is not None and not tensor.requires_grad and is_large(tensor) and int(first) == int(checksum(tensor)):
+        return _samples(tensor)
+    return tensor.detach()
+
+
+def check_constant(tensor: Tensor, samples: Sequence[float]) -> None:
+    """Raise StateError unless a tensor has the samples of another machine's constant one."""
+    own = _samples(tensor)
+    if len(own) != len(samples) or math.dist(own, samples) > TOLERANCE * math.hypot(*samples):
+        raise StateError(
+            f"a frozen weight or a constant buffer with the shape {[*tensor.shape]} has other values on the other machine; load the same "
+            "weights and set the same seed on all machines"
+        )
+
+
+def _samples(tensor: Tensor) -> list[float]:
+    values = _flat(tensor)[:: tensor.numel() // NUM_SAMPLES + 1].cpu()
+    return (values.abs() if values.is_complex() else values).float().nan_to_num(0, 0, 0).clamp(-1e4, 1e4).tolist()

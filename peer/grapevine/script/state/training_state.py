@@ -1,0 +1,122 @@
+"""The state of a training, which a machine that joins late copies from another one."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from itertools import compress
+from typing import Any, Final
+
+import torch
+from torch import Tensor
+from torch.amp.grad_scaler import GradScaler
+from torch.optim import Optimizer
+
+from grapevine.script.state.constants import Saved, check_constant, save
+from grapevine.script.state.model_buffers import ModelBuffers, untrained_weights
+from grapevine.script.state.optimizer_state import (
+    StateError,
+    parameters_of,
+    read_optimizer,
+    restore_numbers,
+    restore_optimizer,
+    schedulers_of,
+)
+from grapevine.script.state.step_settings import numbers
+
+#: Nested lists, and dictionaries with strings as keys, of tensors, numbers, strings and None.
+TrainingState = dict[str, Any]
+
+#: A loop can make so many more steps than the machine whose schedule it has copied. OneCycleLR refuses steps after its last one.
+SPARE_STEPS: Final = 8
+
+
+def read_state(
+    optimizers: Sequence[Optimizer], scalers: Sequence[GradScaler], buffers: ModelBuffers, *, is_whole: bool = False
+) -> TrainingState:
+    """Return the state of these optimizers and their models. The tensors are not copied, and constant ones are left out
+    (constants.py). Raises StateError.
+
+    is_whole: also return the other weights in this process (`untrained_weights`)."""
+    everything = _all_parameters(optimizers)
+    return {
+        "optimizers": [
+            {
+                "tensors": [*map(save, _tensors(optimizer, buffers, everything))],
+                "changing": [each in buffers.changing for each in buffers.of(parameters_of(optimizer), everything)],
+                **read_optimizer(optimizer),
+            }
+            for optimizer in optimizers
+        ],
+        "untrained": [*map(save, untrained_weights(everything))] if is_whole else [],
+        "scalers": [scaler.state_dict() for scaler in scalers],
+        "schedulers": [numbers(vars(scheduler)) for scheduler in schedulers_of(optimizers)],
+    }
+
+
+def restore_state(
+    state: TrainingState, optimizers: Sequence[Optimizer], scalers: Sequence[GradScaler], buffers: ModelBuffers
+) -> None:
+    """Copy the state into these optimizers and their models. Raises StateError, before anything has changed."""
+    if len(state["optimizers"]) != len(optimizers):
+        raise StateError(
+            f"this script has {len(optimizers)} optimizers, and that of the other machine has {len(state['optimizers'])}; "
+            "run the same script on all machines"
+        )
+    everything = _all_parameters(optimizers)
+    pairs = []
+    for optimizer, saved in zip(optimizers, state["optimizers"], strict=True):
+        own = _tensors(optimizer, buffers, everything)
+        _check_shapes(own, saved["tensors"])
+        pairs += [*zip(own, saved["tensors"], strict=True)]
+    untrained = untrained_weights(everything) if state["untrained"] else []
+    if len(untrained) == len(state["untrained"]) and all(map(_has_shape, untrained, state["untrained"])):
+        pairs += [*zip(untrained, state["untrained"], strict=True)]
+    for tensor, value in pairs:
+        if not isinstance(value, Tensor):
+            check_constant(tensor, value)
+    buffers.changing.clear()
+    with torch.no_grad():
+        for tensor, value in pairs:
+            if isinstance(value, Tensor):
+                tensor.data.copy_(value)
+        for optimizer, saved in zip(optimizers, state["optimizers"], strict=True):
+            restore_optimizer(optimizer, saved)
+            buffers.changing.update(compress(buffers.of(parameters_of(optimizer), everything), saved["changing"]))
+    for scaler, values in zip(scalers, state["scalers"], strict=False):
+        if values and scaler.is_enabled():
+            scaler.load_state_dict(values)
+    schedulers = schedulers_of(optimizers)
+    if len(schedulers) == len(state["schedulers"]):
+        for scheduler, values in zip(schedulers, state["schedulers"], strict=True):
+            restore_numbers(vars(scheduler), values)
+            if hasattr(scheduler, "total_steps"):
+                scheduler.last_epoch = max(min(scheduler.last_epoch, scheduler.total_steps - SPARE_STEPS), 0)
+
+
+def _has_shape(tensor: Tensor, saved: Saved) -> bool:
+    return not isinstance(saved, Tensor) or tensor.shape == saved.shape
+
+
+def _check_shapes(own: Sequence[Tensor], others: Sequence[Saved]) -> None:
+    if len(own) != len(others):
+        raise StateError(
+            f"the model has {len(own)} parameters and buffers here, and {len(others)} on the other machine; run the same script on all "
+            "machines"
+        )
+    for number, (tensor, other) in enumerate(zip(own, others, strict=True)):
+        if isinstance(other, Tensor) and tensor.shape != other.shape:
+            raise StateError(
+                f"parameter {number} has the shape {[*tensor.shape]} here, and {[*other.shape]} on the other machine; run the same script "
+                "with the same options on all machines"
+            )
+
+
+def _tensors(optimizer: Optimizer, buffers: ModelBuffers, everything: Iterable[Tensor]) -> list[Tensor]:
+    """Return the parameters of an optimizer and the buffers that belong to them."""
+    parameters = parameters_of(optimizer)
+    found = [buffer.tensor for buffer in buffers.of(parameters, everything)]
+    return [*parameters, *(tensor for tensor in found if tensor is not None)]
+
+
+def _all_parameters(optimizers: Sequence[Optimizer]) -> list[Tensor]:
+    return [parameter for optimizer in optimizers for parameter in parameters_of(optimizer)]

@@ -1,0 +1,59 @@
+"""`--compress` for a split loader. The codec (allreduce/low_rank.py) runs on the device, and the daemon all-reduces its two vectors."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+import torch
+from torch import Tensor
+
+from grapevine.allreduce.contribution import Adder, Shapes
+from grapevine.allreduce.low_rank import LowRank
+
+
+class Factors:
+    """The factors of one optimizer's gradients. One step: `write`, `project` for each request of the daemon, and `read`.
+
+    vector: the first vector of this machine, room for the second one, and a 1. The daemon replaces them by both means and a 0, unless the
+    machine is alone. scratch: the first mean from the daemon, and the second vector of this machine."""
+
+    def __init__(self, shapes: Shapes, num_exact: int, ratio: float, adder: Adder) -> None:
+        self._shapes, self._codec = shapes, LowRank((*shapes, (num_exact,)), ratio)
+        self.vector, self.scratch = adder.allocate(sum(self._codec.sizes) + 1), adder.allocate(sum(self._codec.sizes))
+        self._first, self._second = slice(self._codec.sizes[0]), slice(self._codec.sizes[0], len(self.scratch))
+        self._tensors: list[Tensor] = []
+        self._projected: Tensor | None = None  # the first mean of the last request
+
+    def write(self, gradient: Tensor, exact: Tensor, weight: float) -> None:
+        """gradient: flat, on the device. exact: the numbers that travel whole, on the host. weight: as in `Contribution`."""
+        parts = gradient.split_with_sizes([*map(math.prod, self._shapes)])
+        self._tensors = [*(part.view(shape) for part, shape in zip(parts, self._shapes, strict=True)), exact]
+        self._projected, self.vector[-1] = None, 1.0
+        if weight:  # with this scale, a residual keeps its effect if the shards change
+            self._codec.load(self._tensors, 1 / weight)
+        self._download(self._codec.write_first, self.vector[self._first])
+
+    def project(self) -> None:
+        self._projected = self.scratch[self._first].clone()
+        self._codec.read_first(self._projected, self._tensors[0].device)
+        self._download(self._codec.write_second, self.scratch[self._second])
+
+    def read(self) -> None:
+        """Replace the arguments of `write` by their means, if there are any."""
+        first, second, device = self.vector[self._first], self.vector[self._second], self._tensors[0].device
+        if self.vector[-1] or self._projected is None or not self._projected.equal(first):
+            self._codec.unload()
+            if self.vector[-1]:
+                return
+            self._codec.read_first(first, device)
+        is_finite = math.isfinite(second[: -len(exact := self._tensors[-1])].sum())
+        with torch.autocast(device.type, enabled=False):
+            self._codec.read_second(second.to(device), self._tensors[:-1], is_finite=is_finite)
+        exact.copy_(second[-len(exact) :])
+
+    def _download(self, write: Callable[[Tensor], object], target: Tensor) -> None:
+        like = self._tensors[0]
+        with torch.autocast(like.device.type, enabled=False):
+            write(flat := like.new_empty(len(target)))
+        target.copy_(flat)

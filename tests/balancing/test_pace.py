@@ -1,0 +1,98 @@
+"""Tests the sentences about the speed of a training."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+
+from grapevine.balancing.pace import Pace
+from grapevine.balancing.shards import Part, Share, divide
+from grapevine.protocols.shared_batches.messages import Plan
+
+
+@pytest.mark.parametrize(("num_missing", "percent"), [(0, None), (1, "1 samples (0.3%)"), (80, "80 samples (20.0%)")])
+def test_samples_that_were_left_out_are_mentioned(num_missing: int, percent: str | None) -> None:
+    pace = Pace()
+    for _ in range(11):
+        pace.add(0.0, own=16.0, total=32.0, num_bytes=4)
+    pace.num_missing = num_missing
+    found = [sentence for sentence in pace.summary() if "left out" in sentence]
+    assert [sentence.partition(" were")[0] for sentence in found] == ([percent] if percent else [])
+
+
+def test_the_reason_for_a_small_gain_is_a_machine_that_has_left() -> None:
+    pace = Pace()
+    pace.num_machines = 2
+    for _ in range(11):
+        pace.add(0.0, own=16.0, total=16.0, num_bytes=4)
+    assert not [sentence for sentence in pace.summary() if "of them left" in sentence]
+    pace.num_gone = 1
+    assert [*pace.summary()][-1] == "it is not more because 1 of them left"
+
+
+def test_the_wait_for_the_mean_of_the_models_counts_in_all_local_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Four machines make ten steps of 0.1 s, and then exchange their models for a second."""
+    now = 0.0
+    monkeypatch.setattr("grapevine.balancing.pace.time", SimpleNamespace(monotonic=lambda: now))
+    pace = Pace()
+    pace.use(Share(Part(0.0, 0.25), 0, 1.0, 4))
+    for step in range(1, 31):
+        now += 0.1
+        pace.add(0.0, 16, 64)
+        if step % 10 == 0:
+            now += 1.0
+            pace.add_wait(1.0, 10, 100_000_000)
+    assert pace.gain == pytest.approx(2.0)
+    assert "the exchange of 100 MB" in pace.reason()
+
+
+@pytest.mark.parametrize("machine", range(4))
+def test_all_machines_show_the_same_gain_whatever_their_parts_are(machine: int) -> None:
+    """The fastest machine needs 1 s for a sample, and 8 s for a batch. Together, they need 3 s, and the slowest one gets no sample."""
+    speeds, pace = {0: 1.0, 1: 1.0, 2: 0.8, 3: 0.2}, Pace()
+    for plan, seconds in (
+        (Plan(divide(dict.fromkeys(speeds, 1.0)), 0), 10),
+        (Plan(divide(speeds, 8), 0, speeds=speeds), 3),
+    ):
+        pace.use(share := plan.share_of(machine))
+        for _ in range(2 if seconds == 10 else 9):
+            own = share.part.size * 8
+            pace.add(seconds - own / speeds[machine], own, 8, computing=own / speeds[machine])
+    assert pace.gain == pytest.approx(8 / 3)
+
+
+def test_the_gain_stays_while_a_machine_comes_or_goes_and_ends_with_a_rest() -> None:
+    pace = Pace()
+    pace.use(Share(Part(0.0, 0.25), 0, 1.0, 4))
+    for _ in range(5):
+        pace.add(0.0, 16, 64, computing=0.1)
+    pace.use(Share(Part(0.0, 0.2), 0, 1.0, 5))
+    assert pace.gain == pytest.approx(4.0)
+    pace.use(Plan(divide({1: 1.0}), 0, (0,)).share_of(0))
+    assert pace.gain == 1.0
+
+
+@pytest.mark.parametrize(("waiting", "reason"), [(0.0, "some machines are slower"), (0.05, "the steps are too short")])
+def test_a_slow_machine_is_the_reason_only_if_it_explains_the_gain(waiting: float, reason: str) -> None:
+    speeds, pace = {0: 1.0, 1: 1 / 3}, Pace()
+    pace.use(Plan(divide(speeds, 8), 0, speeds=speeds).share_of(0))
+    for _ in range(5):
+        pace.add(waiting, 6, 8, computing=0.06)
+    assert pace.reason().startswith(reason)
+
+
+def test_the_summary_counts_whole_first_steps_evaluations_and_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Alone, 30 steps of 0.4 s and three evaluations of 1 s take 15 s. Together, ten steps are whole, and the other ones wait 2.4 s."""
+    now = 0.0
+    monkeypatch.setattr("grapevine.balancing.pace.time", SimpleNamespace(monotonic=lambda: now))
+    pace = Pace()
+    pace.add(0.0, 64, 64)
+    for step in range(1, 31):
+        if step == 11:
+            pace.use(Share(Part(0.0, 0.25), 0, 1.0, 4))
+        own, waiting = (64, 0.0) if step <= 10 else (16, 2.02 if step == 15 else 0.02)
+        now += 0.4 * own / 64 + waiting + (step % 10 == 0)
+        pace.add(waiting, own, 64)
+    assert pace.whole_gain == pytest.approx(15 / 11.4)
+    assert "4 machines: 1.3 times as fast as the fastest one alone" in pace.summary()

@@ -1,0 +1,44 @@
+"""Tests the files through which a training loop and its daemon exchange vectors."""
+
+from __future__ import annotations
+
+import errno
+import os
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from grapevine.channel.messages import make_file
+
+
+def test_another_folder_is_used_if_that_for_temporary_files_is_full(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    make, folders = tempfile.mkstemp, {None: tmp_path / "full", "/dev/shm": tmp_path / "shared"}
+    for folder in folders.values():
+        folder.mkdir()
+
+    def make_in(prefix: str, dir: str | None) -> tuple[int, str]:
+        descriptor, name = make(prefix=prefix, dir=folders[dir])
+        if dir is None:
+            os.close(descriptor)
+            descriptor = os.open(name, os.O_RDONLY)  # so that writing fails
+        return descriptor, name
+
+    monkeypatch.setattr(tempfile, "mkstemp", make_in)
+    path = make_file(3_000_000)
+    assert path.parent == folders["/dev/shm"]
+    assert path.read_bytes() == bytes(3_000_000)
+    assert not list(folders[None].iterdir())
+
+
+def test_an_error_names_the_folder_for_temporary_files(monkeypatch: pytest.MonkeyPatch) -> None:
+    def no_space(prefix: str, dir: str | None) -> tuple[int, str]:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(tempfile, "mkstemp", no_space)
+    with pytest.raises(
+        OSError, match=r"No space left on device: the folder .* needs 3 MB; set TMPDIR to another folder"
+    ):
+        make_file(3_000_000)

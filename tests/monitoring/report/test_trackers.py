@@ -1,0 +1,89 @@
+"""Tests that the training continues without delay if an experiment tracker fails or hangs, and how trackers are started. The tests replace
+the libraries of the trackers."""
+
+from __future__ import annotations
+
+import sys
+import threading
+import time
+from collections.abc import Mapping
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from grapevine.launch.tasks import up
+from grapevine.launch.tasks.results import Results
+from grapevine.monitoring.report.trackers import Adapter, Tracker, open_tracker
+from grapevine.options.config import validated
+from grapevine.system.exit_codes import ConfigError, Fatal
+
+
+class Broken:
+    """An experiment tracker that does not work. fails: the method that raises an error, "log" or "close". If it is empty, `log` hangs."""
+
+    def __init__(self, fails: str) -> None:
+        self._fails = fails
+
+    def log(self, values: Mapping[str, float], step: int) -> None:
+        if self._fails == "log":
+            raise OSError("no connection")
+        if not self._fails:
+            threading.Event().wait(30)
+
+    def close(self) -> None:
+        raise OSError("no connection")
+
+
+@pytest.mark.parametrize("fails", ["log", "close", ""])
+def test_a_broken_tracker_does_not_delay_the_training(fails: str) -> None:
+    broken = Broken(fails)
+    tracker, began = Tracker(Adapter(broken.log, broken.close)), time.monotonic()
+    for step in range(2000):
+        tracker.log({"loss": 1.0}, step)
+    tracker.close(seconds=0.5)
+    tracker.close()
+    assert time.monotonic() - began < 5
+
+
+def test_variables_of_wandb_name_its_project_and_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    runs = []
+
+    def init(**given: str) -> SimpleNamespace:
+        runs.append((given["project"], given["name"]))
+        return SimpleNamespace(finish=lambda: None)
+
+    library = SimpleNamespace(init=init)
+    monkeypatch.setitem(sys.modules, "wandb", library)
+    config = validated({"track": "wandb", "run": "mine"})
+    for variables in ({}, {"WANDB_PROJECT": "vision", "WANDB_NAME": "first"}):
+        for name in ("WANDB_PROJECT", "WANDB_NAME"):
+            monkeypatch.setenv(name, variables.get(name, ""))
+        tracker = open_tracker(config)
+        assert tracker is not None
+        tracker.close()
+    assert runs == [("grapevine", "mine"), ("vision", "first")]
+
+
+def test_a_part_of_mlflow_is_not_enough_for_its_database(monkeypatch: pytest.MonkeyPatch) -> None:
+    library = SimpleNamespace(get_tracking_uri=lambda: "sqlite:///mlflow.db")
+    monkeypatch.setitem(sys.modules, "mlflow", library)
+    monkeypatch.setitem(sys.modules, "sqlalchemy", None)
+    with pytest.raises(ConfigError, match="needs the package sqlalchemy: pip install mlflow"):
+        open_tracker(validated({"track": "mlflow"}))
+
+
+async def test_up_connects_to_the_tracker_before_it_loads_the_data(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "wandb", SimpleNamespace(init=Mock(side_effect=OSError("not logged in"))))
+    monkeypatch.setattr(up, "check_task", lambda _: pytest.fail("the data are loaded"))
+    with (
+        Results(validated({"track": "wandb", "save": "none"}), Mock()) as results,
+        pytest.raises(Fatal, match="--track wandb: not logged in"),
+    ):
+        up.LocalRun(results, Mock())._load(lambda: False)
+
+
+def test_a_simulation_needs_no_tracker(monkeypatch: pytest.MonkeyPatch) -> None:
+    """GRAPEVINE_TRACK may be set for all commands, but only those with real peers use it."""
+    monkeypatch.setitem(sys.modules, "wandb", None)
+    Results(validated({"track": "wandb", "save": "none"}), Mock()).close()

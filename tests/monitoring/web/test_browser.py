@@ -1,0 +1,260 @@
+"""Tests the web page of a peer in a real browser, mostly with the data of real clusters."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import shutil
+import signal
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import Browser, Page, expect, sync_playwright
+
+from grapevine.members.absence import Absence
+from grapevine.members.script_status import ScriptStatus
+from grapevine.monitoring.web.cluster_monitor import ClusterMonitor, PeerEnd
+from tests.launch.test_up import DONE_WITHIN, assert_no_orphans, start_command, wait_for
+from tests.monitoring.web.rig import RunningServer, make_monitor, member, receive_records, running_server
+
+CHROMIUM = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
+TIMEOUT_MS = 30_000
+
+
+@pytest.fixture(scope="module")
+def browser() -> Iterator[Browser]:
+    if CHROMIUM is None:
+        pytest.skip("there is no Chromium on this machine; on Debian: apt-get install chromium")
+    arguments = [*(["--no-sandbox"] if os.geteuid() == 0 else []), "--disable-dev-shm-usage"]
+    with sync_playwright() as playwright:
+        started = playwright.chromium.launch(executable_path=CHROMIUM, args=arguments)
+        yield started
+        started.close()
+
+
+@contextmanager
+def server_thread(monitor: ClusterMonitor) -> Iterator[RunningServer]:
+    """Run the web server of a peer in its own thread. The browser tests use Playwright, which blocks the event loop of this thread."""
+    loop = asyncio.new_event_loop()
+    thread = threading.Thread(target=loop.run_forever, daemon=True)
+    thread.start()
+    serving = running_server(monitor)
+    try:
+        yield asyncio.run_coroutine_threadsafe(serving.__aenter__(), loop).result(10)
+    finally:
+        asyncio.run_coroutine_threadsafe(serving.__aexit__(None, None, None), loop).result(10)
+        loop.call_soon_threadsafe(loop.stop)
+        thread.join()
+        loop.close()
+
+
+def background(page: Page) -> str:
+    return str(page.evaluate("getComputedStyle(document.body).backgroundColor"))
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.timeout(150)
+def test_the_page_of_a_real_cluster(browser: Browser, tmp_path: Path) -> None:
+    """Opens the page of a running cluster in Chromium, and checks what it shows. Also tests `grapevine up --open`: it starts the browser
+    that the variable BROWSER names. Here this is a script that writes the address of the page to a file."""
+    opener, opened = tmp_path / "opener", tmp_path / "opened"
+    opener.write_text(f'#!/bin/sh\necho "$1" > {opened}\n')
+    opener.chmod(0o755)
+    options = ["--peers", "4", "--algorithm", "dpsgd", "--chunk-seconds", "0.02", "--straggler", "0=6x"]
+    with start_command("up", "--open", *options, BROWSER=f"{opener} %s") as process:
+        address = re.search(r"http://127\.0\.0\.1:\d+/", wait_for(process, "page of peer 0"))
+        assert address
+        page = browser.new_page(color_scheme="light")
+        requested: list[str] = []
+        errors: list[str] = []
+        page.on("request", lambda request: requested.append(request.url))
+        page.on("pageerror", lambda error: errors.append(str(error)))
+        page.on("console", lambda message: errors.append(message.text) if message.type == "error" else None)
+        page.goto(address[0])
+        expect(page.locator("#live")).to_have_text("live", timeout=TIMEOUT_MS)
+        expect(page.locator("#peers tr")).to_have_count(4, timeout=TIMEOUT_MS)
+        expect(page.locator("#topology .edge")).to_have_count(4)
+        for peer in range(4):  # the page also shows peer 2, which is not a neighbour of peer 0
+            expect(page.locator(f"#peer-{peer} td").nth(1)).to_have_text(re.compile(r"[1-9]\d*"), timeout=TIMEOUT_MS)
+        expect(page.locator("#events")).to_contain_text("peer 0 is a straggler", timeout=TIMEOUT_MS)
+        expect(page.locator("#loss path.mean")).to_have_count(1, timeout=TIMEOUT_MS)
+        expect(page.locator("#reasons")).to_contain_text("this peer finished its batch")
+        expect(page.locator("#links tr")).to_have_count(2)
+        expect(page.locator("#links td").first).to_have_text(re.compile(r"^[\d.]+ ms$"), timeout=TIMEOUT_MS)
+        expect(page.locator("#links td").nth(1)).to_have_text(re.compile(r"^[\d.]+ [kM]B/s$"), timeout=TIMEOUT_MS)
+        before = page.locator("#peer-2 td").nth(1).inner_text()
+        expect(page.locator("#peer-2 td").nth(1)).not_to_have_text(before, timeout=TIMEOUT_MS)
+
+        light = background(page)
+        page.emulate_media(color_scheme="dark")
+        assert background(page) != light
+        page.set_viewport_size({"width": 390, "height": 844})
+        assert page.evaluate("document.documentElement.scrollWidth") <= 390, "the page fits on a narrow screen"
+
+        assert opened.read_text() == f"{address[0]}\n"
+
+        process.send_signal(signal.SIGINT)
+        out, err = process.communicate(timeout=DONE_WITHIN)
+        assert process.returncode == 0, out + err
+        ended = re.compile(r"^Stopped after \d+(\.\d)? s: interrupted\.$")
+        expect(page.locator("#end")).to_have_text(ended, timeout=TIMEOUT_MS)
+        expect(page.locator("#live")).to_have_text("stopped")
+        assert_no_orphans(process.pid)
+        assert {re.match(r"\w+://[^/]*/", url)[0] for url in requested if not url.startswith("data:")} == {address[0]}  # type: ignore[index]
+        assert [error for error in errors if "ERR_CONNECTION_REFUSED" not in error] == []
+        page.close()
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.timeout(150)
+def test_the_page_shows_the_peer_that_the_others_wait_for(browser: Browser) -> None:
+    """With the closing policy `barrier`, a round ends only when all peers have finished. Here peer 3 stops computing in the middle of a
+    round, so the others wait for it. The page must show this."""
+    options = [
+        "--peers",
+        "4",
+        "--algorithm",
+        "dpsgd",
+        "--closing",
+        "barrier",
+        "--chunk-seconds",
+        "0.004",
+        "--straggler",
+        "3=pause:10m@4s",
+    ]
+    with start_command("up", *options) as process:
+        address = re.search(r"http://127\.0\.0\.1:\d+/", wait_for(process, "page of peer 0"))
+        assert address
+        page = browser.new_page(viewport={"width": 390, "height": 844})
+        page.goto(address[0])
+        arrows = page.locator("#waits .now")
+        expect(arrows).to_have_count(3, timeout=TIMEOUT_MS)
+        for peer in range(3):
+            text = page.locator(f"#peer-{peer} td .now")
+            expect(text).to_have_text(re.compile(r"^waiting [\d.]+ s for peer 3$"), timeout=TIMEOUT_MS)
+            expect(page.get_by_text(re.compile(rf"^peer {peer}: waiting [\d.]+ s for peer 3$"))).to_have_count(1)
+            before = text.inner_text()
+            expect(text).not_to_have_text(before, timeout=TIMEOUT_MS)
+        expect(page.locator("#events")).to_contain_text("3 peers wait for peer 3", timeout=TIMEOUT_MS)
+        expect(page.locator("#peer-3 td .now")).to_have_text("")
+        expect(page.locator("#waits .now text").first).to_have_text(re.compile(r"^[\d.]+ s$"))
+        expect(page.locator("#topology")).to_have_attribute("aria-label", re.compile("3 peers waiting$"))
+        assert page.evaluate("document.documentElement.scrollWidth") <= 390, "the page fits on a narrow screen"
+        page.close()
+        process.send_signal(signal.SIGINT)
+        out, err = process.communicate(timeout=DONE_WITHIN)
+        assert process.returncode == 0, out + err
+        assert_no_orphans(process.pid)
+
+
+@pytest.mark.slow
+def test_the_page_warns_of_a_peer_that_trains_alone(browser: Browser) -> None:
+    monitor = make_monitor()
+    monitor.every = 100.0  # so that the page does not mark the data as old
+    receive_records(monitor, member(3, version=11, rounds_alone=12))
+    with server_thread(monitor) as server:
+        page = browser.new_page()
+        page.goto(f"http://127.0.0.1:{server.port}/")
+        expect(page.locator("#warnings p")).to_have_text(
+            "Peer 3 trains alone: all its model exchanges in the last 12 rounds were lost. The log of peer 3 has the reasons."
+        )
+        expect(page.locator("#peer-3 th small")).to_have_text("trains alone")
+        page.close()
+
+
+@pytest.mark.slow
+def test_the_page_shows_only_what_means_something_if_the_peers_share_each_batch(browser: Browser) -> None:
+    monitor = make_monitor()
+    monitor.about = {**monitor.about, "algorithm": "shared-batch", "closing": "none", "task": "digits"}
+    monitor.parts = lambda: {0: 0.1, 1: 0.3, 2: 0.6}
+    with server_thread(monitor) as server:
+        page = browser.new_page()
+        page.goto(f"http://127.0.0.1:{server.port}/")
+        expect(page.locator("#title")).to_have_text("4 peers share each batch, task digits")
+        expect(page.locator("#columns")).to_have_text("peertimestepsamples/spart of each batchlast update")
+        expect(page.locator("#peer-2 td").nth(3)).to_have_text("60\u00a0%")
+        expect(page.locator("#peer-3 th small")).to_have_text("rests")
+        expect(page.locator("#peer-3 .bar .computing")).to_have_css("width", "0px")
+        for name in (
+            "Why rounds closed",
+            "batch completed",
+            "undelivered messages",
+            "mean of all peers, and their range",
+        ):
+            expect(page.get_by_text(name)).to_be_hidden()
+        page.close()
+
+
+@pytest.mark.slow
+def test_the_page_of_a_script(browser: Browser) -> None:
+    monitor = make_monitor()
+    monitor.every = 100.0
+    monitor.about = {**monitor.about, "algorithm": "shared-batch", "closing": "none", "task": "script"}
+    training = ScriptStatus("alice", "cuda:1 NVIDIA A100", "training", "", 1.0, 1.4, "slower", "bob is slow", {2: 96})
+    training = training._replace(time_parts={"link": 1.0, "start": 3.0, "codec": 0.0})
+    training = training._replace(missing=(Absence(2, 12.0, 90, "lost", 12.0, 90, host="bob"),))
+    receive_records(
+        monitor,
+        member(1, version=11, script=training._replace(counter="Trainer", progress=0.425, seconds_left=600.0)),
+        member(2, version=11, round=5, script=ScriptStatus("bob", "cpu", "fast_forwarding", gain=9.0)),
+        member(3, version=11, script=ScriptStatus("<b>carol", "cpu", "differs", "has other data")),
+    )
+    with server_thread(monitor) as server:
+        page = browser.new_page(viewport={"width": 390, "height": 844})
+        page.goto(f"http://127.0.0.1:{server.port}/")
+        expect(page.locator("#title")).to_have_text("Your script: 4 peers on alice, bob, <b>carol")
+        expect(page.locator("#facts")).to_contain_text("fastest peer alone = 11.4")
+        expect(page.locator("#reason")).to_have_text("The speed is not higher because bob is slow.")
+        expect(page.locator("#progress")).to_have_text("42\u00a0% (Trainer), 10 min left")
+        expect(page.locator("#time-parts")).to_have_text("Peer 1: 4.0 sthe start 3.0 sthe link 1.0 s")
+        expect(page.locator("#peer-1")).to_contain_text("alicecuda:1 NVIDIA A100")
+        expect(page.locator("#peer-2")).to_contain_text("fast-forwards7 steps behind")
+        expect(page.locator("#peer-2 [data-label^='rows computed again']")).to_have_text("96")
+        missing = (
+            "The data of peer 2 on bob have been missing for 12 s and 90 steps, because it has failed or is cut off."
+        )
+        expect(page.locator("#warnings p")).to_have_text([missing, "Peer 3 on <b>carol has other data."])
+        assert not re.search(r"\bround(?!-trip)|mixing|exchanging", page.locator("body").inner_text())
+        assert page.evaluate("document.documentElement.scrollWidth") <= 390, "the page fits on a narrow screen"
+        page.close()
+
+
+@pytest.mark.slow
+def test_the_end_of_the_training_does_not_look_like_a_failure(browser: Browser) -> None:
+    monitor = make_monitor()
+    monitor.about = {**monitor.about, "model": "/models/digits.safetensors"}
+    with server_thread(monitor) as server:
+        page = browser.new_page()
+        page.goto(f"http://127.0.0.1:{server.port}/")
+        expect(page.locator("#live")).to_have_text("live")
+        expect(page.locator("#end")).to_be_hidden()
+        monitor.end = lambda: PeerEnd("finished", "target loss 0.1 reached")
+    expect(page.locator("#end")).to_have_text(
+        "Finished after 3.0 s: target loss 0.1 reached. The model is in /models/digits.safetensors."
+    )
+    expect(page.locator("#live")).to_have_text("finished")
+    assert page.locator("#live.off, #topology .lost, #peers .old, #peers .bad").count() == 0
+    page.close()
+
+
+@pytest.mark.slow
+def test_a_silent_peer_and_a_lost_connection_look_like_a_failure(
+    browser: Browser, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("grapevine.monitoring.web.server.UPDATE_SECONDS", 1000.0)
+    with server_thread(make_monitor()) as server:
+        page = browser.new_page()
+        page.clock.install()
+        page.goto(f"http://127.0.0.1:{server.port}/")
+        expect(page.locator("#peer-0")).to_be_visible()
+        page.clock.run_for(7000)
+        expect(page.locator("#live.off")).to_have_text("this peer does not answer")
+    expect(page.locator("#live.off")).to_have_text("this peer has stopped")
+    expect(page.locator("#facts")).to_contain_text("state of peer 0unknownpeers online0 of 4")
+    page.close()

@@ -1,0 +1,239 @@
+"""A training script for the simulation. It uses the real client of the protocol, and a model of integers, so that all results are exact."""
+
+from __future__ import annotations
+
+import struct
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any, Final
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from grapevine.protocols.shared_calls.fingerprints import Fingerprint
+from grapevine.protocols.shared_calls.messages import Entry, join, split
+from grapevine.script.shared_calls.calls.work import MISSING, Work, carry_out, rows_of
+from grapevine.script.shared_calls.exchanges import Exchanges, Sum
+from grapevine.script.shared_calls.profile.kinds import Kind
+from grapevine.script.shared_calls.profile.recipe import Recipe
+from grapevine.script.shared_calls.recovery.fast_forward import FastForward
+from grapevine.script.shared_calls.recovery.state import Training
+
+#: All values are less than this prime, so that float32 holds their sums exactly.
+PRIME: Final = 1009
+#: The model uses so many of its weights. The others only make its gradient large.
+USED: Final = 8
+ROWS: Final = 24
+NUM_VALIDATION_BATCHES: Final = 3
+
+
+@dataclass(frozen=True)
+class Job:
+    """size: the number of weights. result_bytes: of the results of a shard, besides its loss. forward, loading: seconds for a batch.
+    patience: the script stops after so many validations without a new best one. streams: whether it tries a streamed sum first.
+    is_noisy: whether results depend on the division of a call, as with dropout."""
+
+    steps: int = 60
+    size: int = USED
+    result_bytes: int = 8
+    forward: float = 0.06
+    loading: float = 0.002
+    accumulation: int = 1
+    validate_every: int = 7
+    patience: int = 99
+    streams: bool = False
+    is_noisy: bool = False
+
+
+class Optimizer:
+    """Momentum, modulo a prime. It has the attributes that `FastForward` reads."""
+
+    def __init__(self, size: int) -> None:
+        self.weights, self.momentum = torch.arange(size, dtype=torch.float32) % PRIME, torch.zeros(size)
+        self.param_groups = [{"params": [self.weights], "lr": 3}]
+        self.state: dict[Tensor, dict[str, Tensor]] = {}
+
+    def step(self) -> None:
+        if self.weights.grad is not None:
+            self.state[self.weights] = {"momentum": self.momentum}
+            self.momentum[:USED] = (2 * self.momentum[:USED] + self.weights.grad[:USED]) % PRIME
+            self.weights[:USED] = (self.weights[:USED] + 3 * self.momentum[:USED]) % PRIME
+
+
+def read_state(training: Training, *, is_final: bool) -> dict[str, Any]:
+    """Replaces the real function, which would find the models of all simulated machines."""
+    optimizer: Any = training.optimizers[0]
+    return {"weights": optimizer.weights, "momentum": optimizer.momentum}
+
+
+def restore_state(training: Training, state: dict[str, Any]) -> bool:
+    optimizer: Any = training.optimizers[0]
+    optimizer.weights.data.copy_(state["weights"])
+    optimizer.momentum.copy_(state["momentum"])
+    return True
+
+
+class Call(Work):
+    """One call of the model, which returns the loss. sources: the rows of each machine; empty if the call was whole."""
+
+    is_pure, has_parts = True, False
+
+    def __init__(self, script: Script, kind: Kind, batch: int) -> None:
+        super().__init__(script.exchanges, kind, str(kind.number), ROWS, ROWS, is_training=kind.number == 1)
+        self.sources: dict[int, list[int]] = {}
+        self._script = script
+        self._inputs = (np.arange(ROWS) * 37 + batch * 101 + script.data_offset) % PRIME
+        self._weights = script.optimizer.weights[:USED].numpy().astype(int)
+
+    def _fingerprint(self) -> Fingerprint:
+        return Fingerprint(self.exchanges.settings, tuple(map(float, self._weights)), ((float(self._inputs[0]),),))
+
+    def prepare(self) -> bool:
+        return self.position[0] not in self._script.refused
+
+    def _losses(self, rows: Sequence[int], passes: float) -> Any:
+        self._script.compute(passes * len(rows) / ROWS)
+        inputs = self._inputs[list(rows)]
+        return (self._weights[inputs % USED] * inputs + self._weights.sum()) % PRIME
+
+    def gradient(self, rows: Sequence[int], passes: float) -> Tensor:
+        sums = np.bincount(self._inputs[list(rows)] * 3 % USED, self._losses(rows, passes), USED)
+        return torch.from_numpy(sums).float()
+
+    def shard(self, rows: range) -> tuple[bytes, bool]:
+        loss = float(self._losses(rows, 1).sum()) + self._script.job.is_noisy * rows.start
+        if self._script.computes_nan and len(rows) < ROWS:
+            loss = float("nan")
+        return join([b"", struct.pack("d", loss), bytes(self._script.job.result_bytes)]), loss == loss
+
+    def take(self, entry: Entry) -> Any:
+        shards = [split(each) for each in split(entry.data)]
+        if not shards or (self.exchanges.is_exact and any(len(each) < 3 for each in shards)):
+            return MISSING
+        for shard, rows in rows_of(entry.division).items():
+            self.sources.setdefault(entry.sources[shard], []).extend(rows)
+        return sum(struct.unpack("d", each[1])[0] for each in shards)
+
+    def whole(self) -> tuple[Any, bytes]:
+        data, _ = self.shard(range(ROWS))
+        return struct.unpack("d", split(data)[1])[0], data
+
+    def plain(self) -> Any:
+        return self.whole()[0]
+
+
+class Script:
+    """figures: what it has printed. sleep: lets virtual time pass. slowness: multiplies the time of the model.
+    data_offset, computes_nan: make this machine differ. shared_at: the steps in which it has computed a shard.
+    refused: the training calls that it can't divide."""
+
+    def __init__(self, job: Job, exchanges: Exchanges, sleep: Callable[[float], object]) -> None:
+        self.job, self.exchanges, self.forward = job, exchanges, FastForward(exchanges)
+        self.optimizer = Optimizer(job.size)
+        self.figures: list[tuple[str, int, float]] = []
+        self.slowness = 1.0
+        self.data_offset, self.computes_nan = 0, False
+        self.shared_at: list[int] = []
+        self.refused: Sequence[int] = ()
+        self._sleep = sleep
+        self._kinds = exchanges.gain.kinds = [Kind(1, "training", 0), Kind(2, "validation", 0)]
+        for kind in self._kinds:
+            kind.recipe = Recipe("")
+        self._kinds[0].costs.trained_bytes = 4 * job.size
+
+    def compute(self, passes: float) -> None:
+        self._sleep(passes * self.job.forward * self.slowness)
+
+    def train(self, steps: int) -> None:
+        job, exchanges, best, num_worse = self.job, self.exchanges, float("inf"), 0
+        first = Call(self, self._kinds[0], 0)
+        self._kinds[0].costs.num_calls = 1  # the trial
+        exchanges.begin(first.mark, first.name)
+        exchanges.gain.begin()
+        for step in range(steps):
+            self._step(step)
+            if step % job.validate_every == job.validate_every - 1:
+                losses = [self._call(self._kinds[1], -batch)[1] for batch in range(NUM_VALIDATION_BATCHES)]
+                self.figures += [("validation", step, loss) for loss in losses]
+                best, num_worse = min(best, sum(losses)), 0 if sum(losses) < best else num_worse + 1
+                if num_worse >= job.patience:
+                    break
+        self.forward.renew()
+
+    def _call(self, kind: Kind, batch: int) -> tuple[Call, float]:
+        """Do what the hook around a module does."""
+        self._sleep(self.job.loading)
+        kind.costs.num_calls += 1
+        position = self.exchanges.next_position(is_training=kind.number == 1)
+        self.forward.renew()
+        call = Call(self, kind, batch)
+        return call, carry_out(call, position)
+
+    @contextmanager
+    def _timed(self, account: str) -> Iterator[None]:
+        sheet = self.exchanges.gain.sheet
+        with sheet.also_in(self._kinds[0].costs.laps.accounts), sheet.on(account):
+            yield
+
+    def _step(self, step: int) -> None:
+        exchanges, weights, divided = self.exchanges, self.optimizer.weights, list[Call]()
+        weights.grad, own = torch.zeros(self.job.size), torch.zeros(USED)
+        for batch in range(step * self.job.accumulation, (step + 1) * self.job.accumulation):
+            call, loss = self._call(self._kinds[0], batch)
+            self.figures.append(("loss", step, loss))
+            began = time.monotonic()
+            if call.sources:
+                divided.append(call)
+                with self._timed("shards"):
+                    own += call.gradient(call.sources.get(exchanges.slot, []), 2)
+                self._kinds[0].costs.backward += time.monotonic() - began
+            elif exchanges.is_exact:
+                weights.grad[:USED] += call.gradient(range(ROWS), 2)
+                exchanges.gain.add_whole_backward(time.monotonic() - began)
+        if any(exchanges.slot in call.sources for call in divided):
+            self.shared_at.append(step)
+        with self._timed("sharing"):
+            total = self._add_up(divided, own) if divided else None
+        if total is not None:
+            weights.grad += total
+            exchanges.drift.see_sum([weights])
+        optimizer: Any = self.optimizer
+        self.forward.before_step(optimizer)
+        optimizer.step()
+        exchanges.gain.steps += 1
+        exchanges.gain.step()
+        self.forward.after_step(optimizer)
+
+    def _add_up(self, calls: list[Call], own: Tensor) -> Tensor | None:
+        """Do what `PendingGradients` does."""
+        slot, rows = self.exchanges.slot, dict[int, int]()
+        for call in calls:
+            rows |= {machine: rows.get(machine, 0) + len(each) for machine, each in call.sources.items()}
+
+        def fill(machines: Sequence[int], vector: Tensor) -> None:
+            vector.zero_()
+            for machine in machines:
+                parts = (
+                    [own] if machine == slot else [call.gradient(call.sources.get(machine, []), 3) for call in calls]
+                )
+                vector[:USED] += sum(parts)
+
+        name = str([sorted((machine, len(each)) for machine, each in call.sources.items()) for call in calls])
+        seconds = 2 * self.job.forward * self.slowness * rows.get(slot, 0) / ROWS
+        self._kinds[0].costs.num_sums += 1
+        self._kinds[0].costs.gradient_bytes += 4 * self.job.size
+        total = Sum(
+            name, 1, calls[-1].mark, dict(sorted(rows.items())), self.job.size, fill, seconds, are_gradients=True
+        )
+        if self.job.streams and (opened := self.exchanges.open_stream(total, 0)) is not None:
+            self._sleep(seconds / 4)  # the rest of the backward pass
+            role, vector, link = opened.role(), opened.vector, self.exchanges.link
+            if role:
+                fill([slot], vector)
+                link.send_progress(total.size)
+            if role == "" or (role and link.progress(waits=True) == total.size):
+                return vector
+        return self.exchanges.add_up(total)

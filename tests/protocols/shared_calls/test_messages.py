@@ -1,0 +1,147 @@
+"""Messages survive their encoding, and invalid ones raise ValueError and nothing else."""
+
+from __future__ import annotations
+
+import json
+import random
+from contextlib import suppress
+from typing import Any, get_args
+
+import pytest
+
+from grapevine.allreduce.decision import Close
+from grapevine.protocols.shared_calls import messages as m
+from grapevine.protocols.shared_calls.fingerprints import Fingerprint
+from grapevine.protocols.shared_calls.leader import Options
+from grapevine.protocols.shared_calls.member import Member
+from grapevine.protocols.shared_calls.messages import PREFIX, Message, decode, encode, join, split
+
+MARK = Fingerprint((0.1,), (1.0, 2.0), ((3.0, 4.0),))
+COSTS = {5: m.Cost(24, 1, 100.0, 3.0, 2.0, 2.0, 10.0, 1e6)}
+ENTRY = m.Entry((2, 0), "call", MARK, {0: 3, 1: 3}, {0: 0, 1: 0}, False, 0.1, 0.2, join([b"a", b"b"]))
+SHARDS = m.Shards((2, 0), "call", MARK, 5, {0: 3, 1: 3}, (1,), seconds=0.1, data=join([b"b"]))
+EXAMPLES: list[Message] = [
+    ENTRY,
+    SHARDS,
+    SHARDS._replace(size=2, data=bytes(8)),
+    SHARDS._replace(size=1 << 20, data=b""),
+    m.Compute((2, 0), {0: 3, 1: 3}, (0, 1)),
+    m.Progress(-1),
+    m.Result(Close(1, 0, {0: 1.0, 1: 0.0}, (2,), (1 << 20, 0), "fp32"), m.Route({0: 0, 1: 0, 2: 2}), encode(ENTRY)),
+    SHARDS._replace(size=1 << 20, is_streamed=True, num_exact=2, group_size=2, data=b""),
+    m.Whole((2, 0), "it has hooks"),
+    m.Heal((2, 0)),
+    m.Mark((2, 0), Fingerprint((0.1,), (1.0,), ((2.0,),))),
+    m.Plan({5: {0: 1.0, 1: 2.0}}, {6: "short"}),
+    m.Status((2, 0), (1, 1), (1, 1), costs=COSTS),
+    m.Status((9, 0), (9, 0), (8, 1), has_ended=True, released=(1,)),
+    m.Fetch((1, 0)),
+    m.Entries((3, 0), False, join([encode(ENTRY)])),
+    m.NeedState((2, 1)),
+    m.Offer((2, 1), 100),
+    m.Fact(1, False, b"order"),
+    m.Measure(True),
+    m.Probe(0, 0.5, bytes(10)),
+    m.Notice("a sentence"),
+    m.Ask((2, 0), "entry", costs=COSTS, totals=m.Totals(loss=1.0), data=b"x"),
+    m.View(offer=m.Offer((2, 1), 100), save_after=(1,), data=b"x"),
+]
+VALUES: list[Any] = [
+    -1,
+    0,
+    1,
+    2,
+    2**53 - 1,
+    10**400,
+    1e308,
+    5e-324,
+    float("nan"),
+    "",
+    "x",
+    None,
+    True,
+    [],
+    [0],
+    {},
+    {"0": 0},
+]
+
+
+def test_each_kind_of_message_has_an_example() -> None:
+    assert {type(each) for each in EXAMPLES} == set(get_args(Message))
+
+
+@pytest.mark.parametrize("message", EXAMPLES, ids=lambda message: type(message).__name__)
+def test_a_message_survives_its_encoding(message: Message) -> None:
+    assert decode(encode(message)) == message
+    assert type(decode(encode(message))) is type(message)
+
+
+def test_parts_survive_joining() -> None:
+    assert split(join([b"", b"abc", b""])) == [b"", b"abc", b""]
+    with pytest.raises(ValueError, match="invalid"):
+        split(join([b"abc"])[:-1])
+
+
+def test_an_entry_needs_a_source_for_each_shard() -> None:
+    with pytest.raises(ValueError, match="invalid"):
+        decode(encode(ENTRY._replace(sources={0: 0})))
+
+
+def changed(value: Any, chance: random.Random) -> Any:
+    """Return a value of JSON with one part replaced."""
+    if not (isinstance(value, list | dict) and value) or chance.random() < 0.1:
+        return chance.choice(VALUES)
+    copy, key = value.copy(), chance.choice([*value] if isinstance(value, dict) else range(len(value)))
+    copy[key] = changed(value[key], chance)
+    return copy
+
+
+def damaged(message: Message, chance: random.Random) -> bytes:
+    if isinstance(message, m.Result | m.Entries) and chance.random() < 0.5:
+        entry = damaged(ENTRY, chance)
+        return encode(message._replace(data=entry if isinstance(message, m.Result) else join([entry])))
+    data = encode(message)
+    if chance.random() < 0.1:
+        place = chance.randrange(len(data))
+        return data[:place] + chance.randbytes(1) + data[place + 1 :] * chance.randrange(2)
+    end = 8 + int.from_bytes(data[4:8], "little")
+    kind, fields = json.loads(data[8:end])
+    header = json.dumps([kind, changed(fields, chance)]).encode()
+    return PREFIX + len(header).to_bytes(4, "little") + header + data[end:]
+
+
+def is_valid(message: Message) -> bool:
+    with suppress(ValueError):
+        return decode(encode(message)) is not None
+    return False
+
+
+def fuzz(seed: int) -> None:
+    """Only `decode` and `receive` may raise, and only ValueError. What a member sends afterwards must be valid."""
+    chance, now = random.Random(seed), 0.0
+    member = Member(chance.randrange(2), Options(), host=0)
+    peers = [slot for slot in range(3) if slot != member.slot]
+    for peer in peers:
+        member.link_up(peer, now)
+        member.receive(peer, m.Status((2, 0), costs=COSTS), now)
+    for _ in range(80):
+        now += chance.choice((0.0, 0.01, 0.11))
+        if chance.random() < 0.15:
+            own = chance.choice(EXAMPLES[1:4])._replace(shards=(member.slot,))  # type: ignore[call-arg]
+            is_exact = chance.random() < 0.7
+            member.ask(m.Ask((2, 0), "entry", is_exact=is_exact, costs=COSTS, data=join([encode(own)] * is_exact)), now)
+        message = chance.choice([*EXAMPLES, *EXAMPLES[1:4], *EXAMPLES[7:8] * 4])
+        with suppress(ValueError):
+            data = damaged(message, chance) if chance.random() < 0.7 else encode(message)
+            member.receive(chance.choice(peers), decode(data), now)
+        member.tick(now)
+        for _, sent in member.outbox:
+            assert isinstance(sent, m.Probe) or is_valid(sent), sent
+        member.outbox.clear()
+
+
+@pytest.mark.parametrize("first", range(0, 200, 50))
+def test_damaged_messages_raise_only_value_error(first: int) -> None:
+    for seed in range(first, first + 50):
+        fuzz(seed)

@@ -1,0 +1,14 @@
+"""The command `grapevine` with a leader that lets no machine rest, and waits long for a silent one. On a busy computer, the usual leader
+does both at random times. tests/protocols/shared_batches tests these decisions in virtual time."""
+
+import runpy
+
+from grapevine.protocols.shared_batches import leader as lead
+from grapevine.protocols.shared_batches.resting import RestingMachines
+
+if __name__ == "__main__":
+    vars(lead).update(
+        NO_HEARTBEAT_SECONDS=30.0,
+        RestingMachines=lambda *args, **options: RestingMachines(*args, **{**options, "can_rest": False}),
+    )
+    runpy.run_module("grapevine", run_name="__main__")

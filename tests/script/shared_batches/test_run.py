@@ -1,0 +1,274 @@
+"""Tests `grapevine run` with real processes."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from grapevine.launch.local.processes import LEAVE_SECONDS
+from grapevine.options.request import ClusterRequest
+from tests.launch.test_finding import find
+from tests.ports import free_address
+from tests.script.machines import Start
+from tests.script.shared_batches.commands import PATIENT, RUN
+from tests.transport.proxy import Proxy
+
+HOME = Path(__file__).parents[3]
+#: An ordinary training script. A step takes some time for each sample, as on an accelerator.
+SCRIPT = """
+import sys
+import time
+
+import torch
+from torch.utils.data import DataLoader, TensorDataset
+
+torch.manual_seed(0)
+x = torch.randn(1024, 20)
+y = (x[:, :10].sum(1) > x[:, 10:].sum(1)).long()
+loader = DataLoader(TensorDataset(x[:768], y[:768]), batch_size=64, shuffle=True)
+model = torch.nn.Sequential(torch.nn.Linear(20, 32), torch.nn.ReLU(), torch.nn.Linear(32, 2))
+optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
+schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 48)
+steps = samples = 0
+for epoch in range(4):
+    began = time.monotonic()
+    for a, b in loader:
+        time.sleep(float(sys.argv[2]) * len(a))
+        loss = torch.nn.functional.cross_entropy(model(a), b)
+        optimizer.zero_grad()
+        loss.backward()
+        optimizer.step()
+        schedule.step()
+        steps, samples = steps + 1, samples + len(a)
+seconds = time.monotonic() - began
+torch.save(model.state_dict(), sys.argv[1])
+with torch.no_grad():
+    loss = torch.nn.functional.cross_entropy(model(x[768:]), y[768:]).item()
+print(f"{steps} steps, loss {loss:.5f}, {samples} samples, last epoch {seconds:.2f} s")
+"""
+
+#: A script that somebody writes to try the tool. It ends before the machines share anything.
+SHORT = """
+import os
+from pathlib import Path
+
+import torch
+
+os.makedirs("results")
+model = torch.nn.Linear(8, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+model(torch.ones(4, 8)).square().mean().backward()
+optimizer.step()
+with open("results/log.csv", "a") as log:
+    log.write(" ".join({"cat", "dog", "bird", "fish", "cow"}) + "\\n")
+"""
+
+#: A script that saves its model when the user presses ctrl-C. This takes a second.
+INTERRUPTED = """
+import time
+
+import torch
+
+model = torch.nn.Linear(8, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+try:
+    while True:
+        model(torch.ones(4, 8)).square().mean().backward()
+        optimizer.step()
+        print("step", flush=True)
+        time.sleep(0.05)
+except KeyboardInterrupt:
+    time.sleep(1)
+    print("saved", flush=True)
+    raise
+"""
+
+#: A script that never ends.
+ENDLESS = """
+import time
+import torch
+model = torch.nn.Linear(2, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+while True:
+    optimizer.zero_grad()
+    model(torch.randn(8, 2)).square().mean().backward()
+    optimizer.step()
+    time.sleep(0.02)
+"""
+
+
+@contextmanager
+def started(folder: Path, script: str, *words: str) -> Iterator[subprocess.Popen[str]]:
+    """Run two copies of a script inside a `with` block."""
+    (folder / "train.py").write_text(script)
+    command = [sys.executable, "-m", "grapevine", *RUN, "--local", "2", "--metrics-port", "-1", *words, "train.py"]
+    environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[3])}
+    process = subprocess.Popen(
+        command,
+        cwd=folder,
+        env=environment,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        start_new_session=True,
+    )
+    with process:
+        try:
+            yield process
+        finally:
+            if process.poll() is None:
+                os.killpg(process.pid, signal.SIGKILL)
+
+
+def run(folder: Path, **variables: str) -> tuple[str, str]:
+    """Run two copies of the script, and return what it has printed, and the lines of Grapevine."""
+    command = [sys.executable, "-P", PATIENT, *RUN, "--local", "2", "train.py", "model.pt", "0.004"]
+    environment = {**os.environ, "PYTHONPATH": str(HOME), **variables}
+    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=150)
+    assert done.returncode == 0, done.stderr
+    return done.stdout, done.stderr
+
+
+def numbers(text: str) -> list[float]:
+    return [float(number) for number in re.findall(r"\d+\.?\d*", text)]
+
+
+@pytest.mark.slow
+def test_two_copies_share_the_batches_and_reach_the_same_loss(machine: Start, tmp_path: Path) -> None:
+    """The two copies also show that nothing is needed that only Linux has."""
+    (tmp_path / "train.py").write_text(SCRIPT)
+    alone = machine("train.py", "model.pt", "0").finish()
+    shared, notices = run(tmp_path, PYTHONPATH=f"{HOME / 'tests/system/other_system'}{os.pathsep}{HOME}")
+    steps, loss, samples, _ = numbers(alone)
+    shared_steps, shared_loss, shared_samples, _ = numbers(shared)
+    assert shared_steps == steps == 48
+    assert shared_loss == pytest.approx(loss, abs=1e-4), notices
+    assert shared_samples < 0.85 * samples  # half of them, except before the second copy is ready
+
+
+@pytest.mark.slow
+def test_a_script_with_an_optimizer_that_is_refused_continues_alone(machine: Start, tmp_path: Path) -> None:
+    script = "import torch; torch.optim.LBFGS(torch.nn.Linear(2, 1).double().parameters()); print('last line')"
+    (tmp_path / "train.py").write_text(script)
+    output = machine(*RUN, "--metrics-port", "-1", "train.py").finish()
+    assert "the loop continues without the cluster" in output
+    assert "last line" in output.splitlines()
+
+
+@pytest.mark.scripts
+def test_two_copies_can_write_to_the_same_new_folder(tmp_path: Path) -> None:
+    with started(tmp_path, SHORT, "--log-dir", "logs") as process:
+        output, _ = process.communicate(timeout=60)
+    assert process.returncode == 0, output
+    assert len((tmp_path / "results" / "log.csv").read_text().splitlines()) == 1
+
+
+@pytest.mark.scripts
+@pytest.mark.parametrize("is_terminal", [True, False])
+def test_ctrl_c_reaches_each_copy_once(is_terminal: bool, tmp_path: Path) -> None:
+    """A terminal sends the signal to all processes, and other programs only to the first one."""
+    with started(tmp_path, INTERRUPTED) as process:
+        assert process.stdout is not None
+        assert any("step" in line for line in process.stdout)
+        (os.killpg if is_terminal else os.kill)(process.pid, signal.SIGINT)
+        output, _ = process.communicate(timeout=60)
+    assert process.returncode == 130
+    assert re.search(r"^saved\ngrapevine: interrupted\ngrapevine: \d+ steps in", output, re.MULTILINE), output
+    assert "Traceback" not in output
+
+
+@pytest.mark.scripts
+@pytest.mark.processes
+def test_ctrl_c_ends_all_copies_if_the_shell_has_ignored_it(tmp_path: Path) -> None:
+    """Development environments, containers and `kill -INT` send the signal to one process. Shells ignore it for commands with `&`."""
+    (tmp_path / "train.py").write_text(ENDLESS)
+    command = ["sh", "-c", "trap '' INT; exec \"$@\"", "sh", sys.executable, "-m", "grapevine", *RUN, "--local", "2"]
+    environment = {**os.environ, "PYTHONPATH": str(HOME)}
+    with subprocess.Popen(
+        [*command, "train.py"], cwd=tmp_path, env=environment, stderr=subprocess.PIPE, text=True, start_new_session=True
+    ) as launcher:
+        try:
+            assert launcher.stderr is not None
+            assert any("as peer" in line for line in launcher.stderr)
+            launcher.send_signal(signal.SIGINT)
+            _, errors = launcher.communicate(timeout=60)
+        finally:
+            launcher.terminate()
+    assert launcher.returncode == 130
+    assert "ended with exit code" not in errors
+
+
+@pytest.mark.scripts
+@pytest.mark.processes
+def test_a_machine_that_waits_for_the_first_one_ends_at_once(tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(ENDLESS)
+    environment = {**os.environ, "PYTHONPATH": str(HOME)}
+    with socket.socket() as other:
+        other.bind(("127.0.0.1", 0))
+        command = [
+            sys.executable,
+            "-m",
+            "grapevine",
+            *RUN,
+            "--join",
+            f"127.0.0.1:{other.getsockname()[1]}",
+            "train.py",
+        ]
+        with subprocess.Popen(command, cwd=tmp_path, env=environment, stderr=subprocess.PIPE, text=True) as machine:
+            assert machine.stderr is not None
+            assert "Another program of this machine uses port" in machine.stderr.readline()
+            began = time.monotonic()
+            machine.terminate()
+            assert machine.wait(60) == 128 + signal.SIGTERM
+            assert time.monotonic() - began < LEAVE_SECONDS
+
+
+@pytest.mark.scripts
+@pytest.mark.processes
+async def test_machines_meet_at_the_address_of_a_router(tmp_path: Path) -> None:
+    """A router passes the connections to its own port on to the first machine, which listens at another port."""
+    (tmp_path / "train.py").write_text(ENDLESS)
+    here = free_address()
+    router = Proxy(here)
+    command = [sys.executable, "-m", "grapevine", *RUN, "--metrics-port", "-1", "--join", await router.start()]
+    environment = {**os.environ, "PYTHONPATH": str(HOME), "OMP_NUM_THREADS": "1"}
+    running = []
+    try:
+        for options, notice in ((["--listen", here], "can join at"), ([], "joined one other peer")):
+            running.append(
+                await asyncio.create_subprocess_exec(
+                    *command, *options, "train.py", cwd=tmp_path, env=environment, stderr=asyncio.subprocess.PIPE
+                )
+            )
+            stream = running[-1].stderr
+            assert stream is not None
+            async with asyncio.timeout(60):
+                while notice not in (line := (await stream.readline()).decode()):
+                    assert line, "the machine has ended"
+    finally:
+        for machine in running:
+            if machine.returncode is None:
+                machine.terminate()
+            await machine.communicate()
+        await router.stop()
+
+
+@pytest.mark.scripts
+async def test_machines_that_start_at_the_same_time_get_different_slots(tmp_path: Path) -> None:
+    address = free_address()
+    with started(tmp_path, ENDLESS, "--join", address) as process:
+        assert process.stdout is not None
+        assert any("connected to one other peer" in line for line in process.stdout)
+        slots = await asyncio.gather(*(find(ClusterRequest([address])) for _ in range(3)))
+    assert sorted(slot.number for slot in slots) == [2, 3, 4]
