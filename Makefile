@@ -6,7 +6,7 @@ PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 
-.PHONY: run test test-fast lint types contracts unit unit-fast test-docker test-scripts test-clusters test-trackers explore soak soak-script proto docs options dashboards race agreement study laboratory bench-goals bench-scripts bench-exchange bench-relay clean
+.PHONY: run test test-fast lint types contracts unit unit-fast test-docker test-scripts test-clusters test-trackers explore soak soak-script proto docs options dashboards race agreement study laboratory bench-goals bench-scripts bench-relay clean
 
 run: $(VENV)/run-ready
 	$(BIN)/grapevine up --peers 8 --straggler 0=4x --batch-size 64 --lr 0.3 --chunk-seconds 0.1 --target-loss 0.1 --alone
@@ -79,7 +79,7 @@ docs: $(VENV)/docs-ready
 
 # docs/reference/options.md, after a change of an option
 options: $(VENV)/run-ready
-	$(BIN)/python -m bench.options_page
+	$(BIN)/python -m bench.pages.options_page
 
 # Grafana's dashboards in docker/grafana/provisioning, after a change of their source in docker/grafana/dashboards
 dashboards: $(VENV)/test-ready
@@ -115,10 +115,6 @@ laboratory: $(VENV)/run-ready
 # It needs the Debian package dataset-fashion-mnist, or the folder of its files: bench/relay.py --data FOLDER
 bench-relay: $(VENV)/run-ready
 	$(BIN)/python bench/relay.py
-
-# a round against one of torch DDP, for small and large models: some minutes
-bench-exchange: $(VENV)/run-ready
-	$(BIN)/python bench/exchange.py
 
 # Python compiles a module when it is first imported. Compiling all of them here would take longer than the download.
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile

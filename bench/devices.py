@@ -14,10 +14,10 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
 
-import slow_links
 import torch
-from results_page import insert
-from scripts import Result, Run, execute
+from support import slow_links
+from support.results_page import insert
+from support.runs import Result, Run, execute
 
 #: (the case, the figure of Grapevine, the reference, how many times as fast as the reference)
 Rows = Iterator[tuple[str, str, str, float | None]]

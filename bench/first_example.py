@@ -16,7 +16,7 @@ import sys
 import time
 from pathlib import Path
 
-from results_page import insert
+from support.results_page import insert
 
 SCRIPT = str(Path(__file__).parents[1] / "examples" / "forecast.py")
 #: For each row of the table: the threads of a process, and the arguments of Python.

@@ -21,12 +21,11 @@ from dataclasses import replace
 from pathlib import Path
 from statistics import StatisticsError
 
-import own_scripts
-import slow_links
-from goal_cases import CASES, STEADY, Case, Results, median, scripts_case
-from result_file import ResultFile
-from results_page import insert
-from scripts import HERE, Result, Run, execute, key
+from support import own_scripts, slow_links
+from support.goal_cases import CASES, STEADY, Case, Results, median, scripts_case
+from support.result_file import ResultFile
+from support.results_page import insert
+from support.runs import HERE, Result, Run, execute, key
 
 FIGURES = {"seconds": "{:.3g} s", "whole": "{:.1f} s", "loss": "{:.4f}"}
 

@@ -23,9 +23,10 @@ from functools import partial
 from pathlib import Path
 from unittest.mock import patch
 
-import slow_links
-from prometheus_server import prometheus
-from scripts import MBIT, Part, Result, Run, execute, main, median
+from support import slow_links
+from support.prometheus_server import prometheus
+from support.runs import MBIT, Result, Run, execute
+from support.tables import Part, main, median
 
 from grapevine.security.keyring import new_keyring
 from grapevine.security.secret import VARIABLE

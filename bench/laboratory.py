@@ -26,7 +26,7 @@ from pathlib import Path
 from statistics import fmean, median
 from typing import Any
 
-from result_file import ResultFile
+from support.result_file import ResultFile
 
 from grapevine.options.config import choices
 

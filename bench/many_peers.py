@@ -20,8 +20,8 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from footprint import Footprint
-from result_file import ResultFile
+from support.footprint import Footprint
+from support.result_file import ResultFile
 
 WARM_UP = 10
 ALGORITHMS = ("dpsgd", "matcha")

@@ -12,7 +12,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from gossip_scripts import name_of, table, timed_head, timed_row
-from scripts import Part, Result, Run, main
+from support.runs import Result, Run
+from support.tables import Part, main
 
 #: One machine ends its 200 steps just below this loss. Methods with another result get a longer schedule, so that they can reach it.
 WORDS = "adaptive.py --sample-ms 6 --target-loss 4.05"

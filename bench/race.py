@@ -5,7 +5,7 @@
     python bench/race.py --insert   # the same, and write the first table into docs/reference/results.md
 
 All methods have the same task, initial parameters and optimizer (plain SGD). The machines are emulated: a batch is a sleep of 8 chunks with
-30 ms each. Either all machines share each batch, or each machine has a whole one. bench/baselines.py describes the baselines.
+30 ms each. Either all machines share each batch, or each machine has a whole one. bench/support/baselines.py describes the baselines.
 
 Methods that share the batches make the same steps as one machine, so they use the learning rate that is best for one machine. The others
 use the best one of GRID for each cell of the table. The learning rates are searched in virtual time, before the measurement. For the
@@ -34,9 +34,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from baselines import KINDS, baseline_config, simulate_baseline
-from result_file import ResultFile
-from results_page import insert
+from support.baselines import KINDS, baseline_config, simulate_baseline
+from support.result_file import ResultFile
+from support.results_page import insert
 
 from grapevine.launch.tasks.forkserver import context
 from grapevine.options.config import validated
@@ -140,7 +140,7 @@ def command(entry: Entry, lr: float, seed: int, a: argparse.Namespace, out: Path
     common = ["--peers", str(entry.peers), "--scenario", entry.scenario, "--chunk-seconds", str(a.chunk_seconds)]
     common += ["--lr", str(lr), "--target-loss", str(a.target_loss), "--seed", str(seed), "--max-seconds", "600"]
     if entry.method in KINDS:
-        script = [str(HERE / "baselines.py"), entry.method]
+        script = [str(HERE / "support" / "baselines.py"), entry.method]
         return [sys.executable, *script, *common, "--local-steps", str(a.local_steps), "--out", str(out)]
     ours = [*OPTIONS.get(entry.method, ("--algorithm", entry.method)), "--metrics-port", "-1", "--report", str(out)]
     return [sys.executable, "-m", "grapevine", "up", *common, *ours]

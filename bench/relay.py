@@ -27,9 +27,9 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
-import fashion
 import torch
-from result_file import ResultFile
+from support import fashion
+from support.result_file import ResultFile
 from torch import Tensor
 
 from grapevine.options.config import validated
@@ -57,7 +57,7 @@ class Case:
 
 
 CASES: Mapping[str, Case] = {
-    "Fashion-MNIST": Case("fashion:FashionMLP", (0.05, 0.1, 0.2), (0.6, 0.56, 0.54, 0.52, 0.5), 20.0, 12_000.0),
+    "Fashion-MNIST": Case("support.fashion:FashionMLP", (0.05, 0.1, 0.2), (0.6, 0.56, 0.54, 0.52, 0.5), 20.0, 12_000.0),
     "digits": Case("digits", (0.1, 0.2, 0.4), (0.2,), 2.0, 600.0),
 }
 #: All-reduce tries these multiples of the learning rate of one machine.

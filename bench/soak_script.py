@@ -27,9 +27,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-import slow_links
 import torch
-from prometheus_server import prometheus
+from support import slow_links
+from support.prometheus_server import prometheus
 
 from grapevine.security.keyring import new_keyring
 from grapevine.security.secret import VARIABLE

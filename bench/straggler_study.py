@@ -19,7 +19,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from result_file import ResultFile
+from support.result_file import ResultFile
 
 CHUNKS = (2, 4, 8, 16)
 CLOSINGS = ("first", "quorum", "deadline")

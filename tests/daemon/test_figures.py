@@ -28,7 +28,8 @@ class WithCakes(PeerSummary):
 
 
 async def test_a_new_figure_is_shown_everywhere(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A new figure changes three files: figures.py, and two pages of the documentation, which `bench/metrics_page.py` writes. It is then in
+    """A new figure changes three files: figures.py, and two pages of the documentation, which `bench/pages/metrics_page.py`
+    writes. It is then in
     `grapevine status --json`, in the `/state` of all peers, on the web page, in the metrics and in the report."""
     monkeypatch.setattr("grapevine.daemon.base_peer.PeerSummary", WithCakes)
     monkeypatch.setattr(digest, "PUBLISH_SECONDS", 0.05)

@@ -201,7 +201,7 @@ def test_one_changed_line_of_the_template_does_not_make_the_other_lines_invalid(
 
 
 def test_the_reference_page_is_current() -> None:
-    page = runpy.run_path(str(Path(__file__).parents[2] / "bench" / "options_page.py"))
+    page = runpy.run_path(str(Path(__file__).parents[2] / "bench" / "pages" / "options_page.py"))
     assert page["PAGE"].read_text() == page["reference"](), "run `make options`"
 
 

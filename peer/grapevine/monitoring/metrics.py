@@ -1,7 +1,7 @@
 """Declare every Prometheus metric of a peer: its name, type, meaning and labels, and how to read its value.
 
 Some figures of the peer are metrics too; monitoring/report/figures.py declares them. Metrics without a function `read` are counted by
-`PeerMetrics` (prometheus_metrics.py). `python bench/metrics_page.py` writes docs/reference/metrics.md from the declarations.
+`PeerMetrics` (prometheus_metrics.py). `python bench/pages/metrics_page.py` writes docs/reference/metrics.md from the declarations.
 
 Each value of a label needs memory in Prometheus. So the values must be fixed names or ids of peers, and no free text.
 """

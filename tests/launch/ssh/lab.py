@@ -14,8 +14,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-import slow_links
 import torch
+from support import slow_links
 
 PATIENCE_SECONDS: Final = 240.0
 ROOT: Final = Path(__file__).parents[3]

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-import slow_links
+from support import slow_links
 
 from grapevine.system.exit_codes import ExitCode
 from tests.launch.ssh.lab import NAMES, Expected, Lab, guide_commands, laboratory, wait_until

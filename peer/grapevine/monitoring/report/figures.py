@@ -1,7 +1,7 @@
 """The table of the figures of a peer, for instance its training loss.
 
 `PeerSummary` declares each figure once: its name, type, meaning and source, and where it is shown. The report, `grapevine status --json`,
-`/state`, the metrics and the documentation read this table. After a change, run `python bench/metrics_page.py`.
+`/state`, the metrics and the documentation read this table. After a change, run `python bench/pages/metrics_page.py`.
 
 This module does not import torch, because `grapevine status` needs none.
 """

@@ -1,6 +1,6 @@
 """Writes the picture of the live view in docs/getting-started.md: one frame of a real run with the options of `make run`, as SVG.
 
-python bench/live_picture.py [--at 15] [--out docs/images/live-view.svg]
+python bench/pages/live_picture.py [--at 15] [--out docs/images/live-view.svg]
 """
 
 from __future__ import annotations

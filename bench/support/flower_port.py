@@ -11,7 +11,7 @@ import textwrap
 from pathlib import Path
 
 VERSION = "1.42.0"
-PACKAGES = Path(__file__).resolve().parents[1] / "build" / f"flower-{VERSION}"
+PACKAGES = Path(__file__).resolve().parents[2] / "build" / f"flower-{VERSION}"
 #: The words before a command that uses Flower. It then sends nothing to its makers.
 ENVIRONMENT = [
     "env",

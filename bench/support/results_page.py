@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-PAGE = Path(__file__).parents[1] / "docs" / "reference" / "results.md"
+PAGE = Path(__file__).parents[2] / "docs" / "reference" / "results.md"
 
 
 def insert(name: str, text: str) -> None:

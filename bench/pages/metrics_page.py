@@ -1,7 +1,7 @@
 """Write docs/reference/metrics.md from peer/grapevine/monitoring/metrics.py, and the fields of a peer in docs/reference/report.md from
 peer/grapevine/monitoring/report/figures.py.
 
-    python bench/metrics_page.py [--check]
+    python bench/pages/metrics_page.py [--check]
 
 --check: write nothing; exit with code 1 if a committed page is out of date.
 """
@@ -16,13 +16,13 @@ from pathlib import Path
 from grapevine.monitoring.metrics import SECTIONS, Metric
 from grapevine.monitoring.report.figures import PeerSummary
 
-FOLDER = Path(__file__).parents[1] / "docs" / "reference"
+FOLDER = Path(__file__).parents[2] / "docs" / "reference"
 #: The list of a peer's fields in the report is between these lines.
-BEGIN, END = "<!-- `python bench/metrics_page.py` writes this list. -->\n\n", "\n<!-- end of the list -->"
+BEGIN, END = "<!-- `python bench/pages/metrics_page.py` writes this list. -->\n\n", "\n<!-- end of the list -->"
 
 HEAD = """# Metrics
 
-<!-- Written by `python bench/metrics_page.py` from peer/grapevine/monitoring/metrics.py and
+<!-- Written by `python bench/pages/metrics_page.py` from peer/grapevine/monitoring/metrics.py and
 peer/grapevine/monitoring/report/figures.py. Change the descriptions there. -->
 
 Each peer exports these metrics for Prometheus at `/metrics` on its `--metrics-port`. All of them have the labels `run` (`--run`) and
@@ -49,7 +49,7 @@ def main() -> None:
         if not check:
             (FOLDER / name).write_text(text)
         elif (FOLDER / name).read_text() != text:
-            sys.exit(f"{name} is out of date: run python bench/metrics_page.py")
+            sys.exit(f"{name} is out of date: run python bench/pages/metrics_page.py")
 
 
 def report_page() -> str:

@@ -64,7 +64,7 @@ class ResultFile:
         return f'{{\n{head},\n "runs": {{\n{runs}\n }}\n}}\n'
 
 
-def commit(here: Path = Path(__file__).parents[1]) -> str:
+def commit(here: Path = Path(__file__).parents[2]) -> str:
     """Return the short hash of the current git commit. If the code has changes that are not committed, add a +."""
 
     def git(*words: str) -> str:

@@ -16,7 +16,7 @@ from contextlib import suppress
 from itertools import takewhile
 from pathlib import Path
 
-from scripts import MAX_SECONDS, Result, Run, commands, started, summary
+from support.runs import MAX_SECONDS, Result, Run, commands, started, summary
 
 
 def runs_of(name: str) -> list[Run]:

@@ -12,7 +12,7 @@ from grapevine.cli.options import DEFAULT, NO, PANELS, default_of, described
 from grapevine.cli.script_help import GOSSIP, MACHINES, SHARING
 from grapevine.options.config import declared, flag, is_alike
 
-PAGE = Path(__file__).resolve().parents[1] / "docs" / "reference" / "options.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs" / "reference" / "options.md"
 HEADER = """\
 # Options
 

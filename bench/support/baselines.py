@@ -1,6 +1,7 @@
 """The baselines of bench/race.py in plain PyTorch: one machine alone, DDP, and local SGD over gloo.
 
-    python bench/baselines.py alone|ddp|ddp-shared|local-sgd --peers N --scenario NAME --chunk-seconds S --lr L --target-loss T --out FILE
+    python bench/support/baselines.py alone|ddp|ddp-shared|local-sgd --peers N --scenario NAME --chunk-seconds S --lr L
+    --target-loss T --out FILE
 
     alone      one process and one model; no communication
     ddp        DistributedDataParallel: an all-reduce averages the gradients in every step. Each process has a whole batch

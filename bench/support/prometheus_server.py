@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
-RULES = Path(__file__).resolve().parents[1] / "docker/prometheus/rules/*.yml"
+RULES = Path(__file__).resolve().parents[2] / "docker/prometheus/rules/*.yml"
 
 
 @contextmanager

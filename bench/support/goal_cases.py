@@ -7,8 +7,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import NamedTuple, TypeAlias
 
-import own_scripts
-from scripts import LOOP, Result, Run
+from support import own_scripts
+from support.runs import LOOP, Result, Run
 
 Results: TypeAlias = Sequence[Result]
 #: What was measured, and whether it meets the goal.

@@ -1,0 +1,210 @@
+"""Runs a script of bench/workloads alone, with `grapevine run` or with DDP, and causes its faults."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import secrets
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from dataclasses import dataclass, replace
+from itertools import cycle
+from pathlib import Path
+from typing import Any, Literal, TypeAlias
+
+from grapevine.launch.addresses import free_address
+from support import slow_links
+
+HERE = Path(__file__).parents[1]
+ROOT = HERE.parent
+MAX_SECONDS = 900.0
+#: The bandwidth of the slow links in Mbit/s.
+MBIT = 100
+PAUSE_SECONDS = 5.0
+#: How many seconds after the first steps a machine is paused.
+PAUSED_AFTER = 1.0
+LOOP = "loop.py --sample-ms 2 --steps 120 --validation 2048"
+
+Method: TypeAlias = Literal["alone", "grapevine", "ddp", "links", "slow links", "ddp, slow links"]
+Result: TypeAlias = dict[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class Run:
+    """One way to run a script.
+
+    name: its text in the table.
+    script: the script in bench/workloads, and its arguments. `{peer}` becomes the number of the machine.
+    method: `grapevine` starts all machines with one command. With `links`, each has a daemon of its own, and they are connected over the
+    loopback interface. With `slow links`, each is a host of its own with a link of `mbit` (slow_links.py).
+    threads: of one machine alone.
+    options: more options for `grapevine run`.
+    fault: `pause` pauses the last machine. `join` starts one more machine at half of the steps, and `kill` kills the last one then.
+    is_pinned: each command has one core of its own."""
+
+    name: str
+    script: str
+    method: Method = "grapevine"
+    machines: int = 1
+    threads: int = 1
+    options: str = ""
+    fault: Literal["", "pause", "join", "kill"] = ""
+    mbit: int = MBIT
+    is_pinned: bool = False
+
+    @property
+    def has_slow_links(self) -> bool:
+        return self.method.endswith("slow links")
+
+
+def commands(run: Run, script: Sequence[str], address: str) -> list[list[str]]:
+    """Return the commands that start all machines of a run. address: of the first machine."""
+    python = sys.executable
+    match run.method:
+        case "alone":
+            return [[python, *script]]
+        case "ddp":
+            torchrun = [python, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", str(run.machines)]
+            return [[*torchrun, *script]]
+        case "grapevine":
+            options = ["--local", str(run.machines), "--metrics-port", "-1", *run.options.split()]
+            return [[python, "-m", "grapevine", "run", *options, *script]]
+        case "ddp, slow links":
+            host, port = address.split(":")
+            common = [f"MASTER_ADDR={host}", f"MASTER_PORT={port}", f"WORLD_SIZE={run.machines}"]
+            common.append(f"GLOO_SOCKET_IFNAME={slow_links.INTERFACE}")
+            return [["env", *common, f"RANK={number}", python, *script] for number in range(run.machines)]
+    grapevine = [python, "-m", "grapevine", "run", "--metrics-port", "-1", "--secret-file", "secret"]
+    options = ["--join", address, "--min-peers", str(run.machines), *run.options.split()]
+    numbered = [[word.replace("{peer}", str(number)) for word in script] for number in range(run.machines)]
+    return [[*grapevine, *options, *each] for each in numbered]
+
+
+def start(command: Sequence[str], run: Run, folder: Path, number: int) -> subprocess.Popen[bytes]:
+    """Start a command in a process group of its own. Its output goes to the files `NUMBER.out` and `NUMBER.err` of the folder."""
+    environment = {**os.environ, "PYTHONPATH": str(ROOT), "TOKENIZERS_PARALLELISM": "false"}
+    environment["OMP_NUM_THREADS"] = str(run.threads)
+    with (folder / f"{number}.out").open("wb") as out, (folder / f"{number}.err").open("wb") as err:
+        return subprocess.Popen(command, cwd=folder, env=environment, stdout=out, stderr=err, start_new_session=True)
+
+
+@contextmanager
+def started(all_commands: Sequence[Sequence[str]], run: Run, folder: Path) -> Iterator[list[subprocess.Popen[bytes]]]:
+    """Start all machines. At the end of the `with` block, kill those that still run."""
+    machines: list[subprocess.Popen[bytes]] = []
+    try:
+        for number, command in enumerate(all_commands):
+            machines.append(start(command, run, folder, number))
+        yield machines
+    finally:
+        for machine in machines:
+            kill(machine)
+
+
+def kill(machine: subprocess.Popen[bytes]) -> None:
+    """Kill a machine with all its processes."""
+    with suppress(ProcessLookupError):
+        os.killpg(machine.pid, signal.SIGKILL)
+    machine.wait()
+
+
+def execute(run: Run, is_quick: bool, max_seconds: float = MAX_SECONDS, host: Sequence[str] = ()) -> Result | None:
+    """Run a script once. Return what it has printed, and the duration of the whole command.
+
+    Return None if a machine fails, or takes longer than `max_seconds`. host: the words that run a command in the network namespace
+    of all machines, unless they have slow links."""
+    script, *arguments = run.script.split()
+    words = [str(HERE / "workloads" / script), *arguments]
+    network: AbstractContextManager[list[list[str]]] = nullcontext([list(host)] * run.machines)
+    if run.has_slow_links:
+        network = slow_links.hosts(run.machines, run.mbit)
+    # Further processes of --local must write their ids where Grapevine expects no results.
+    with tempfile.TemporaryDirectory(dir="/dev/shm" if run.fault == "pause" else None) as name, network as hosts:
+        (folder := Path(name, "work")).mkdir()
+        (folder / "secret").touch(0o600)
+        (folder / "secret").write_text(secrets.token_hex(16))
+        if run.fault:
+            words += ["--pids", name, *(["--machine", "{peer}"] if run.method != "ddp" else [])]
+        if is_quick and "--warm-up" not in words:  # a run with its own warm-up is short already
+            words += ["--steps", "60" if run.fault else "12"]
+        address = f"{slow_links.address(0)}:7000" if run.has_slow_links else free_address()
+        all_commands = [[*prefix, *each] for prefix, each in zip(hosts, commands(run, words, address), strict=False)]
+        if run.is_pinned:
+            cores = cycle(sorted(os.sched_getaffinity(0)))
+            all_commands = [["taskset", "-c", str(next(cores)), *each] for each in all_commands]
+        began = time.monotonic()
+        with started(all_commands, run, folder) as machines:
+            cause_fault(run, folder, machines, commands(replace(run, machines=1), words, address)[0])
+            with suppress(subprocess.TimeoutExpired):
+                for machine in machines:
+                    machine.wait(max(began + max_seconds - time.monotonic(), 0.0))
+        whole = time.monotonic() - began
+        outputs = [out.read_text().splitlines() for out in sorted(folder.glob("*.out"))]
+        results = [json.loads(lines[-1]) for lines in outputs if lines and lines[-1].startswith("{")]
+        errors = (folder / "0.err").read_text()
+        failed = [number for number, machine in enumerate(machines) if machine.returncode]
+        if failed or not results:
+            number = failed[0] if failed else 0
+            how = f"machine {number}, exit code {machines[number].returncode} after {whole:.0f} s"
+            print(f"failed ({how}): {' '.join(all_commands[0])}", flush=True)
+            print((folder / f"{number}.err").read_text()[-2000:], flush=True)
+            return None
+    return {**summary(errors), **results[0], "whole": round(whole, 2), "last": results[-1]}
+
+
+def summary(errors: str) -> Result:
+    """Return the figures and sentences of the summary that `grapevine run` has printed."""
+    gains, reasons = re.findall(r"([\d.]+) times as fast", errors), re.findall(r"not more because (.*)", errors)
+    gain, parts = {"gain": float(gains[-1])} if gains else {}, re.findall(r"where the [\d.]+ s went: (.*)", errors)
+    return {**gain, "reason": "".join(reasons[-1:]), "parts": "".join(parts[-1:])}
+
+
+def cause_fault(run: Run, folder: Path, machines: list[subprocess.Popen[bytes]], joining: Sequence[str]) -> None:
+    """Wait until the machines have made their first steps, then cause the fault of a run. joining: the command that adds a machine.
+    Raises TimeoutError if the run ends before."""
+    if not run.fault:
+        return
+    if run.fault == "join":
+        wait_for_pid(folder.parent / "half", machines[0])
+        machines.append(start([*joining, "--machine", str(len(machines))], run, folder, len(machines)))
+        return
+    if run.fault == "kill":
+        wait_for_pid(folder.parent / "half", machines[0])
+        kill(machines.pop())
+        return
+    wait_for_pid(folder.parent / "trains", machines[0])
+    last = wait_for_pid(folder.parent / str(run.machines - 1), machines[0])
+    time.sleep(PAUSED_AFTER)
+    os.kill(last, signal.SIGSTOP)
+    time.sleep(PAUSE_SECONDS)
+    os.kill(last, signal.SIGCONT)
+
+
+def wait_for_pid(file: Path, first: subprocess.Popen[bytes]) -> int:
+    """Return the process id in a file that a script writes. Raises TimeoutError if the run ends before."""
+    while first.poll() is None:
+        if file.exists() and (text := file.read_text()):
+            return int(text)
+        time.sleep(0.05)
+    raise TimeoutError
+
+
+def key(run: Run, number: int) -> str:
+    """Return the key of a run in the result file. Parts with the same run share its results."""
+    slow = f" {run.mbit} Mbit/s" if run.has_slow_links else ""
+    words = [
+        run.method + slow,
+        str(run.machines),
+        f"{run.threads} threads",
+        run.script,
+        run.options,
+        run.fault,
+        str(number),
+    ]
+    return " | ".join(filter(None, words))
