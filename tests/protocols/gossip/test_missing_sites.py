@@ -76,6 +76,14 @@ def test_a_site_that_misses_no_step_is_not_missing(other: Site, own: Site) -> No
     assert watch(other, own) == []
 
 
+def test_an_early_end_counts_if_only_the_last_update_sees_it() -> None:
+    missing = MissingSites(0, range(2), 1, 5.0)
+    missing.update({0: LoopProgress(), 1: LoopProgress()}, 0.0)
+    missing.update({0: LoopProgress(steps=24, num_ended=1), 1: LoopProgress(steps=9, num_ended=1)}, 0.3)
+    missing.end_loop()
+    assert missing.absences == [Absence(1, 0, 15, "ended", 0, 15)]
+
+
 def test_a_restarted_site_continues_the_count_of_another_one() -> None:
     missing = MissingSites(0, range(2), 1, 5.0)
     missing.inherit([Absence(0, 10, 100, "lost", 10, 100)])

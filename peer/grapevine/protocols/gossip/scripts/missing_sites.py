@@ -88,8 +88,10 @@ class MissingSites:
             cause, has_moved = "skipping" if has_moved else counted.cause, False
         if has_moved and cause in ("stalled", "ended"):
             site.seconds, site.steps = 0.0, max(self._position - loop.steps, 0) if loop and cause == "ended" else 0
-            site.counted = counted._replace(cause="", steps_since=counted.steps_since + steps)
-            return
+            site.counted = counted = counted._replace(cause="", steps_since=counted.steps_since + steps)
+            if cause == "stalled":
+                return
+            seconds, steps = 0.0, 0  # the steps since its end count now, because this update can be the last one
         site.behind_seconds = site.behind_seconds + seconds if site.steps > self._slack else 0.0
         site.seconds, site.steps = site.seconds + seconds, site.steps + steps
         if not counted.cause:
