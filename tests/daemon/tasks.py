@@ -117,12 +117,9 @@ class OwnMetric(Linear):
 
 
 class Graded(Linear):
-    """A task with an accuracy: an output is right if its error is less than 2. An evaluation takes 20 ms of processor time."""
+    """A task with an accuracy: an output is right if its error is less than 2."""
 
     def accuracy(self, outputs: Tensor, targets: Tensor) -> float | None:
-        until = time.thread_time() + 0.02
-        while time.thread_time() < until:
-            pass
         return (torch.abs(outputs[:, 0] - targets) < 2).float().mean().item()
 
 

@@ -320,10 +320,12 @@ async def test_a_metric_of_the_task_is_exported() -> None:
     assert page["grapevine_eval_accuracy_ratio"] is None
 
 
-async def test_an_evaluation_takes_at_most_a_tenth_of_a_core() -> None:
-    began = time.monotonic()
+async def test_an_evaluation_takes_at_most_a_tenth_of_a_core(monkeypatch: pytest.MonkeyPatch) -> None:
+    """By the clocks of this test, the evaluation takes 3 s, and 2 s of processor time."""
+    clocks = SimpleNamespace(monotonic=iter([100, 103]).__next__, thread_time=iter([10, 12]).__next__)
+    monkeypatch.setattr(f"{Evaluation.__module__}.time", clocks)
     pause, page = await evaluated(load_task("tests.daemon.tasks:Graded"))
-    assert pause + time.monotonic() - began >= 10 * 0.02
+    assert 2 / (3 + pause) == pytest.approx(0.1)
     assert page["grapevine_eval_round"] == 7
 
 

@@ -19,7 +19,7 @@ from tests.script.machines import Start
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
-TRAIN, TASK = (str(Path(__file__).with_name(name)) for name in ("train.py", "task.py"))
+TRAIN, TASK, GAIN = (str(Path(__file__).with_name(name)) for name in ("train.py", "task.py", "gain.py"))
 QUIET: Final = ("run", "--metrics-port", "-1")
 #: Of the frozen layer of train.py, and of its constant buffer.
 CONSTANT_BYTES: Final = 4 * 16 << 13
@@ -88,12 +88,12 @@ def test_the_reported_gain_does_not_count_copies_as_work(machine: Start, tmp_pat
 
 
 @pytest.mark.skipif(not IS_FAKE, reason="needs slow copies")
-def test_the_gain_of_shared_calls_does_not_count_the_upload_of_a_sum_as_work(machine: Start, tmp_path: Path) -> None:
-    """A step takes 320 ms alone."""
-    output = run_two(machine, tmp_path, TRAIN, "steps=12", "sample=0.02", "slow_uploads")[0]
-    found = re.search(r"12 steps in (\S+) s.*\n.*2 machines: (\S+) times as fast", output)
-    assert found, output
-    assert float(found[1]) * float(found[2]) < 1.6 * 12 * 0.32, output
+def test_the_gain_of_shared_calls_does_not_count_the_upload_of_a_sum_as_work(machine: Start) -> None:
+    """A step takes 320 ms alone, and an upload 400 ms. The time of the last upload is not known yet at the last step."""
+    output = machine(GAIN, "steps=12", "sample=0.02", "slow_uploads").finish()
+    assert printed("divided", output) == 12
+    assert printed("together", output) > 12 * (0.32 + 0.4)
+    assert printed("alone", output) == pytest.approx(12 * 0.32, abs=0.4)
 
 
 def test_local_steps_work_with_a_default_device(machine: Start, tmp_path: Path) -> None:

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from copy import deepcopy
+
 import pytest
 import torch
 from torch import Tensor, nn
+from torch.nn.functional import cross_entropy
+from torch.utils.checkpoint import checkpoint
 
 from grapevine.script.daemon_connection import ClusterError
 from tests.script.shared_calls.imagined import habits, imagined
-
-#: In their first step, these need the rows of the other machine after the weights have changed. A real cluster does not divide that step.
 
 
 def weights(model: nn.Module) -> Tensor:
@@ -20,6 +22,7 @@ def weights(model: nn.Module) -> Tensor:
 @pytest.mark.filterwarnings("ignore")  # torch's compiler warns, and fails if warnings are errors
 @pytest.mark.parametrize("name", habits.HABITS)
 def test_a_habit_has_the_result_of_one_machine(name: str) -> None:
+    """Dropout and BatchNorm have other results in shards. The next two tests compare their numbers."""
     habit = habits.HABITS[name]
     alone, expected = habits.run(name)
     with imagined() as cluster:
@@ -31,6 +34,68 @@ def test_a_habit_has_the_result_of_one_machine(name: str) -> None:
     if habit.shares:
         assert cluster.num_divided >= habits.STEPS - 1
         assert name.startswith("leak") or cluster.obstacles[0] == ""  # otherwise only its children are divided
+
+
+class Dropping(nn.Module):
+    """Also returns the result of its dropout, which shows the mask. is_reentrant: of its activation checkpoint; None: it has none."""
+
+    def __init__(self, is_reentrant: bool | None) -> None:
+        super().__init__()
+        self.first, self.last, self.is_reentrant = nn.Linear(4, 16), nn.Linear(16, 3), is_reentrant
+        self.middle = nn.Sequential(nn.Linear(16, 16), nn.Dropout(0.3))
+
+    def forward(self, x: Tensor) -> tuple[Tensor, Tensor]:
+        if self.is_reentrant is None:
+            dropped = self.middle(self.first(x))
+        else:
+            dropped = checkpoint(self.middle, self.first(x), use_reentrant=self.is_reentrant)
+        return self.last(dropped), dropped.detach()
+
+    def with_mask(self, x: Tensor, mask: Tensor) -> Tensor:
+        result: Tensor = self.last(self.middle[0](self.first(x)) * mask / 0.7)
+        return result
+
+
+@pytest.mark.parametrize("is_reentrant", [None, False, True])
+def test_dropout_has_the_result_of_one_machine_with_the_same_masks(is_reentrant: bool | None) -> None:
+    torch.manual_seed(0)
+    alone, data, masks = deepcopy(model := Dropping(is_reentrant)), [*habits.batches(32)], []
+
+    def loss_of(x: Tensor, y: Tensor) -> Tensor:
+        result, dropped = model(x)
+        masks.append(dropped != 0)
+        return cross_entropy(result, y)
+
+    with imagined() as cluster:
+        _, losses = habits.train(model, loss_of, data)
+    assert (cluster.num_divided, cluster.obstacles[0]) == (habits.STEPS, "")
+    of_shards = torch.stack(masks).view(2 * habits.STEPS, -1).float()
+    assert torch.pdist(of_shards).min() > 0, "no mask is repeated"
+    assert float(of_shards.mean()) == pytest.approx(0.7, abs=0.03)
+    _, expected = habits.train(alone, lambda x, y: cross_entropy(alone.with_mask(x, masks.pop(0)), y), data)
+    assert losses == pytest.approx(expected, rel=1e-4)
+    torch.testing.assert_close(model.state_dict(), alone.state_dict())
+
+
+def test_batch_norm_has_the_result_of_one_machine_that_normalizes_each_shard() -> None:
+    """The number of the step is the seed that deals the rows. The running statistics are the mean of those of the shards."""
+    torch.manual_seed(0)
+    alone, data = deepcopy(model := habits.net(nn.BatchNorm1d(16))), [*habits.batches(32)]
+    seeds = 1, *range(1, habits.STEPS)  # until an optimizer has made a step, each call counts as one
+    orders = (torch.randperm(32, generator=torch.Generator().manual_seed(seed)) for seed in seeds)
+
+    def loss_of(x: Tensor, y: Tensor) -> Tensor:
+        order, buffers = next(orders), [deepcopy(dict(alone.named_buffers())) for _ in range(2)]
+        results = [torch.func.functional_call(alone, *each) for each in zip(buffers, x[order].chunk(2), strict=True)]
+        for name, buffer in alone.named_buffers():
+            buffer.copy_((buffers[0][name] + buffers[1][name]) / 2)
+        return cross_entropy(torch.cat(results), y[order])
+
+    with imagined() as cluster:
+        _, losses = habits.train(model, data=data)
+    assert cluster.num_divided == habits.STEPS
+    assert losses == pytest.approx(habits.train(alone, loss_of, data)[1], rel=1e-4)
+    torch.testing.assert_close(model.state_dict(), alone.state_dict())
 
 
 def test_rows_are_never_computed_with_newer_weights() -> None:

@@ -1,0 +1,39 @@
+"""Runs train.py with divided calls in virtual time, and prints its seconds and the estimate for one machine alone.
+
+Usage: gain.py [WORDS OF train.py]
+
+Time passes only while the host waits for the fake device, so the figures are the same on a busy computer."""
+
+from __future__ import annotations
+
+import time
+from unittest.mock import patch
+
+from tests.devices import train
+from tests.script.shared_calls.imagined import imagined
+
+
+class Clock:
+    def __init__(self) -> None:
+        self._now = 1000.0
+
+    def monotonic(self) -> float:
+        self._now += 1e-7  # no duration is zero
+        return self._now
+
+    def sleep(self, seconds: float) -> None:
+        self._now += seconds
+
+
+def main() -> None:
+    clock = Clock()
+    with patch.multiple(time, monotonic=clock.monotonic, sleep=clock.sleep), imagined() as cluster:
+        train.main()
+    seconds = cluster.gain._at_step["all"]
+    print("divided", cluster.num_divided)
+    print("together", seconds)
+    print("alone", cluster.gain.gain * seconds)
+
+
+if __name__ == "__main__":
+    main()
