@@ -26,29 +26,32 @@ contracts: $(VENV)/test-ready
 	$(BIN)/lint-imports
 
 # bytecode is written whatever the environment says: else each of the many processes that tests start compiles all modules anew
-unit unit-fast test-scripts test-clusters: export PYTHONDONTWRITEBYTECODE =
+unit unit-fast test-scripts test-clusters test-trackers: export PYTHONDONTWRITEBYTECODE =
 unit: $(VENV)/test-ready
 	$(BIN)/pytest
 
 unit-fast: $(VENV)/test-ready
 	$(BIN)/pytest -m "not slow and not processes and not scripts"
 
-# training scripts of ten other frameworks, and rare situations of `grapevine run`: about 7 minutes. Installs the frameworks.
+# The next three targets together run each test with the marker `scripts` once. .ci/install names the Debian packages that they need.
+CLUSTERS := tests/launch
+TRACKERS := tests/script/test_trackers.py
+
+# training scripts of ten other frameworks, and rare situations of `grapevine run`: about 10 minutes. Installs the frameworks.
 # TESTS=FILE runs only the tests of one file, and ONLY=WORD those with this word in their name
 TESTS ?= tests
 test-scripts: $(VENV)/scripts-ready
-	$(BIN)/pytest -n 3 -m scripts --ignore tests/script/test_trackers.py --ignore $(CLUSTERS) $(TESTS) -k '$(ONLY)'
+	$(BIN)/pytest -n 3 -m scripts --ignore $(TRACKERS) --ignore $(CLUSTERS) $(TESTS) -k '$(ONLY)'
 
-# `grapevine run` through ssh and under Slurm, in network namespaces: about 5 minutes. It needs root, and the Debian packages iproute2,
-# openssh-server, slurmd, slurmctld and slurm-client. ONLY=WORD runs only the tests with this word in their name
-CLUSTERS := tests/launch/ssh/test_clusters.py
+# `grapevine run` through ssh and under Slurm, in network namespaces: about 6 minutes. It needs root.
+# ONLY=WORD runs only the tests with this word in their name
 test-clusters: $(VENV)/test-ready
-	$(BIN)/pytest -n 0 -m scripts $(CLUSTERS) -k '$(ONLY)'
+	$(BIN)/pytest -n 2 -m scripts $(CLUSTERS) -k '$(ONLY)'
 
 # --track with the real TensorBoard, Weights & Biases and MLflow. Installs them
 test-trackers: $(VENV)/test-ready
 	$(PIP) -c constraints.txt -e '.[dev,trackers]'
-	$(BIN)/pytest -n 0 -m scripts tests/script/test_trackers.py
+	$(BIN)/pytest -n 2 -m scripts $(TRACKERS)
 
 # builds the image (minutes the first time) and starts clusters of containers
 test-docker: $(VENV)/test-ready

@@ -30,6 +30,8 @@ hypothesis.settings.load_profile("any machine")
 
 forks.preload()
 
+pytest_plugins = ["tests.skips"]
+
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:

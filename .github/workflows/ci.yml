@@ -1,0 +1,35 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: true
+
+jobs:
+  test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - name: Install actionlint
+        run: |
+          "$CONDA/bin/conda" create --quiet --yes --prefix "$RUNNER_TEMP/tools" --override-channels --channel conda-forge actionlint
+      # The container has the tested system: Debian 12 with its Slurm and Chromium, Python 3.11, and root.
+      # --privileged allows network namespaces and mounts. --init reaps the orphans of processes that the tests kill.
+      # The extra index has the CPU build of torch, which is several GB smaller than the CUDA build on PyPI.
+      - name: Run .ci/run
+        run: |
+          docker run --rm --privileged --init --shm-size 4g \
+            --volume "$GITHUB_WORKSPACE:/checkout:ro" \
+            --volume "$RUNNER_TEMP/tools/bin/actionlint:/usr/local/bin/actionlint:ro" \
+            --env CI --env PIP_NO_CACHE_DIR=1 --env PIP_EXTRA_INDEX_URL=https://download.pytorch.org/whl/cpu \
+            python:3.11-bookworm sh -c 'cp -r /checkout /srv/clone && /srv/clone/.ci/run'
