@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from grapevine.channel.messages import make_file
+from grapevine.channel.shared_memory import make_file
 
 
 def test_another_folder_is_used_if_that_for_temporary_files_is_full(

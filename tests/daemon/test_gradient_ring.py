@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import torch
 
-from grapevine.channel.messages import NUM_MARKS, Offer
+from grapevine.channel.gossip import NUM_MARKS, Offer
 from grapevine.checkpoints.script_optimizer import ScriptOptimizer
 from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
 from grapevine.daemon.gossip.gradient_log import AFTER, MAX_SUMS, Pending, SumLog

@@ -9,7 +9,7 @@ from contextlib import nullcontext
 import pytest
 import torch
 
-from grapevine.channel.messages import Moved
+from grapevine.channel.gossip import Moved
 from grapevine.daemon.gossip.script_trainer import ScriptTrainer
 
 STEP = Moved(has_moved=True, num_steps=1, samples=1)

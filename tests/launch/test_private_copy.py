@@ -14,7 +14,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from grapevine.channel.messages import CLUSTER, Reached
+from grapevine.channel.reached import Reached
+from grapevine.channel.variables import CLUSTER
 from grapevine.launch.folders import private_copy, shared_folder
 from grapevine.launch.folders.private_copy import PrivateCopy, save_start
 from grapevine.launch.folders.workplaces import Workplaces

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from grapevine.channel.messages import CORES, FILES
+from grapevine.channel.variables import CORES, FILES
 from grapevine.launch.local import processes as launcher
 from grapevine.options.request import ClusterRequest
 from tests.ports import free_address

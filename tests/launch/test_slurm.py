@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from grapevine.channel.messages import CLUSTER
+from grapevine.channel.variables import CLUSTER
 from grapevine.launch import slurm
 from grapevine.launch.local.gpus import Gpus
 from grapevine.launch.local.processes import number_in_cluster

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 import torch
 
-from grapevine.channel.messages import Ready
+from grapevine.channel.shared_batches import Ready
 from grapevine.script.shared_batches.shared_loop import SplitLoop
 from tests.ports import free_address
 from tests.script.machines import Start

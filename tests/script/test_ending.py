@@ -11,7 +11,7 @@ from typing import Final
 
 import pytest
 
-from grapevine.channel.messages import STEPS
+from grapevine.channel.variables import STEPS
 from grapevine.checkpoints import script_checkpoints as files
 from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
 from grapevine.system.exit_codes import ExitCode

@@ -11,8 +11,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from grapevine.channel import messages as channel
-from grapevine.channel.messages import FILES, VARIABLE, Joined
+from grapevine.channel.messages import DaemonFailed, Joined
+from grapevine.channel.variables import DAEMON, FILES
 from grapevine.options.request import ClusterRequest
 from grapevine.script import script_process as script
 from grapevine.script.cluster import Cluster
@@ -117,7 +117,7 @@ def test_the_mean_of_an_epoch_without_data_is_no_error(
     monkeypatch.setattr(signal, "signal", lambda *args: None)
     monkeypatch.setattr(script, "connect", Mock())
     monkeypatch.setattr(script, "_watch", Mock())
-    monkeypatch.setenv(VARIABLE, "")
+    monkeypatch.setenv(DAEMON, "")
     monkeypatch.setenv(FILES, str(tmp_path))
     monkeypatch.setattr(sys, "path", [*sys.path])
     monkeypatch.setattr(sys, "argv", ["", "0", request.to_json(), "path", str(tmp_path / "train.py")])
@@ -132,8 +132,8 @@ def test_the_mean_of_an_epoch_without_data_is_no_error(
 
 def test_a_loop_with_a_seed_needs_its_daemon_only_at_the_first_step(monkeypatch: pytest.MonkeyPatch) -> None:
     """If the daemon has failed, a loop that catches the error gets the same one again."""
-    receive = Mock(side_effect=[channel.DaemonFailed("no port", 2), EOFError])
-    monkeypatch.setattr(channel, "receive", receive)
+    receive = Mock(side_effect=[DaemonFailed("no port", 2), EOFError])
+    monkeypatch.setattr("grapevine.script.daemon_connection.receive", receive)
     SplitLoop(DaemonConnection(Mock()), seed=7).close()
     receive.assert_not_called()
     cluster = SplitLoop(DaemonConnection(Mock()), seed=7)

@@ -9,7 +9,7 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from grapevine.channel.messages import CLUSTER, FIRST
+from grapevine.channel.variables import CLUSTER, FIRST
 from grapevine.cli.script_help import MACHINES
 from grapevine.launch import slurm
 from grapevine.launch.local.gpus import find_gpus

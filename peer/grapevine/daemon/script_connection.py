@@ -12,7 +12,10 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from grapevine.channel import messages as channel
+from grapevine.channel.connection import Message, receive, send
+from grapevine.channel.gossip import Ended, Frozen
+from grapevine.channel.messages import Advanced, Interrupt, Saved
+from grapevine.channel.shared_memory import take_vector
 
 #: At the end, the daemon waits so many seconds until the script closes the connection, so that it can read the last message.
 CLOSE_SECONDS: Final = 1.0
@@ -26,26 +29,26 @@ class ScriptConnection:
 
     def __init__(self, connection: Connection) -> None:
         self.was_interrupted = False
-        self.on_advanced: Callable[[channel.Advanced], object] = lambda advanced: None
+        self.on_advanced: Callable[[Advanced], object] = lambda advanced: None
         self.on_saved: Callable[[Tensor | None, int], object] = lambda state, steps: None
-        self.on_frozen: Callable[[channel.Frozen], object] = lambda reply: None
-        self.on_ended: Callable[[channel.Ended], object] = lambda ended: None
+        self.on_frozen: Callable[[Frozen], object] = lambda reply: None
+        self.on_ended: Callable[[Ended], object] = lambda ended: None
         self.closed = asyncio.Event()
         self._connection = connection
-        self._requests: asyncio.Queue[channel.Message | None] = asyncio.Queue()  # it waits for the reply to each
+        self._requests: asyncio.Queue[Message | None] = asyncio.Queue()  # it waits for the reply to each
         asyncio.get_running_loop().add_reader(connection.fileno(), self._read)
 
     @property
     def is_closed(self) -> bool:
         return self.closed.is_set()
 
-    async def request(self) -> channel.Message | None:
+    async def request(self) -> Message | None:
         """Return the next message that needs a reply. None: the script has ended."""
         return None if self.is_closed and self._requests.empty() else await self._requests.get()
 
-    def send(self, message: channel.Message) -> None:
+    def send(self, message: Message) -> None:
         with suppress(OSError, ValueError):  # `_read` notices that the script has ended
-            channel.send(self._connection, message)
+            send(self._connection, message)
 
     async def finish(self) -> None:
         try:
@@ -63,21 +66,21 @@ class ScriptConnection:
 
     def _read(self) -> None:
         try:
-            message = channel.receive(self._connection)
+            message = receive(self._connection)
         except (EOFError, OSError, ValueError):
             self._close()
             return
         match message:
-            case channel.Advanced():
+            case Advanced():
                 self.on_advanced(message)
-            case channel.Frozen():
+            case Frozen():
                 self.on_frozen(message)
-            case channel.Ended():
+            case Ended():
                 self.on_ended(message)
-            case channel.Interrupt():
+            case Interrupt():
                 self.was_interrupted = True
-            case channel.Saved(path, steps):
-                state = channel.take_vector(Path(path), Path(path).stat().st_size, torch.uint8) if path else None
+            case Saved(path, steps):
+                state = take_vector(Path(path), Path(path).stat().st_size, torch.uint8) if path else None
                 self.on_saved(state, steps)
             case _:
                 self._requests.put_nowait(message)

@@ -21,7 +21,7 @@ from typing import Any, Final
 
 import torch
 
-from grapevine.channel.messages import UNUSED, VARIABLE
+from grapevine.channel.variables import DAEMON, UNUSED
 from grapevine.script.cluster import Cluster
 from grapevine.script.file_access.redirection import is_path
 from grapevine.script.patching import Method, patched
@@ -70,7 +70,7 @@ class Children:
             words = [os.fsdecode(word) for word in (args if is_list else [args])]
             if not rest and is_list and (child := self._command(words, options)):
                 variable, descriptors = self._cluster.lend()
-                own = {**self._variables, VARIABLE: variable, UNUSED: str(self._unused)}
+                own = {**self._variables, DAEMON: variable, UNUSED: str(self._unused)}
                 options["env"] = {**(os.environ if options.get("env") is None else options["env"]), **own}
                 options["pass_fds"], options["close_fds"] = (*options.get("pass_fds", ()), *descriptors), True
                 old(process, child, **options)

@@ -12,7 +12,8 @@ from typing import Final, TypeVar
 import torch
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
-from grapevine.channel import messages as channel
+from grapevine.channel.messages import FOR_CALLS, Interrupt
+from grapevine.channel.reached import Reached
 from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
 from grapevine.options.request import NO_CHECKPOINTS, ClusterRequest
 from grapevine.protocols.shared_calls.messages import START, Fact
@@ -78,7 +79,7 @@ class Cluster:
         self.on_first_step: Callable[[], object] = lambda: None
         self._request, self._number, self._optimizers = request, number, optimizers
         self._daemon = DaemonConnection(connect(variable, number), variable)
-        self._connection = connect(variable, number + channel.FOR_CALLS)
+        self._connection = connect(variable, number + FOR_CALLS)
         self._hooks = Hooks(self._connect, Group(folder, number, request.num_loops))
         self._exchanges: Exchanges | None = None
         self._split: SplitLoop | GossipLoop | None = None
@@ -247,8 +248,8 @@ class Cluster:
         """As `DaemonConnection.lend`."""
         return self._daemon.lend(self._connection, joins=not self._request.is_gossip)
 
-    def reached(self) -> channel.Reached:
-        return channel.Reached(self.steps, self._files.originals())
+    def reached(self) -> Reached:
+        return Reached(self.steps, self._files.originals())
 
     # for the user
 
@@ -361,7 +362,7 @@ class Cluster:
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> bool:
         if isinstance(error, KeyboardInterrupt):
-            self._daemon.send(channel.Interrupt())
+            self._daemon.send(Interrupt())
         is_complete = kind is None or issubclass(kind, batches.TrainingComplete) or self.has_run_out(error)
         failure = self._failure() if isinstance(error, SystemExit) and not error.code else None
         self.close(is_complete=is_complete)

@@ -12,8 +12,23 @@ from typing import Final
 from torch import Tensor
 
 from grapevine.balancing.pace import FOR_LARGE, too_slow
-from grapevine.channel import messages as channel
-from grapevine.channel.messages import DaemonFailed, Joined, Message, Others, Resting, Start, Summed
+from grapevine.channel.connection import Message, open_connection, receive, send
+from grapevine.channel.gossip import Frozen
+from grapevine.channel.messages import (
+    FOR_CALLS,
+    DaemonFailed,
+    Enter,
+    Export,
+    Exported,
+    Finish,
+    Joined,
+    Left,
+    Others,
+    Save,
+    Saved,
+)
+from grapevine.channel.shared_batches import Memory, Resting, Start, Summed
+from grapevine.channel.shared_memory import make_file, map_vector, remove_file
 from grapevine.checkpoints.snapshot import pack_tree
 from grapevine.script.state.weights import exported
 from grapevine.system.own_process import print_notice
@@ -46,7 +61,7 @@ class DaemonConnection:
         self.must_export = False
         self._connection = connection
         self.on_lost: Callable[[str], object] = lambda reason: None
-        self.on_frozen: Callable[[channel.Frozen], object] = lambda message: None
+        self.on_frozen: Callable[[Frozen], object] = lambda message: None
         self._vectors: dict[int, int] = {}  # address of a vector -> its number
         self.cure = FOR_LARGE  # for a slow link
         self._has_rested = self._has_rounded = False
@@ -104,27 +119,27 @@ class DaemonConnection:
         self.is_open = False
         self._connection.close()
 
-    def finish(self, save: Callable[[], object]) -> channel.Left:
+    def finish(self, save: Callable[[], object]) -> Left:
         """End the training of all machines. save: sends the final state, which others may need."""
         if self._joined is None:  # the loop has made no step
-            return channel.Left()
-        self.send(channel.Finish())
+            return Left()
+        self.send(Finish())
         with suppress(EOFError, OSError, ValueError):
-            while not isinstance(message := channel.receive(self._connection), channel.Left):
-                if isinstance(message, channel.Save):
+            while not isinstance(message := receive(self._connection), Left):
+                if isinstance(message, Save):
                     save()
-                elif isinstance(message, channel.Frozen):
+                elif isinstance(message, Frozen):
                     self.on_frozen(message)
             return message
-        return channel.Left()
+        return Left()
 
     def allocate(self, num_elements: int) -> Tensor:
         """Return a vector in memory that the daemon can use too."""
         self.join()  # it is the daemon that deletes the file
-        path = channel.make_file(4 * num_elements)
-        vector = channel.map_vector(path, num_elements)
+        path = make_file(4 * num_elements)
+        vector = map_vector(path, num_elements)
         self._vectors.setdefault(vector.data_ptr(), len(self._vectors))  # the address of a deleted vector can return
-        self.send(channel.Memory(self.number_of(vector), str(path), num_elements))
+        self.send(Memory(self.number_of(vector), str(path), num_elements))
         return vector
 
     def number_of(self, vector: Tensor) -> int:
@@ -133,23 +148,23 @@ class DaemonConnection:
     def send(self, message: Message) -> None:
         if self.is_open:
             with suppress(OSError, ValueError):  # `receive` notices that the daemon has ended
-                channel.send(self._connection, message)
+                send(self._connection, message)
 
     def send_state(self, packed: Tensor) -> None:
         if path := _write(packed, "another machine can't join yet"):
-            self.send(channel.Saved(path))
+            self.send(Saved(path))
 
     def send_optimizers(self, packed: Tensor | None, steps: int) -> None:
         """Send the state of the optimizers after so many steps, for a snapshot of a gossip algorithm."""
-        self.send(channel.Saved("" if packed is None else _write(packed, "the optimizers are not saved"), steps))
+        self.send(Saved("" if packed is None else _write(packed, "the optimizers are not saved"), steps))
 
-    def send_frozen(self, request: channel.Frozen, packed: Tensor) -> None:
+    def send_frozen(self, request: Frozen, packed: Tensor) -> None:
         self.send(request._replace(path=_write(packed, "another machine can't join yet")))
 
     def export(self, trained: Iterable[Tensor], steps: int) -> None:
         """Send the weights of the models with these parameters."""
         self.must_export = False
-        self.send(channel.Exported(_write(pack_tree(exported(trained, steps)), "the export has failed")))
+        self.send(Exported(_write(pack_tree(exported(trained, steps)), "the export has failed")))
 
     def has_message(self, seconds: float) -> bool:
         return self._connection.poll(seconds)
@@ -163,7 +178,7 @@ class DaemonConnection:
         """Return the next message that is not only information. Return None if the connection is lost. Raises ClusterError."""
         while self.is_open and (waits or self.has_message(0)):
             try:
-                message = channel.receive(self._connection)
+                message = receive(self._connection)
             except (EOFError, OSError, ValueError):
                 self.lose("the Grapevine daemon of this loop has ended")
                 return None
@@ -174,9 +189,9 @@ class DaemonConnection:
                     self.lose(sentence)
                 case Resting(link_seconds):
                     self._report_rest(link_seconds)
-                case channel.Export():
+                case Export():
                     self.must_export = True
-                case channel.Frozen():
+                case Frozen():
                     self.on_frozen(message)
                 case Others(num_others):
                     if num_others != self.num_others:
@@ -210,12 +225,12 @@ def _write(packed: Tensor, consequence: str) -> str:
     """Return the name of a new file with a state; empty if that fails, because this machine must go on."""
     path = None
     try:
-        path = channel.make_file(packed.numel())
+        path = make_file(packed.numel())
         path.write_bytes(packed.numpy().data)
     except OSError as error:
         print_notice(f"{consequence}: can't write the state of this training: {error.strerror}")
         if path is not None:
-            channel.remove(path)
+            remove_file(path)
         return ""
     return str(path)
 
@@ -228,13 +243,13 @@ def connect(variable: str, number: int) -> Connection:
     """Connect to the daemon of this loop. variable: of its listener, or from `DaemonConnection.lend`. number: the number of the loop.
     Raises ClusterError."""
     if variable.startswith(LENT):
-        descriptor = json.loads(variable.removeprefix(LENT))[0][number >= channel.FOR_CALLS]
+        descriptor = json.loads(variable.removeprefix(LENT))[0][number >= FOR_CALLS]
         os.set_inheritable(descriptor, False)
         return Connection(descriptor)
     host, port, key = variable.rsplit(":", 2)
     try:
-        connection = channel.connect((host, int(port)), bytes.fromhex(key))
-        channel.send(connection, channel.Enter(number))
+        connection = open_connection((host, int(port)), bytes.fromhex(key))
+        send(connection, Enter(number))
     except (OSError, EOFError, ValueError) as error:
         raise ClusterError(f"can't connect to the Grapevine daemon of this loop: {error}") from None
     return connection

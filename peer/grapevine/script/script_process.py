@@ -39,7 +39,8 @@ try:
 except UntestedTorch as untested:
     sys.exit(untested.code)  # the daemon has the same error, and prints it once for all scripts
 
-from grapevine.channel.messages import CORES, FILES, FOR_LIFE, PRIVATE, STARTED, STEPS, UNUSED, VARIABLE, WARNINGS
+from grapevine.channel.messages import FOR_LIFE
+from grapevine.channel.variables import CORES, DAEMON, FILES, PRIVATE, STARTED, STEPS, UNUSED, WARNINGS
 from grapevine.options.request import ClusterRequest
 from grapevine.script import stop_signals
 from grapevine.script.children import Children
@@ -198,7 +199,7 @@ def main() -> NoReturn:
     """Run the script, and exit like it."""
     number, request, kind, *words = sys.argv[1:]
     signal.signal(signal.SIGINT, _interrupt_once())
-    variable = os.environ.pop(VARIABLE)
+    variable = os.environ.pop(DAEMON)
     own = {
         name: os.environ.pop(name)
         for name in (LAUNCHED, STARTED, FILES, PRIVATE, CORES, WARNINGS, STEPS)

@@ -29,7 +29,9 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from grapevine.channel.messages import Compute, Computed, map_vector, receive, send
+from grapevine.channel.connection import receive, send
+from grapevine.channel.gradient_worker import Compute, Computed
+from grapevine.channel.shared_memory import map_vector
 from grapevine.training.chunk import Chunk, LocalGradientWorker
 from grapevine.training.data import Indices
 from grapevine.training.flat import FlatModel

@@ -11,7 +11,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from grapevine.channel.messages import CLUSTER, FIRST
+from grapevine.channel.variables import CLUSTER, FIRST
 from grapevine.launch.ssh.attempt import Attempt
 from grapevine.launch.ssh.connection import search_script
 from grapevine.launch.ssh.hosts import Host, parse_hosts, read_hostfile

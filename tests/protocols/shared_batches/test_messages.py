@@ -7,7 +7,9 @@ from multiprocessing import Pipe
 import pytest
 
 from grapevine.allreduce.contribution import Contribution, Sum
-from grapevine.channel import messages as channel
+from grapevine.channel.connection import receive, send
+from grapevine.channel.messages import DaemonFailed
+from grapevine.channel.shared_batches import Step, Summed
 from grapevine.protocols.shared_batches.messages import Done, Gradient, Message, Origin, decode, encode
 
 #: A model with 100,000 parameters, of which the last one has a gradient.
@@ -27,12 +29,12 @@ def test_a_model_can_have_any_number_of_parameters(message: Message) -> None:
 
 def test_a_loop_and_its_daemon_can_exchange_models_with_any_number_of_parameters() -> None:
     loop, daemon = Pipe()
-    step = channel.Step(0, Contribution("model", 2.0, MANY, True, ""), 0.1, 2.0, 4)
-    result = channel.Summed(Sum(2.0, MANY, True, ""), None, 0, saves=False)
-    channel.send(loop, step)
-    assert channel.receive(daemon) == step
-    channel.send(daemon, result)
-    assert channel.receive(loop) == result
+    step = Step(0, Contribution("model", 2.0, MANY, True, ""), 0.1, 2.0, 4)
+    result = Summed(Sum(2.0, MANY, True, ""), None, 0, saves=False)
+    send(loop, step)
+    assert receive(daemon) == step
+    send(daemon, result)
+    assert receive(loop) == result
 
 
 @pytest.mark.parametrize(
@@ -58,6 +60,6 @@ def test_invalid_messages_are_refused(header: str) -> None:
 
 def test_an_error_with_the_name_of_any_file_reaches_the_loop() -> None:
     loop, daemon = Pipe()
-    failed = channel.DaemonFailed("can't read \udc80", 2)
-    channel.send(daemon, failed)
-    assert channel.receive(loop) == failed
+    failed = DaemonFailed("can't read \udc80", 2)
+    send(daemon, failed)
+    assert receive(loop) == failed

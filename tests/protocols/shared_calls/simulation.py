@@ -22,7 +22,7 @@ import torch
 from greenlet import greenlet  # type: ignore[import-untyped]
 from torch import Tensor
 
-from grapevine.channel import messages as channel
+from grapevine.channel.shared_memory import make_file, map_vector
 from grapevine.protocols.shared_calls.leader import Options
 from grapevine.protocols.shared_calls.log import MAX_BYTES, Log
 from grapevine.protocols.shared_calls.member import Download, Member, Reduce, Reply, Saved
@@ -175,7 +175,7 @@ class Process:
         simulation = self._simulation
         if self.slot in simulation.checkpoints:
             saved, state = simulation.checkpoints[self.slot]
-            (file := channel.make_file()).write_bytes(state)
+            (file := make_file()).write_bytes(state)
             self.member.resume(saved.messages or (), saved.frontier, saved.offer.position, str(file))
         simulation.at(simulation.now + simulation.checkpoint_seconds, self.member.request_state)
 
@@ -313,7 +313,7 @@ class Process:
             return
         assert isinstance(ask, Ask)
         if ask.vector:
-            self._vector = channel.map_vector(Path(ask.vector), Path(ask.vector).stat().st_size // 4)
+            self._vector = map_vector(Path(ask.vector), Path(ask.vector).stat().st_size // 4)
         if ask.saved:
             self.state = Path(ask.saved).read_bytes()
         self._sums = {position: each for position, each in self._sums.items() if position >= ask.position}
@@ -396,7 +396,7 @@ class Process:
     def _download(self, donor: int) -> None:
         file, link = "", self.links.get(donor)
         if link is not None and link.peer.state and not link.peer.outcome:
-            file = str(channel.make_file())
+            file = str(make_file())
             Path(file).write_bytes(link.peer.state)
         self._simulation.note(f"{self.slot} has downloaded from {donor}: {bool(file)}")
         self.member.downloaded(file, self._simulation.now)

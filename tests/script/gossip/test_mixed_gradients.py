@@ -13,7 +13,7 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from torch.optim import LBFGS, SGD, AdamW
 
 from grapevine.assembly.parts import make_schedule
-from grapevine.channel.messages import ABSENT, PRESENT
+from grapevine.channel.gossip import ABSENT, PRESENT
 from grapevine.daemon.gossip.neighbor_gradients import KEPT_ROUNDS, NeighborGradients
 from grapevine.options.config import validated
 from grapevine.options.scripts import read_options

@@ -8,7 +8,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from grapevine.channel.messages import Weight
+from grapevine.channel.gossip import Weight
 from grapevine.daemon.gossip.frozen_copy import differing
 from grapevine.system.exit_codes import ExitCode
 from tests.conftest import Grapevine

@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 from torch.optim import lr_scheduler as schedules
 from torch.utils.data import DataLoader, TensorDataset
 
-from grapevine.channel.messages import Lengths
+from grapevine.channel.gossip import Lengths
 from grapevine.script.gossip.step_count import StepCount
 from grapevine.script.gossip.training_length import planned_steps
 from grapevine.script.loader.batches import Batches

@@ -15,8 +15,8 @@ from typing import Final, NamedTuple
 import torch
 from torch import Tensor
 
-from grapevine.channel import messages as channel
-from grapevine.channel.messages import Weight
+from grapevine.channel.gossip import Frozen, Model, Weight
+from grapevine.channel.shared_memory import make_file, remove_file, take_vector
 from grapevine.daemon.control_links import ControlLinks
 from grapevine.daemon.gossip.script_requests import REQUESTS, ListFrozen, Request, SendFrozen, as_reply
 from grapevine.daemon.script_connection import ScriptConnection
@@ -52,7 +52,7 @@ def differing(own: Sequence[Weight], other: Sequence[Weight]) -> list[tuple[int,
 class FrozenCopy:
     """timeout: how long a script may need for its reply, in seconds."""
 
-    def __init__(self, script: ScriptConnection, control: ControlLinks, model: channel.Model, timeout: float) -> None:
+    def __init__(self, script: ScriptConnection, control: ControlLinks, model: Model, timeout: float) -> None:
         self._script, self._control, self._timeout = script, control, timeout
         self._weights = [*model.frozen]
         self._replies: dict[tuple[int, ...], asyncio.Future[Tensor | None]] = {}
@@ -69,13 +69,13 @@ class FrozenCopy:
         for piece, num_bytes in self._pieces(differing(self._weights, other)):
             data = await self._ask(peer, SendFrozen((*piece.values(),)), num_bytes + PIECE_BYTES)
             try:
-                path = await asyncio.to_thread(channel.make_file, len(data))
+                path = await asyncio.to_thread(make_file, len(data))
                 await asyncio.to_thread(path.write_bytes, data)
             except OSError as error:
                 raise Fatal(ExitCode.CONFIG, f"can't copy the frozen weights: {error.strerror}") from None
-            self._script.send(channel.Frozen((*piece,), str(path), peer))
+            self._script.send(Frozen((*piece,), str(path), peer))
             if self._script.is_closed:
-                channel.remove(path)
+                remove_file(path)
             for i, j in piece.items():
                 self._weights[i] = other[j]
         self._control.publish_loop(frozen=frozen)
@@ -99,13 +99,13 @@ class FrozenCopy:
             return None
         if request.numbers not in self._replies:
             self._replies[request.numbers] = asyncio.get_running_loop().create_future()
-            self._script.send(channel.Frozen(request.numbers))
+            self._script.send(Frozen(request.numbers))
         with suppress(TimeoutError):
             return await asyncio.wait_for(asyncio.shield(self._replies[request.numbers]), self._timeout)
         return None
 
-    def _on_reply(self, reply: channel.Frozen) -> None:
+    def _on_reply(self, reply: Frozen) -> None:
         path = Path(reply.path)
-        packed = channel.take_vector(path, path.stat().st_size, torch.uint8) if reply.path else None
+        packed = take_vector(path, path.stat().st_size, torch.uint8) if reply.path else None
         if (waiting := self._replies.pop(reply.numbers, None)) is not None:
             waiting.set_result(packed)

@@ -12,7 +12,7 @@ from typing import Any
 
 from torch import Tensor
 
-from grapevine.channel.messages import Mixed, Moved, Offer
+from grapevine.channel.gossip import Mixed, Moved, Offer
 from grapevine.checkpoints.snapshot import BadSnapshot, unpack_tree
 from grapevine.daemon.gossip.gradient_log import AFTER
 from grapevine.daemon.gossip.gradient_ring import GradientRing

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple, cast
 import torch
 from torch import Tensor
 
-from grapevine.channel.messages import SumKey
+from grapevine.channel.gossip import SumKey
 from grapevine.protocols.gossip.algorithm import is_finite, zeros
 
 #: The key (step, AFTER) follows all sums of this step.

@@ -17,7 +17,7 @@ from torch import Tensor
 from grapevine.allreduce.contribution import Shapes
 from grapevine.allreduce.low_rank import LowRank
 from grapevine.allreduce.rounding import FINE_BLOCK, FinelyRounded
-from grapevine.channel.messages import NUM_MARKS, Offer, SumKey
+from grapevine.channel.gossip import NUM_MARKS, Offer, SumKey
 from grapevine.daemon.gossip.gradient_log import Entry, Gradient, Pending, SumLog
 from grapevine.protocols.gossip.algorithm import (
     MAX_FLOAT32_INTEGER,

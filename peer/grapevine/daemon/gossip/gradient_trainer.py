@@ -14,8 +14,8 @@ import torch
 from torch import Tensor
 
 from grapevine.allreduce.contribution import SKIPPED, Sum
-from grapevine.channel import messages as channel
-from grapevine.channel.messages import Moved, Offer, SumKey
+from grapevine.channel.gossip import PRESENT, Model, Moved, Offer, SumKey
+from grapevine.channel.shared_memory import map_vector
 from grapevine.checkpoints.script_optimizer import ScriptOptimizer
 from grapevine.checkpoints.snapshot import BadSnapshot
 from grapevine.daemon.gossip.gradient_log import AFTER, Entry, Pending, SumLog, read_entry
@@ -67,10 +67,10 @@ class GradientTrainer(ScriptTrainer):
 
     local_optimizer: CommonOptimizer
 
-    def __init__(self, vector: Tensor, model: channel.Model, notify: Callable[[ChunkEvent], None]) -> None:
+    def __init__(self, vector: Tensor, model: Model, notify: Callable[[ChunkEvent], None]) -> None:
         super().__init__(zeros(0), model.names, 1, notify)
         sizes = [*map(math.prod, model.shapes)]
-        shared = channel.map_vector(Path(model.gradient_path), len(vector) + len(sizes))
+        shared = map_vector(Path(model.gradient_path), len(vector) + len(sizes))
         *self._slots, self._flags = shared.split_with_sizes([*sizes, len(sizes)])
         self.model, self.pending, self.log = vector, Pending(sizes), SumLog(len(vector))
         self.local_optimizer = CommonOptimizer(model.names, self.pending, self.log)
@@ -86,7 +86,7 @@ class GradientTrainer(ScriptTrainer):
             log.reach(offer.key if offer.applies else log.applied, offer.applied)
         is_fresh = offer.key > saved.copied and log.newest[0] < offer.key[0] + MAX_STALENESS
         for slot in slots if offer.weight and is_fresh and not (log.is_stale or saved.is_new) else ():
-            self.pending.add(slot, self._slots[slot], offer.weight, is_present=flags[slot] == channel.PRESENT)
+            self.pending.add(slot, self._slots[slot], offer.weight, is_present=flags[slot] == PRESENT)
         if moved.num_steps:
             self.count(moved, is_valid=offer.is_finite or offer.overflows, is_last=False)
         return slots
@@ -99,7 +99,7 @@ class GradientTrainer(ScriptTrainer):
         slots, values, weights, present = entry.mean
         for slot, part in zip(slots, self.pending.parts(slots, values), strict=True):
             self._slots[slot].copy_(part)
-        self._flags.zero_()[slots] = present.sign() * channel.PRESENT
+        self._flags.zero_()[slots] = present.sign() * PRESENT
         return Sum(float(weights.any()), 0, entry.is_finite, entry.settings)
 
     def give(self, model: Tensor | None = None) -> int:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from functools import partial
 
-from grapevine.channel import messages as channel
+from grapevine.channel.connection import Message
+from grapevine.channel.gossip import MixGradient
 from grapevine.daemon.gossip.neighbor_round import NeighborTrainer
 from grapevine.daemon.gossip.script_link import ScriptLink
 
@@ -12,9 +13,9 @@ from grapevine.daemon.gossip.script_link import ScriptLink
 class NeighborLink(ScriptLink):
     _trainer: NeighborTrainer
 
-    async def _request(self) -> channel.Message | None:
+    async def _request(self) -> Message | None:
         trainer, off_loop = self._trainer, self._host.runner.off_loop
-        while isinstance(request := await self._script.request(), channel.MixGradient):
+        while isinstance(request := await self._script.request(), MixGradient):
             self._is_between_loops = self._is_notified = False
             await off_loop(partial(trainer.hand_over, request))
             self._host.control.state_changed.set()

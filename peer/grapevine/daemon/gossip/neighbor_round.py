@@ -13,7 +13,8 @@ from typing import Final
 
 from torch import Tensor
 
-from grapevine.channel import messages as channel
+from grapevine.channel.gossip import MixGradient, Model
+from grapevine.channel.shared_memory import map_vector
 from grapevine.daemon.gossip.neighbor_gradients import NeighborGradients
 from grapevine.daemon.gossip.script_trainer import ScriptTrainer
 from grapevine.options.config import Config
@@ -33,12 +34,10 @@ STEP_SECONDS: Final = 1.0
 class NeighborTrainer(ScriptTrainer):
     """waiting: the weight of the gradient with which the script waits for the exchange of this round, or 0."""
 
-    def __init__(
-        self, vector: Tensor, model: channel.Model, config: Config, notify: Callable[[ChunkEvent], None]
-    ) -> None:
+    def __init__(self, vector: Tensor, model: Model, config: Config, notify: Callable[[ChunkEvent], None]) -> None:
         super().__init__(vector, model.names, 1, notify)
         sizes = [*map(math.prod, model.shapes)]
-        shared = channel.map_vector(Path(model.gradient_path), len(vector) + len(sizes))
+        shared = map_vector(Path(model.gradient_path), len(vector) + len(sizes))
         # The last slot has the buffers, which travel with the model.
         *self._slots, _, self._flags, _ = shared.split_with_sizes([*sizes, len(sizes) - 1, 1])
         wire = WireDtype.parse(config.wire_dtype or "fp32")
@@ -48,7 +47,7 @@ class NeighborTrainer(ScriptTrainer):
         self._counts_samples = config.weighting == "samples"
         self._has_exchanged = self._awaits_step = False
 
-    def hand_over(self, request: channel.MixGradient) -> None:
+    def hand_over(self, request: MixGradient) -> None:
         """Take the gradient of the script. Replace it by the mean at once, unless it finishes the batch of the open round."""
         weight = request.samples if self._counts_samples else 1.0
         self.gradients.add(self._slots, self._flags.tolist(), weight)

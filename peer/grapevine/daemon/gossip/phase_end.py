@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from grapevine.channel import messages as channel
+from grapevine.channel.gossip import Ended
+from grapevine.channel.messages import Left
 from grapevine.daemon.control_links import ControlLinks
 from grapevine.daemon.gossip.script_end import CHECK_SECONDS, STUCK_SECONDS, other_loops
 
@@ -17,17 +18,17 @@ class PhaseEnd:
     """ended: the message of the script, if it has the mean model. num_next: how many peers begin the next phase."""
 
     def __init__(self, control: ControlLinks) -> None:
-        self.ended: channel.Ended | None = None
+        self.ended: Ended | None = None
         self.num_next = 0
         self._control = control
 
-    def see(self, ended: channel.Ended) -> None:
+    def see(self, ended: Ended) -> None:
         self.ended = ended
 
-    async def finish(self) -> channel.Left:
+    async def finish(self) -> Left:
         """Wait until the other scripts have ended this phase too, and return the reply for this one."""
         if (ended := self.ended) is None:
-            return channel.Left()
+            return Left()
         control, now = self._control, asyncio.get_running_loop().time
         control.publish_loop(has_finished=True, **ended._asdict())
         until = now() + (STUCK_SECONDS if ended.goes_on else COMPARE_SECONDS)
@@ -38,6 +39,6 @@ class PhaseEnd:
         ]
         self.num_next = sum(each.goes_on for each in loops)
         if 0 < self.num_next < len(loops):
-            return channel.Left("phase", ended.goes_on and self.num_next > 1)
+            return Left("phase", ended.goes_on and self.num_next > 1)
         causes = (name for name in ("trained", "untrained") if len({getattr(each, name) for each in loops}) > 1)
-        return channel.Left(next(causes, ""), ended.goes_on)
+        return Left(next(causes, ""), ended.goes_on)

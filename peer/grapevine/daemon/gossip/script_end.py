@@ -11,7 +11,7 @@ from typing import Final
 
 from torch import Tensor
 
-from grapevine.channel.messages import Averaged
+from grapevine.channel.gossip import Averaged
 from grapevine.daemon.control_links import ControlLinks
 from grapevine.daemon.mean_model import MeanModel, checksum
 from grapevine.daemon.round_runner import RoundRunner

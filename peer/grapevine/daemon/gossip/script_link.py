@@ -16,8 +16,10 @@ from typing import Any, Final
 from torch import Tensor
 
 from grapevine.balancing.shards import Part, Share
-from grapevine.channel import messages as channel
-from grapevine.channel.messages import Lengths, Mixed, Moved
+from grapevine.channel.connection import Message
+from grapevine.channel.gossip import OLD_RUN, Lengths, Mixed, Moved, Opened
+from grapevine.channel.messages import Finish, Save
+from grapevine.channel.shared_memory import make_file
 from grapevine.daemon.control_links import Change
 from grapevine.daemon.gossip.script_end import STUCK_SECONDS, ScriptEnd, other_loops
 from grapevine.daemon.gossip.script_trainer import ScriptTrainer
@@ -46,7 +48,7 @@ def as_file(packed: Tensor | None) -> str:
     """Return the name of a new file with a state for the script, if there is one."""
     if packed is None:
         return ""
-    (path := channel.make_file()).write_bytes(packed.numpy().data)
+    (path := make_file()).write_bytes(packed.numpy().data)
     return str(path)
 
 
@@ -105,9 +107,9 @@ class ScriptLink:
             self._script.send(await (self._reply(moved) if isinstance(moved, Moved) else self._shortest(moved)))
             self._trainer.is_computing, self._is_waiting = not self._is_between_loops, False
         self._is_waiting = True
-        return isinstance(moved, channel.Finish)
+        return isinstance(moved, Finish)
 
-    async def _request(self) -> channel.Message | None:
+    async def _request(self) -> Message | None:
         return await self._script.request()
 
     async def _shortest(self, own: Lengths) -> Lengths:
@@ -123,7 +125,7 @@ class ScriptLink:
             if found is not None and not (self.is_skipping and any(each.mean >= loop for each in others.values())):
                 shortest = Lengths(*found)
                 self._publish(accumulation=own.over(shortest), **shortest._asdict())
-                return shortest if self._trainer.local_optimizer.format > 1 else channel.OLD_RUN
+                return shortest if self._trainer.local_optimizer.format > 1 else OLD_RUN
             await control.state_changed.next()
         return own
 
@@ -293,7 +295,7 @@ class ScriptLink:
         trainer = self._trainer
         if trainer.is_computing and not self._is_notified and (trainer.in_flight or self.last.opened != trainer.opened):
             self._is_notified = True
-            self._script.send(channel.Opened())
+            self._script.send(Opened())
 
     async def keep_publishing(self) -> None:
         """Update the record of this peer regularly. Never returns."""
@@ -338,7 +340,7 @@ class ScriptLink:
             return
         if self._saved.is_set():
             self._saved.clear()
-            self._script.send(channel.Save())
+            self._script.send(Save())
         with suppress(TimeoutError):
             await asyncio.wait_for(self._saved.wait(), WAITING_STATE_SECONDS if self._is_waiting else STATE_SECONDS)
 

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
-from grapevine.channel.messages import Moved
+from grapevine.channel.gossip import Moved
 from grapevine.checkpoints.script_optimizer import ScriptOptimizer
 from grapevine.protocols.gossip.algorithm import is_finite, zeros
 from grapevine.protocols.gossip.effects import Accumulated

@@ -14,7 +14,20 @@ import torch
 from torch import Tensor
 
 from grapevine.allreduce.vector_sum import time_limit
-from grapevine.channel import messages as channel
+from grapevine.channel.connection import Message, receive, send
+from grapevine.channel.messages import Advanced, DaemonFailed, Export, Exported, Finish, Interrupt, Left, Save, Saved
+from grapevine.channel.shared_batches import (
+    Memory,
+    Project,
+    Ready,
+    Resting,
+    Restore,
+    Start,
+    Step,
+    Summed,
+    TrainingEnded,
+)
+from grapevine.channel.shared_memory import make_file, map_vector, remove_file, take_vector
 from grapevine.daemon.shared_batches.driver import StepDriver
 from grapevine.protocols.shared_batches.events import Begin, Donate, Ended, Failed, Load, Rested, Result, StepEvent
 from grapevine.protocols.shared_batches.messages import Gradient, Origin
@@ -50,7 +63,7 @@ class LoopLink:
         self.total, self.new = Work(), Work()
         self.is_complete = self.was_interrupted = False
         self.is_stopped: Callable[[], bool] = lambda: False
-        self.on_advanced: Callable[[channel.Advanced], object] = lambda advanced: None
+        self.on_advanced: Callable[[Advanced], object] = lambda advanced: None
         self._connection = connection
         self._on_finished = on_finished
         self._events = asyncio.get_running_loop()
@@ -79,7 +92,7 @@ class LoopLink:
             return None
         if self._export is None:
             self._export = self._events.create_future()
-            self.send(channel.Export())
+            self.send(Export())
         return await asyncio.shield(self._export)
 
     def _exported(self, weights: Tensor | None) -> None:
@@ -87,41 +100,39 @@ class LoopLink:
         if export is not None:
             export.set_result(weights)
 
-    def send(self, message: channel.Message) -> None:
+    def send(self, message: Message) -> None:
         with suppress(OSError, ValueError):  # the loop has ended; `_read` notices it
-            channel.send(self._connection, message)
+            send(self._connection, message)
 
     # messages of the loop
 
     def _read(self) -> None:
         try:
-            message = channel.receive(self._connection)
+            message = receive(self._connection)
         except (EOFError, OSError, ValueError):
             self.close()
             self._on_finished(False)
             return
         match message:
-            case channel.Ready(after, whole_seconds, digest, num_elements):
+            case Ready(after, whole_seconds, digest, num_elements):
                 self.stepping.begin(after, None if digest is None else Origin(0, digest), whole_seconds, num_elements)
-            case channel.Memory(number, path, num_elements):
-                self._vectors[number] = channel.take_vector(Path(path), num_elements, torch.float32)
-            case channel.Step():
+            case Memory(number, path, num_elements):
+                self._vectors[number] = take_vector(Path(path), num_elements, torch.float32)
+            case Step():
                 self._add(message)
-            case channel.Project(number) if number == self._projected[0]:
+            case Project(number) if number == self._projected[0]:
                 self._projected[1].set()
-            case channel.Saved(path):
-                self.stepping.saved(channel.take_vector(Path(path), Path(path).stat().st_size, torch.uint8))
-            case channel.Exported(path):
-                self._exported(
-                    channel.take_vector(Path(path), Path(path).stat().st_size, torch.uint8) if path else None
-                )
-            case channel.Advanced():
+            case Saved(path):
+                self.stepping.saved(take_vector(Path(path), Path(path).stat().st_size, torch.uint8))
+            case Exported(path):
+                self._exported(take_vector(Path(path), Path(path).stat().st_size, torch.uint8) if path else None)
+            case Advanced():
                 self.on_advanced(message)
-            case channel.Interrupt():
+            case Interrupt():
                 self.was_interrupted = True
-            case channel.Finish() if self.is_stopped():
-                self.send(channel.Left())
-            case channel.Finish():
+            case Finish() if self.is_stopped():
+                self.send(Left())
+            case Finish():
                 self.is_complete = True
                 self.stepping.end()
                 self._on_finished(True)
@@ -138,7 +149,7 @@ class LoopLink:
         new, self.new = self.new, Work()
         return new
 
-    def _add(self, step: channel.Step) -> None:
+    def _add(self, step: Step) -> None:
         self._waiting = vector = self._vectors[step.memory]
         alone, steps = step.alone, self.stepping.steps
         self.count(alone.num_steps, step.samples + alone.samples, step.seconds + alone.seconds, step.loss)
@@ -153,7 +164,7 @@ class LoopLink:
             return None
         scratch[: len(mean)] = mean
         number, answered = self._projected = self._projected[0] + 1, asyncio.Event()
-        self.send(channel.Project(number))
+        self.send(Project(number))
         with suppress(TimeoutError):
             async with asyncio.timeout(time_limit(0)):
                 await answered.wait()
@@ -168,13 +179,13 @@ class LoopLink:
 
     async def allocate(self, num_bytes: int) -> Tensor:
         self._remove_state()
-        self._state = await asyncio.to_thread(channel.make_file, num_bytes)
-        return channel.map_vector(self._state, num_bytes, torch.uint8)
+        self._state = await asyncio.to_thread(make_file, num_bytes)
+        return map_vector(self._state, num_bytes, torch.uint8)
 
     def _remove_state(self) -> None:
         """Delete the last state if the loop has not loaded it."""
         if self._state is not None:
-            channel.remove(self._state)
+            remove_file(self._state)
 
     def handle(self, event: StepEvent) -> None:
         steps = self.stepping.steps
@@ -182,27 +193,27 @@ class LoopLink:
             self._scratch = None
         match event:
             case Begin(donates_to):
-                self.send(channel.Start(steps.share, bool(donates_to)))
+                self.send(Start(steps.share, bool(donates_to)))
             case Result(done):
                 self.count(1)
                 alone_seconds = ALONE_SECONDS if steps.may_train_alone() else 0.0
                 share = None if done.plan is None else done.plan.share_of(steps.slot)
-                summed = channel.Summed(done.sum, share, steps.num_behind, bool(done.donates_to), alone_seconds)
+                summed = Summed(done.sum, share, steps.num_behind, bool(done.donates_to), alone_seconds)
                 self._answer(done.vector, summed._replace(has_rounded=self.stepping.has_rounded))
             case Load(is_final):
-                self.send(channel.Restore(str(self._state), steps.share, is_final))
+                self.send(Restore(str(self._state), steps.share, is_final))
                 self._state = None
             case Rested(link_seconds):
-                self.send(channel.Resting(link_seconds))
+                self.send(Resting(link_seconds))
             case Donate():
-                self.send(channel.Save())
+                self.send(Save())
             case Ended(has_model):
                 self.is_complete = True
-                self.send(channel.TrainingEnded(has_model))
+                self.send(TrainingEnded(has_model))
             case Failed(sentence, is_refusal):
-                self.send(channel.DaemonFailed(sentence, int(ExitCode.REFUSED), is_refusal))
+                self.send(DaemonFailed(sentence, int(ExitCode.REFUSED), is_refusal))
 
-    def _answer(self, vector: Tensor | None, message: channel.Summed) -> None:
+    def _answer(self, vector: Tensor | None, message: Summed) -> None:
         """Write the sum into the vector for which the loop waits, and send the message."""
         waiting = self._waiting
         if vector is None or waiting is None:
@@ -213,6 +224,6 @@ class LoopLink:
         else:
             self._spawn(self._copy(vector, waiting, message), "copy a gradient")
 
-    async def _copy(self, vector: Tensor, waiting: Tensor, message: channel.Message) -> None:
+    async def _copy(self, vector: Tensor, waiting: Tensor, message: Message) -> None:
         await asyncio.to_thread(waiting.copy_, vector)
         self.send(message)

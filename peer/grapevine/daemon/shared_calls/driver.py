@@ -19,7 +19,8 @@ import torch
 from torch import Tensor
 
 from grapevine.allreduce.host_sum import HostSum
-from grapevine.channel import messages as channel
+from grapevine.channel.connection import send_at_once
+from grapevine.channel.shared_memory import make_file, map_vector, remove_file
 from grapevine.daemon.shared_calls.checkpoints import CallCheckpoints
 from grapevine.daemon.shared_calls.plan_events import PlanEvents
 from grapevine.daemon.shared_calls.sums import CallSums
@@ -92,7 +93,7 @@ class CallDriver:
         """Answer the requests of the script from now on."""
         self._script = script
         self._events.add_reader(script.fileno(), self._read)
-        channel.send_at_once(script)  # uvloop has made it non-blocking, but a long message arrives in several parts
+        send_at_once(script)  # uvloop has made it non-blocking, but a long message arrives in several parts
 
     def close(self) -> None:
         """Take part no longer."""
@@ -113,7 +114,7 @@ class CallDriver:
             task.cancel()
         self.state = None
         for file in self._files:
-            channel.remove(file)
+            remove_file(file)
 
     def parts(self) -> dict[int, float]:
         """Return which part of the largest call each machine computes."""
@@ -267,9 +268,9 @@ class CallDriver:
         self._carry_out()
 
     def _store(self, content: memoryview) -> Path:
-        path = channel.make_file(content.nbytes)
+        path = make_file(content.nbytes)
         for old in self._files[:-1]:  # the script has not taken it if it has sent another request meanwhile
-            channel.remove(old)
+            remove_file(old)
         self._files = [*self._files[-1:], path]
         path.write_bytes(content)
         return path
@@ -277,6 +278,6 @@ class CallDriver:
 
 def _take(path: Path) -> Tensor:
     """Return the bytes in a file of the script, and delete the file."""
-    content = channel.map_vector(path, path.stat().st_size, torch.uint8)
-    channel.remove(path)
+    content = map_vector(path, path.stat().st_size, torch.uint8)
+    remove_file(path)
     return content

@@ -20,7 +20,7 @@ from itertools import count
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from grapevine.channel.messages import Reached
+from grapevine.channel.reached import Reached
 from grapevine.launch.folders.private_copy import PrivateCopy, save_start
 from grapevine.security.keyring import is_loopback
 from grapevine.system.own_process import print_notice

@@ -13,7 +13,8 @@ from itertools import count
 from pathlib import Path
 from zlib import crc32
 
-from grapevine.channel.messages import CLUSTER, Reached
+from grapevine.channel.reached import Reached
+from grapevine.channel.variables import CLUSTER
 from grapevine.launch.folders.private_copy import PrivateCopy, save_start
 from grapevine.launch.folders.shared_folder import SharedFolder
 from grapevine.options.request import ClusterRequest

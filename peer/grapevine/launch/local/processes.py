@@ -19,7 +19,8 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Final
 
-from grapevine.channel.messages import CLUSTER, CORES, FILES, FIRST, PRIVATE, STARTED, VARIABLE, WARNINGS, Reached
+from grapevine.channel.reached import Reached
+from grapevine.channel.variables import CLUSTER, CORES, DAEMON, FILES, FIRST, PRIVATE, STARTED, WARNINGS
 from grapevine.launch.folders.workplaces import Workplaces, temporary_folder
 from grapevine.launch.local.gpus import Gpus, find_gpus
 from grapevine.launch.local.terminals import hidden_terminal
@@ -90,7 +91,7 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
         shared = {
             # else the words in a set have another order in each process, and scripts number their classes in this order
             "PYTHONHASHSEED": os.environ.get("PYTHONHASHSEED", "0"),
-            VARIABLE: listener.variable,
+            DAEMON: listener.variable,
             FILES: files,
         }
         threads = stack.enter_context(ThreadPoolExecutor(request.num_loops + 1, "output"))

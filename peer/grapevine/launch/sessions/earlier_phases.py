@@ -7,7 +7,8 @@ from contextlib import suppress
 import torch
 from torch import Tensor
 
-from grapevine.channel import messages as channel
+from grapevine.channel.gossip import LATER_PHASE, Averaged, Ended, Lengths, Mixed, Moved
+from grapevine.channel.messages import Left
 from grapevine.daemon.gossip.script_requests import REQUESTS, SendPhase
 from grapevine.daemon.script_connection import ScriptConnection
 from grapevine.launch.slots.start import Slot
@@ -28,14 +29,14 @@ async def fetch_phase(slot: Slot, request: SendPhase, vector: Tensor) -> None:
     raise Fatal(ExitCode.LOST, f"{problem}; start the same script on all machines")
 
 
-async def skip_phase(script: ScriptConnection) -> channel.Left:
+async def skip_phase(script: ScriptConnection) -> Left:
     """Reply to the script until it has ended its phase, and return the last reply. Its vector has the final model."""
-    ends: list[channel.Ended] = []
+    ends: list[Ended] = []
     script.on_ended = ends.append
-    while isinstance(moved := await script.request(), channel.Moved | channel.Lengths):
-        if isinstance(moved, channel.Lengths):
+    while isinstance(moved := await script.request(), Moved | Lengths):
+        if isinstance(moved, Lengths):
             script.send(moved)
             continue
-        has_model, averaged = moved.leaves or not moved.steps, channel.Averaged(is_premature=True)
-        script.send(channel.Mixed(has_model=has_model, position=channel.LATER_PHASE, averaged=averaged))
-    return channel.Left(goes_on=any(each.goes_on for each in ends))
+        has_model, averaged = moved.leaves or not moved.steps, Averaged(is_premature=True)
+        script.send(Mixed(has_model=has_model, position=LATER_PHASE, averaged=averaged))
+    return Left(goes_on=any(each.goes_on for each in ends))

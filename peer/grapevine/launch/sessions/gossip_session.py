@@ -19,7 +19,9 @@ import torch
 from torch import Tensor
 
 from grapevine.assembly.parts import BAD_INPUT, make_schedule
-from grapevine.channel import messages as channel
+from grapevine.channel.gossip import Model
+from grapevine.channel.messages import Joined, Left
+from grapevine.channel.shared_memory import take_vector
 from grapevine.checkpoints.phases import folder_of, next_run, phase_of
 from grapevine.daemon.gossip.gossip_peer import GossipPeer
 from grapevine.daemon.gossip.script_requests import REQUESTS, Absent, SendPhase, as_reply
@@ -101,8 +103,8 @@ class GossipSession(Session):
 
     async def _follow(self, loop: _Loop, options: Mapping[str, object]) -> None:
         """Serve all phases of a loop. Raises Fatal."""
-        while isinstance(model := await loop.script.request(), channel.Model):
-            vector = channel.take_vector(Path(model.path), model.num_elements)
+        while isinstance(model := await loop.script.request(), Model):
+            vector = take_vector(Path(model.path), model.num_elements)
             self._have_stepped.add(loop.number)
             await self._wait_for_turn(loop.number)
             serve = partial(self._serve_phase, loop, model, vector)
@@ -117,7 +119,7 @@ class GossipSession(Session):
             loop.script.send(left)
             gc.collect()  # the vectors of the last peer
 
-    async def _serve_phase(self, loop: _Loop, model: channel.Model, vector: Tensor, slot: Slot) -> channel.Left | Fatal:
+    async def _serve_phase(self, loop: _Loop, model: Model, vector: Tensor, slot: Slot) -> Left | Fatal:
         """Return how a phase has ended. Raises an error after which the search should try again."""
         self._has_slot[loop.number].set()
         if phase_of(slot.config.run) == loop.phase:
@@ -127,12 +129,12 @@ class GossipSession(Session):
         self._first_listens.set()
         self.search.release(slot)
         await fetch_phase(slot, SendPhase(loop.phase, model.fingerprint), vector)
-        loop.script.send(channel.Joined(0, slot.number, len(slot.addresses) - 1, "", ""))
+        loop.script.send(Joined(0, slot.number, len(slot.addresses) - 1, "", ""))
         if not (left := await skip_phase(loop.script)).goes_on:
             loop.script.send(left)
         return left
 
-    async def _train(self, loop: _Loop, model: channel.Model, vector: Tensor, slot: Slot) -> channel.Left | Fatal:
+    async def _train(self, loop: _Loop, model: Model, vector: Tensor, slot: Slot) -> Left | Fatal:
         """Run the peer of a phase. The result is as in `_serve_phase`."""
         number, script, config = loop.number, loop.script, slot.config
         until = time.monotonic() + config.start_timeout

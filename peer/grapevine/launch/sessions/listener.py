@@ -12,7 +12,8 @@ import threading
 from multiprocessing.connection import Connection, Listener
 from typing import Final, cast
 
-from grapevine.channel.messages import Enter, receive, send_at_once
+from grapevine.channel.connection import receive, send_at_once
+from grapevine.channel.messages import Enter
 
 #: The processes of `--local` share no steps that are shorter than this, because a sum takes a quarter of this time, and each step has a
 #: fixed cost. `--min-peers` makes them try it.
@@ -20,7 +21,7 @@ MIN_SHARED_SECONDS: Final = 0.01
 
 
 class ScriptListener:
-    """Accepts the connections of the loops, on the loopback interface. variable: what a loop needs to connect (channel.VARIABLE)."""
+    """Accepts the connections of the loops, on the loopback interface. variable: what a loop needs to connect (DAEMON)."""
 
     def __init__(self) -> None:
         key = secrets.token_bytes(16)

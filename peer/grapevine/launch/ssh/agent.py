@@ -22,7 +22,7 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Final
 
-from grapevine.channel.messages import STEPS
+from grapevine.channel.variables import STEPS
 from grapevine.launch.folders.shared_folder import QUEUE
 from grapevine.launch.local.gpus import find_gpus
 from grapevine.launch.ssh import messages

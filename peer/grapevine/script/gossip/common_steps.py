@@ -9,7 +9,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from grapevine.allreduce.contribution import SKIPPED, Contribution, Sum
-from grapevine.channel.messages import Mixed, Offer
+from grapevine.channel.gossip import Mixed, Offer
 from grapevine.script.gossip.gradient_slots import GradientSlots
 from grapevine.script.gossip.participant import Participant
 from grapevine.script.gossip.saved_state import packed_apart

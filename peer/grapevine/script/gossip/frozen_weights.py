@@ -18,7 +18,8 @@ from torch import Tensor, nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.utils.hooks import RemovableHandle
 
-from grapevine.channel import messages as channel
+from grapevine.channel.gossip import Frozen, Weight
+from grapevine.channel.shared_memory import remove_file
 from grapevine.checkpoints.snapshot import BadSnapshot, pack_tree, unpack_tree
 from grapevine.script.daemon_connection import ClusterError, DaemonConnection
 from grapevine.script.state.constants import checksum, has_checksum
@@ -66,13 +67,12 @@ class FrozenWeights:
             lambda module, *_: self._made.update({next(numbers): module})
         )
 
-    def describe(self, mixed: Sequence[Tensor]) -> tuple[tuple[channel.Weight, ...], int]:
+    def describe(self, mixed: Sequence[Tensor]) -> tuple[tuple[Weight, ...], int]:
         """Return (the weights that may travel, the checksum of the private buffers). mixed: the tensors of the vector."""
         common, private = self._find(mixed)
         self._described, self._has_warned = [(name, weakref.ref(each)) for name, each in common], False
         weights = (
-            channel.Weight(f"{name} {[*each.shape]} {each.dtype}", checksum_of([each]), each.nbytes)
-            for name, each in common
+            Weight(f"{name} {[*each.shape]} {each.dtype}", checksum_of([each]), each.nbytes) for name, each in common
         )
         return tuple(weights), checksum_of(private) & SHORT
 
@@ -102,7 +102,7 @@ class FrozenWeights:
                         common.append((f"{path}.{name}", tensor))
         return common, private
 
-    def _serve(self, message: channel.Frozen) -> None:
+    def _serve(self, message: Frozen) -> None:
         """Send these weights to the daemon, or load them. Raises ClusterError."""
         tensors = [self._described[number][1]() for number in message.numbers]
         if not message.path:
@@ -115,7 +115,7 @@ class FrozenWeights:
         except BadSnapshot as error:
             raise ClusterError(f"the copy of the frozen weights {error}", ExitCode.LOST) from None
         finally:
-            channel.remove(Path(message.path))
+            remove_file(Path(message.path))
         for name, tensor, value in zip(names, tensors, values, strict=True):
             if tensor is None or not is_plain(tensor) or not isinstance(value, Tensor) or value.shape != tensor.shape:
                 problem = f"the frozen weight {name} has other values than on peer {message.peer}, and can't be copied"

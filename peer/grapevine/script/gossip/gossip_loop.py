@@ -15,8 +15,8 @@ from torch.optim import LBFGS, Optimizer
 
 from grapevine.allreduce.contribution import SKIPPED, Contribution, Sum
 from grapevine.balancing.shards import WHOLE
-from grapevine.channel import messages as channel
-from grapevine.channel.messages import Mixed
+from grapevine.channel.gossip import LATER_PHASE, Mixed
+from grapevine.channel.shared_memory import remove_file
 from grapevine.options.request import ClusterRequest
 from grapevine.script import stop_signals
 from grapevine.script.daemon_connection import ClusterError, DaemonConnection
@@ -270,7 +270,7 @@ class GossipLoop:
         script = self._join()
         script.begin()
         self._daemon.can_go_on, self._files.began_at = True, script.mixed.began_at
-        if script.mixed.position == channel.LATER_PHASE:
+        if script.mixed.position == LATER_PHASE:
             print_notice(
                 "the run is in a later phase; the script skips the steps before it, so its figures for them are wrong"
             )
@@ -290,9 +290,9 @@ class GossipLoop:
         with ExitStack() as files:
             try:
                 model = ModelVector(optimizers, earlier, has_own_data=request.has_own_data)
-                files.callback(channel.remove, Path((message := model.message).path))
+                files.callback(remove_file, Path((message := model.message).path))
                 if slots := GradientSlots(model) if sums or mixes else None:
-                    files.callback(channel.remove, slots.path)
+                    files.callback(remove_file, slots.path)
                     message = message._replace(gradient_path=str(slots.path), shapes=slots.shapes)
             except OSError as error:
                 raise ClusterError(f"can't share the model with the daemon: {error.strerror}") from None

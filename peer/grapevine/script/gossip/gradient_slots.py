@@ -8,7 +8,8 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from grapevine.channel import messages as channel
+from grapevine.channel.gossip import ABSENT, NUM_MARKS, PRESENT
+from grapevine.channel.shared_memory import make_file, map_vector
 from grapevine.script.gossip.model_vector import ModelVector
 from grapevine.script.step_gradients.gradient_vector import GradientVector
 
@@ -16,23 +17,23 @@ from grapevine.script.step_gradients.gradient_vector import GradientVector
 class GradientSlots:
     """The vector has a slot for each parameter, one for the change of all buffers, and then a flag for each slot.
 
-    path, shapes: as in `channel.Model`. Raises OSError if there is no room for the file."""
+    path, shapes: as in `Model`. Raises OSError if there is no room for the file."""
 
     def __init__(self, model: ModelVector) -> None:
         self._model, self._common = model, model.vector[model.message.num_params :]
         self._numbers = {id(each): number for number, each in enumerate(model.parameters)}
         self.shapes = (*((*each.shape, *[2] * each.is_complex()) for each in model.parameters), (len(self._common),))
         sizes = [*map(math.prod, self.shapes), len(self.shapes)]
-        self.path = channel.make_file(4 * sum(sizes))
-        *self._slots, self._flags = channel.map_vector(self.path, sum(sizes)).split_with_sizes(sizes)
+        self.path = make_file(4 * sum(sizes))
+        *self._slots, self._flags = map_vector(self.path, sum(sizes)).split_with_sizes(sizes)
 
     def write(self, gradient: GradientVector, present: int) -> None:
         """present: as in `Contribution`."""
         flags = [0.0] * len(self._numbers)
         for bit, slot, part in self._parts(gradient):
             self._slots[slot].copy_(part)
-            flags[slot] = channel.PRESENT if present >> bit & 1 else channel.ABSENT
-        self._flags.numpy()[:] = [*flags, channel.PRESENT]
+            flags[slot] = PRESENT if present >> bit & 1 else ABSENT
+        self._flags.numpy()[:] = [*flags, PRESENT]
         self._model.read_buffers(self._slots[-1]).sub_(self._common).nan_to_num_(0.0, 0.0, 0.0)
 
     def read(self, gradient: GradientVector) -> int:
@@ -44,14 +45,14 @@ class GradientSlots:
     def read_gradient(self, gradient: GradientVector) -> int:
         flags, present = self._flags.tolist(), 0
         for bit, slot, part in self._parts(gradient):
-            if flags[slot] == channel.PRESENT:
+            if flags[slot] == PRESENT:
                 part.copy_(self._slots[slot])
                 present |= 1 << bit
         return present
 
     def marks(self, step: int) -> tuple[float, ...]:
         """Return a few weights from all over the model, and the norms of tensors that take turns."""
-        tensors, count = [each.detach() for each in self._model.parameters if each.numel()], channel.NUM_MARKS // 2
+        tensors, count = [each.detach() for each in self._model.parameters if each.numel()], NUM_MARKS // 2
         chosen = [tensors[number * (len(tensors) - 1) // (count - 1)] for number in range(count)]
         values = [each[tuple(size * number // count for size in each.shape)] for number, each in enumerate(chosen)]
         turn = [tensors[(step * count + number) % len(tensors)] for number in range(min(count, len(tensors)))]

@@ -12,7 +12,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from grapevine.channel import messages as channel
+from grapevine.channel.gossip import Model
+from grapevine.channel.shared_memory import make_file, map_vector
 from grapevine.script.state.model_buffers import Buffer, ModelBuffers, models_of
 from grapevine.script.state.optimizer_state import parameters_of
 from grapevine.script.state.weights import named_weights
@@ -65,9 +66,9 @@ class ModelVector:
         }
         names = {name: places.get(id(each)) for name, each in named_weights(self.parameters).items()}
         fingerprint = hashlib.sha256(repr([self._shapes, len(found)]).encode()).hexdigest()
-        path = channel.make_file(4 * starts[-1])
-        self.vector = channel.map_vector(path, starts[-1])
-        self.message = channel.Model(str(path), starts[-1], starts[len(found)], fingerprint, json.dumps(names))
+        path = make_file(4 * starts[-1])
+        self.vector = map_vector(path, starts[-1])
+        self.message = Model(str(path), starts[-1], starts[len(found)], fingerprint, json.dumps(names))
         self.read()
 
     def has(self, optimizer: Optimizer) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from grapevine.channel import messages as channel
+from grapevine.channel.gossip import LATER_PHASE
 from grapevine.options.request import ClusterRequest
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.gossip.common_steps import CommonSteps
@@ -48,7 +48,7 @@ class Outcome:
     def failure(self, script: Participant) -> ClusterError | None:
         """Return why a script that ends now lacks the result of the training."""
         steps, position = script.count.steps, script.mixed.position
-        if position == channel.LATER_PHASE:
+        if position == LATER_PHASE:
             return ClusterError(EARLY_PHASE, ExitCode.CONFIG)
         if script.mixed.averaged.is_premature if script.has_mean else steps < script.first[0]:
             return ClusterError(PREMATURE.format(steps, position), ExitCode.CONFIG)

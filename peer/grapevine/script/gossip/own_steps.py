@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from grapevine.allreduce.contribution import SKIPPED, Contribution, Sum
-from grapevine.channel.messages import MixGradient
+from grapevine.channel.gossip import MixGradient
 from grapevine.script.gossip.accumulation import Accumulation
 from grapevine.script.gossip.gradient_slots import GradientSlots
 from grapevine.script.gossip.participant import Participant

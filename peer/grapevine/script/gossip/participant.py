@@ -13,8 +13,9 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from grapevine.allreduce.contribution import SKIPPED, Contribution, Sum
-from grapevine.channel import messages as channel
-from grapevine.channel.messages import Lengths, Mixed, MixGradient, Moved
+from grapevine.channel.connection import Message
+from grapevine.channel.gossip import Lengths, Mixed, MixGradient, Moved, Opened
+from grapevine.channel.messages import Save
 from grapevine.members.loop_progress import MAX_RATES
 from grapevine.options.request import ClusterRequest
 from grapevine.script.daemon_connection import DaemonConnection
@@ -170,7 +171,7 @@ class Participant(ABC):
 
     # requests
 
-    def ask(self, request: Moved | Lengths | MixGradient, since: float | None = None) -> channel.Message | None:
+    def ask(self, request: Moved | Lengths | MixGradient, since: float | None = None) -> Message | None:
         """Return the reply of the daemon; None: it has ended. since: when the loop has begun to prepare the request."""
         self._finish_request()
         since, self._awaits_reply = since or time.monotonic(), True
@@ -181,7 +182,7 @@ class Participant(ABC):
         self._times.add_wait(time.monotonic() - since, num_steps, self.model.vector.nbytes)
         return reply
 
-    def _finish_request(self) -> channel.Message | None:
+    def _finish_request(self) -> Message | None:
         """Wait for the reply to the open request. One stays open if the script catches a ctrl-C that comes meanwhile."""
         message = None
         while self._awaits_reply:
@@ -189,7 +190,7 @@ class Participant(ABC):
                 self.say_once(SLOW_SITE)
             message = self._daemon.receive()
             self._awaits_reply = not isinstance(message, Mixed | Lengths | MixGradient | None)
-            if isinstance(message, channel.Save):
+            if isinstance(message, Save):
                 self.save()
             elif isinstance(message, Mixed):
                 self._load(message)
@@ -203,8 +204,8 @@ class Participant(ABC):
         is_asked = False
         self._finish_request()
         while (message := self._daemon.receive(waits=False)) is not None:
-            is_asked |= isinstance(message, channel.Opened)
-            if isinstance(message, channel.Save):
+            is_asked |= isinstance(message, Opened)
+            if isinstance(message, Save):
                 self.save()
         return is_asked
 

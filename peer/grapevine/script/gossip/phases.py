@@ -10,7 +10,7 @@ from typing import Final
 
 from torch import Tensor, nn
 
-from grapevine.channel import messages as channel
+from grapevine.channel.gossip import Averaged, Ended, Model
 from grapevine.script.daemon_connection import DaemonConnection
 from grapevine.script.gossip.frozen_weights import FrozenWeights, checksum_of
 from grapevine.script.gossip.model_vector import ModelVector
@@ -27,7 +27,7 @@ OWN_BUFFERS: Final = (
 )
 ALONE: Final = "the script now trains other parameters, but the scripts of the other machines have ended"
 DIFFERENT: Final = "the machines have ended with different models: "
-#: The causes in `channel.Left`.
+#: The causes in `Left`.
 CAUSES: Final = {
     "phase": "only some scripts have trained a further phase",
     "trained": "a script has changed the model after the loop, for instance with its own best checkpoint or BatchNorm in train()",
@@ -53,7 +53,7 @@ class Phases:
         self._norms: list[tuple[weakref.ref[nn.Module], int | None]] = []
         self._warned: set[str] = set()
 
-    def begin(self, model: ModelVector, message: channel.Model) -> None:
+    def begin(self, model: ModelVector, message: Model) -> None:
         """Join the next phase of the run. Raises ClusterError."""
         self.number += 1
         if self.number > 1:
@@ -85,9 +85,9 @@ class Phases:
 
     def end_phase(self, save: Callable[[], object]) -> None:
         """Wait until the other scripts have reached their next phase too. If all have ended instead, the loop continues alone."""
-        self._finish(channel.Ended(goes_on=True), save)
+        self._finish(Ended(goes_on=True), save)
 
-    def keep_missing(self, averaged: channel.Averaged) -> None:
+    def keep_missing(self, averaged: Averaged) -> None:
         for each in averaged.missing:
             self.missing.append(
                 f"in phase {self.number}, the data of peer {each.site} were missing for {each.steps} steps"
@@ -95,9 +95,9 @@ class Phases:
 
     def end_script(self, model: ModelVector, save: Callable[[], object]) -> None:
         """Leave the run, and compare the final model with those of the others. save: as in `DaemonConnection.finish`."""
-        self._finish(channel.Ended(False, checksum_of(model.tensors()), self._untrained), save)
+        self._finish(Ended(False, checksum_of(model.tensors()), self._untrained), save)
 
-    def _finish(self, ended: channel.Ended, save: Callable[[], object]) -> None:
+    def _finish(self, ended: Ended, save: Callable[[], object]) -> None:
         self._daemon.send(ended)
         left = self._daemon.finish(save)
         if left.difference:

@@ -10,7 +10,8 @@ from typing import Any
 from torch import Tensor
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
-from grapevine.channel import messages as channel
+from grapevine.channel.gossip import Mixed, SumKey
+from grapevine.channel.shared_memory import remove_file
 from grapevine.checkpoints.snapshot import BadSnapshot, pack_tree, unpack_tree
 from grapevine.script.state.optimizer_state import StateError, schedulers_of
 from grapevine.script.state.training_state import TrainingState
@@ -37,7 +38,7 @@ def _without_schedules(state: TrainingState, gradients: Gradients) -> TrainingSt
     return state | {"schedulers": [], "optimizers": [each | {"settings": []} for each in state["optimizers"]]}
 
 
-def packed_apart(gradients: Gradients, model: Tensor, key: channel.SumKey, *, has_own: bool = True) -> Tensor:
+def packed_apart(gradients: Gradients, model: Tensor, key: SumKey, *, has_own: bool = True) -> Tensor:
     """Return the state of a script that exchanges gradients. Its moments are common, so they may leave a site. The rest may not."""
 
     def own() -> Any:
@@ -54,7 +55,7 @@ def packed_apart(gradients: Gradients, model: Tensor, key: channel.SumKey, *, ha
 class Received:
     """A state that the script loads after so many `steps`."""
 
-    def __init__(self, reply: channel.Mixed) -> None:
+    def __init__(self, reply: Mixed) -> None:
         self.steps, self._own, self._moments = reply.state_steps, _take(reply.state), _take(reply.moments)
 
     def restore(self, gradients: Gradients, *, is_in_step: bool) -> None:
@@ -75,5 +76,5 @@ def _take(path: str) -> bytes:
     if not path:
         return b""
     data = Path(path).read_bytes()
-    channel.remove(Path(path))
+    remove_file(Path(path))
     return data

@@ -8,7 +8,7 @@ from typing import Final
 
 from torch.optim import LBFGS, Optimizer
 
-from grapevine.channel.messages import OLD_RUN, Lengths
+from grapevine.channel.gossip import OLD_RUN, Lengths
 from grapevine.options.request import ClusterRequest
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.gossip.participant import Participant, trained_ids

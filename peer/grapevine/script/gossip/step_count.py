@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Final
 
-from grapevine.channel.messages import SumKey
+from grapevine.channel.gossip import SumKey
 
 #: A rounding error must not move the common step at the end of an epoch.
 ROUNDING: Final = 1e-8

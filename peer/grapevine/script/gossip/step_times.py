@@ -8,8 +8,7 @@ from typing import Final
 
 from grapevine.balancing.pace import Pace, cure_for
 from grapevine.balancing.shards import Part
-from grapevine.channel import messages as channel
-from grapevine.channel.messages import Mixed, Moved
+from grapevine.channel.gossip import Gain, Mixed, Moved
 from grapevine.options.request import ClusterRequest
 from grapevine.script.loader.batches import Batches
 from grapevine.system.own_process import print_notice
@@ -38,7 +37,7 @@ class StepTimes:
         cure = cure_for(request.compress_ratio) if request.sums_gradients else CURE
         self.pace = Pace(cure=cure, counts_samples=self._has_own_batches)
         self.loss: float | None = None
-        self._batches, self._new, self._gain = batches, _Unreported(), channel.Gain()
+        self._batches, self._new, self._gain = batches, _Unreported(), Gain()
         self._stepped_at = self._gain_at = 0.0
 
     def add_step(self, samples: float, mixed: Mixed) -> None:
@@ -61,7 +60,7 @@ class StepTimes:
         """Return a report with the figures since the last one."""
         new, self._new = self._new, _Unreported()
         if (now := time.monotonic()) >= self._gain_at:
-            self._gain_at, self._gain = now + GAIN_SECONDS, channel.Gain(self.pace.gain, *self.pace.limit())
+            self._gain_at, self._gain = now + GAIN_SECONDS, Gain(self.pace.gain, *self.pace.limit())
         return Moved(
             num_steps=new.num_steps,
             samples=max(round(new.samples), 1),

@@ -9,7 +9,7 @@ from typing import Any, Final
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import PolynomialLR
 
-from grapevine.channel.messages import Lengths
+from grapevine.channel.gossip import Lengths
 from grapevine.script.progress import running_frameworks
 from grapevine.script.state.optimizer_state import schedulers_of
 from grapevine.system.torch_internals import INNER_SCHEDULERS, MILESTONES

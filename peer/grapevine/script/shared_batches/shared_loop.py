@@ -27,14 +27,8 @@ from grapevine.allreduce.contribution import SKIPPED, Contribution, Sum, optimiz
 from grapevine.allreduce.low_rank import compressed_bytes
 from grapevine.balancing.pace import Pace, cure_for
 from grapevine.balancing.shards import Share
-from grapevine.channel import messages as channel
-from grapevine.channel.messages import (
-    Alone,
-    Restore,
-    Start,
-    Summed,
-    TrainingEnded,
-)
+from grapevine.channel.shared_batches import Alone, Project, Ready, Restore, Start, Step, Summed, TrainingEnded
+from grapevine.channel.shared_memory import remove_file
 from grapevine.checkpoints.snapshot import BadSnapshot, digest_tree, pack_tree, unpack_tree
 from grapevine.script.daemon_connection import ClusterError, DaemonConnection
 from grapevine.script.loader.batches import Batches, TrainingComplete
@@ -281,9 +275,7 @@ class SplitLoop:
         loss = self.gradients.loss if self._loss is None else self._loss
         factors = self.gradients.factors
         scratch = None if factors is None else self._daemon.number_of(factors.scratch)
-        self._daemon.send(
-            channel.Step(memory, contribution, computed, samples, self.batches.num_ahead, alone, loss, scratch)
-        )
+        self._daemon.send(Step(memory, contribution, computed, samples, self.batches.num_ahead, alone, loss, scratch))
         total = self._wait_for_sum()
         self._computes_since = time.monotonic()
         self.gradients.losses.is_idle = self._alone_until > 0
@@ -341,7 +333,7 @@ class SplitLoop:
         """Return the sum of a step, or None if the connection is lost."""
         while (message := self._daemon.receive()) is not None:
             match message:
-                case channel.Project() if self.gradients.factors is not None:
+                case Project() if self.gradients.factors is not None:
                     self.gradients.factors.project()
                     self._daemon.send(message)
                 case Summed():
@@ -436,7 +428,7 @@ class SplitLoop:
     def _load(self, path: Path, share: Share, is_final: bool) -> None:
         """Continue with the state of another machine."""
         state = unpack_tree(path.read_bytes())
-        channel.remove(path)
+        remove_file(path)
         if "refusal" in state:
             raise ClusterError(state["refusal"])
         try:
@@ -463,7 +455,7 @@ class SplitLoop:
         self._has_begun = True
         self._daemon.join()
         size = self._num_elements if self.batches.problem is None else 0  # whole batches of its own always help
-        self._daemon.send(channel.Ready(self._kind, self._whole_seconds, self._digest(), size))
+        self._daemon.send(Ready(self._kind, self._whole_seconds, self._digest(), size))
         if self.num_others + 1 < self._min_peers and not self._daemon.has_message(PATIENT_SECONDS):
             print_notice(f"waiting until {self._min_peers} machines are connected, at most two minutes")
         while (message := self._daemon.receive()) is not None:

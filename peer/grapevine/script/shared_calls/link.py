@@ -12,7 +12,7 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from grapevine.channel import messages as channel
+from grapevine.channel.shared_memory import make_file, map_vector
 from grapevine.protocols.shared_calls.messages import (
     FAILED,
     Ask,
@@ -154,9 +154,9 @@ class Link:
     def vector(self, size: int, dtype: torch.dtype) -> Tensor:
         """Return memory for the next sum [size], which the daemon can use too. dtype: float32 or bfloat16. Raises OSError."""
         if (num_bytes := size * dtype.itemsize) > len(self._memory):
-            path = channel.make_file(num_bytes + 2)  # the daemon uses a multiple of four bytes
+            path = make_file(num_bytes + 2)  # the daemon uses a multiple of four bytes
             with torch.inference_mode(False):
-                self._memory, self._new_file = channel.map_vector(path, num_bytes, torch.uint8), str(path)
+                self._memory, self._new_file = map_vector(path, num_bytes, torch.uint8), str(path)
         self._is_half, self._size = dtype is torch.bfloat16, size
         return self._memory[:num_bytes].view(dtype)
 

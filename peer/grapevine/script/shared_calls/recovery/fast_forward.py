@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
-from grapevine.channel import messages as channel
+from grapevine.channel.shared_memory import make_file, remove_file
 from grapevine.checkpoints.snapshot import BadSnapshot, pack_tree, unpack_tree
 from grapevine.protocols.shared_calls.messages import Offer, Position
 from grapevine.script.daemon_connection import ClusterError
@@ -220,7 +220,7 @@ class FastForward:
         facts |= {"first settings": self._first_settings, "variables": variables}
         try:
             packed = pack_tree(facts | read_state(self.training, is_final=is_final))
-            path = channel.make_file(packed.numel())
+            path = make_file(packed.numel())
             path.write_bytes(packed.numpy().data)
         except (StateError, BadSnapshot, OSError) as error:
             print_notice(f"can't save the state of the training: {getattr(error, 'strerror', error)}")
@@ -269,7 +269,7 @@ def _read(path: Path) -> dict[str, Any] | None:
     except (BadSnapshot, OSError, KeyError, TypeError, ValueError, OverflowError):
         return None
     finally:
-        channel.remove(path)
+        remove_file(path)
 
 
 def _versions(optimizers: Iterable[Optimizer]) -> int:

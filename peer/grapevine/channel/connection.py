@@ -1,0 +1,45 @@
+"""Sends and receives the messages of the channel, as JSON.
+
+A script connects to its daemon over the loopback interface. Both prove with a key that they belong together."""
+
+from __future__ import annotations
+
+import socket
+from multiprocessing.connection import Client, Connection
+from typing import Final, TypeAlias
+
+from grapevine.channel.gossip import GossipMessage
+from grapevine.channel.gradient_worker import Compute, Computed
+from grapevine.channel.messages import CommonMessage
+from grapevine.channel.shared_batches import BatchMessage
+from grapevine.wire.encoding import Encoding
+
+Message: TypeAlias = CommonMessage | BatchMessage | GossipMessage | Compute | Computed
+_ENCODING: Final = Encoding[Message](Message)
+
+
+def send(connection: Connection, message: Message) -> None:
+    """Send a message to the other process. Raises OSError if that process has ended."""
+    connection.send_bytes(_ENCODING.encode(message))
+
+
+def receive(connection: Connection) -> Message:
+    """Wait for the next message of the other process. Raises EOFError or OSError if that process has ended."""
+    return _ENCODING.decode(connection.recv_bytes())
+
+
+def open_connection(address: tuple[str, int], key: bytes) -> Connection:
+    """Connect to the daemon of this loop."""
+    connection = Client(address, "AF_INET", authkey=key)
+    send_at_once(connection)
+    return connection
+
+
+def send_at_once(connection: Connection) -> None:
+    """Make the connection blocking, and send each message at once. Otherwise, the system waits for more data after a part of one."""
+    used = socket.socket(fileno=connection.fileno())
+    try:
+        used.setblocking(True)
+        used.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    finally:
+        used.detach()  # the connection stays open

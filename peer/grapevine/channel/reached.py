@@ -1,0 +1,28 @@
+"""The file in which a script tells its launcher how far it is."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+
+class Reached(NamedTuple):
+    """How far the first script of a daemon is. withheld: the files that it has not written, because it was fast-forwarding."""
+
+    steps: int = 0
+    withheld: Sequence[str] = ()
+
+    def save(self, folder: Path) -> None:
+        with contextlib.suppress(OSError):
+            (folder / "reached.new").write_text(json.dumps(self))
+            os.replace(folder / "reached.new", folder / "reached")
+
+    @classmethod
+    def load(cls, folder: Path) -> Reached:
+        with contextlib.suppress(OSError, ValueError):
+            return cls(*json.loads((folder / "reached").read_text()))
+        return cls()

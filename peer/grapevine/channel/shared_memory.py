@@ -1,0 +1,70 @@
+"""Vectors and states in memory that two processes use: a file that both map, or memory that was mapped before a fork."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import mmap
+import os
+import shutil
+import tempfile
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    import torch
+    from torch import Tensor
+
+
+def make_file(num_bytes: int = 0) -> Path:
+    """Make a temporary file, filled with so many zeros.
+
+    If the folder for temporary files is full or missing, use shared memory. Raises OSError if that fails too."""
+    try:
+        return _make_file(None, num_bytes)
+    except OSError as error:
+        with contextlib.suppress(OSError):
+            return _make_file("/dev/shm", num_bytes)
+        why = f"{error.strerror}: the folder for temporary files needs {num_bytes / 1e6:,.0f} MB; set TMPDIR to another folder"
+        raise OSError(error.errno, why) from None
+
+
+def _make_file(folder: str | None, num_bytes: int) -> Path:
+    if num_bytes > shutil.disk_usage(folder or tempfile.gettempdir()).free:  # another machine can name any size
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+    descriptor, name = tempfile.mkstemp(prefix="grapevine-", dir=folder)
+    try:
+        with os.fdopen(descriptor, "wb") as file:
+            for start in range(0, num_bytes, 1 << 20):  # a file with holes could exceed the space of the disk later
+                file.write(bytes(min(1 << 20, num_bytes - start)))
+    except OSError:
+        remove_file(Path(name))
+        raise
+    return Path(name)
+
+
+def map_vector(path: Path | None, num_elements: int, dtype: torch.dtype | None = None) -> Tensor:
+    """Return a vector [num_elements] of float32 or another type, in memory that other processes can use too.
+
+    path: the file that they all map. None: the memory has no file, and is shared with the processes that are forked from this one later."""
+    import torch  # loading torch takes seconds, and not every user of this module needs vectors
+
+    dtype = dtype or torch.float32
+    num_bytes = num_elements * dtype.itemsize
+    if path is None:
+        return torch.frombuffer(mmap.mmap(-1, num_bytes), dtype=dtype)
+    with path.open("r+b") as file:
+        return torch.frombuffer(mmap.mmap(file.fileno(), num_bytes), dtype=dtype)
+
+
+def take_vector(path: Path, num_elements: int, dtype: torch.dtype | None = None) -> Tensor:
+    """Return the vector in a file of the other process, and delete the file."""
+    vector = map_vector(path, num_elements, dtype)
+    remove_file(path)
+    return vector
+
+
+def remove_file(path: Path) -> None:
+    """Delete a file. Some systems refuse this while a process uses it; they clear the folder for temporary files later."""
+    with contextlib.suppress(OSError):
+        path.unlink()

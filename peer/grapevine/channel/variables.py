@@ -1,0 +1,27 @@
+"""The names of the environment variables that launchers set for a script or a machine."""
+
+from __future__ import annotations
+
+from typing import Final
+
+#: The address of the daemon and its key.
+DAEMON: Final = "GRAPEVINE_LOOP"
+#: The number of cores, if several loops on this computer share them.
+CORES: Final = "GRAPEVINE_CORES"
+#: The time at which the scripts of this computer were started, if others run in the same folder.
+STARTED: Final = "GRAPEVINE_STARTED"
+#: A folder for the files of a loop that nobody needs after the run.
+FILES: Final = "GRAPEVINE_FILES"
+#: A file to which the first script adds its warnings, so that those of the others are not repeated.
+WARNINGS: Final = "GRAPEVINE_WARNINGS"
+#: The folder of a script that must not write results (launch/folders/private_copy.py).
+PRIVATE: Final = "GRAPEVINE_PRIVATE"
+#: The name that ssh and Slurm give the cluster, as HOST:PORT. Their machines can have different `--join` addresses.
+CLUSTER: Final = "GRAPEVINE_CLUSTER"
+#: The number that ssh and Slurm give a machine's first process, for `{peer}`. A colon and the
+#: distance between its numbers can follow.
+FIRST: Final = "GRAPEVINE_FIRST"
+#: A file that always has the number of steps of the first script (launch/ssh/agent.py).
+STEPS: Final = "GRAPEVINE_STEPS"
+#: The file that a child of a script creates if it has not used the cluster (script/children.py).
+UNUSED: Final = "GRAPEVINE_UNUSED"
