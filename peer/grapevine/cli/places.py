@@ -10,6 +10,7 @@ from typing import Annotated, Any, Final
 import typer
 
 from grapevine.channel.variables import CLUSTER, FIRST
+from grapevine.cli.options import switch
 from grapevine.cli.script_help import MACHINES
 from grapevine.launch import slurm
 from grapevine.launch.local.gpus import find_gpus
@@ -17,6 +18,7 @@ from grapevine.launch.local.resuming import with_checkpoints
 from grapevine.launch.sessions.listener import MIN_SHARED_SECONDS
 from grapevine.launch.ssh.folder import MAX_MEGABYTES
 from grapevine.launch.ssh.hosts import parse_hosts, read_hostfile
+from grapevine.launch.ssh.install.plan import make_plan
 from grapevine.launch.ssh.job import PORT, Job
 from grapevine.launch.ssh.launcher import launch_on_hosts
 from grapevine.options.config import flag
@@ -55,6 +57,23 @@ Python = Annotated[
         hidden=True,
     ),
 ]
+Install = Annotated[
+    bool | None,
+    switch(
+        "--install",
+        "Give each host an environment in its cache, with this Grapevine and the package versions of this machine",
+        rich_help_panel=MACHINES,
+    ),
+]
+Requirements = Annotated[
+    Path | None,
+    typer.Option(
+        "--requirements",
+        metavar="FILE",
+        help="Like --install, with the packages of this requirements file",
+        rich_help_panel=MACHINES,
+    ),
+]
 Copy = Annotated[
     list[Path] | None,
     typer.Option(
@@ -87,7 +106,7 @@ Port = Annotated[
     ),
 ]
 
-ONLY_WITH_HOSTS: Final = ("python", "copy", "env")
+ONLY_WITH_HOSTS: Final = ("python", "copy", "env", "install", "requirements")
 #: The launcher handles these options of the run. The hosts get all others as they are.
 OF_LAUNCHER: Final = ("checkpoint", "secret_file", "peers")
 
@@ -153,6 +172,8 @@ def run_on_hosts(context: typer.Context, options: ScriptOptions, words: list[str
         log_dir=given["log_dir"] and _absolute(given["log_dir"]),
         options=options,
     )
+    if given["install"] or given["requirements"]:
+        job.install = make_plan(given["requirements"] and Path(given["requirements"]), job.variables)
     return run_loop(launch_on_hosts(job))
 
 

@@ -137,6 +137,8 @@ def run(
     local: Local = None,
     hosts: places.Hosts = None,
     hostfile: places.Hostfile = None,
+    install: places.Install = None,
+    requirements: places.Requirements = None,
     python: places.Python = None,
     copy: places.Copy = None,
     env: places.Env = None,

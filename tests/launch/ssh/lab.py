@@ -9,7 +9,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
@@ -136,8 +136,8 @@ class Lab:
             for each in (*self.processes(name, "grapevine").values(), *_named_grapevine(self.home(name)))
         ]
 
-    def start_sshd(self, *, shares_folder: bool = False) -> None:
-        """The names of the hosts are only aliases in the laptop's configuration."""
+    def start_sshd(self, *, shares_folder: bool = False, hidden: Sequence[str] = ()) -> None:
+        """The names of the hosts are only aliases in the laptop's configuration. hidden: folders that are empty on the hosts."""
         key, config = self.folder / "key", self.folder / "ssh_config"
         subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", key], check=True)
         known = self.folder / "known_hosts"
@@ -155,7 +155,8 @@ class Lab:
                 f"ListenAddress {self.address(name)}\nHostKey {key}\nAuthorizedKeysFile {key}.pub\nStrictModes no\nPidFile none\n"
                 f"SetEnv HOME={home} TMPDIR={home}/tmp PYTHONPATH={home}/modules OMP_NUM_THREADS=1\n"
             )
-            hide = "" if shares_folder else f"mount -t tmpfs none {shlex.quote(str(self.project.parent))}"
+            empty = [*hidden, *[str(self.project.parent)] * (not shares_folder)]
+            hide = "\n".join(f"mount -t tmpfs none {shlex.quote(each)}" for each in empty)
             script = f"cd /\n{hide}\nmount -t tmpfs none /run\nmkdir /run/sshd\nexec /usr/sbin/sshd -De -f {home}/sshd_config"
             self.start(script, on=name).wait_for("Server listening")
 

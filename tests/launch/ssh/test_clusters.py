@@ -50,7 +50,7 @@ def wait_for_step(lab: Lab, step: int, *names: str) -> None:
 
 def test_the_ssh_command_of_the_guide_has_the_result_of_python(lab: Lab, expected: Expected) -> None:
     lab.start_sshd()
-    done = lab.start(guide_commands("--hosts")).finish()
+    done = lab.start(guide_commands("run --hosts")).finish()
     expected.check(done, lab.project)
     assert "carol (1 process, copy)" in done.err
     assert not lab.leftovers()
@@ -143,7 +143,7 @@ def test_hosts_that_lack_something_are_named_with_the_cure(lab: Lab, expected: E
     done = lab.start(f"{RUN} --python '~/env/bin/python' train.py --epochs 3").finish()
     expected.check(done, lab.project)
     assert re.search("alice takes no part: it has no ~/env/bin/python; install Python .* --python", done.err)
-    assert re.search("bob takes no part: its .*env/bin/python lacks Grapevine .* -m pip install", done.err)
+    assert re.search("bob takes no part: its .*env/bin/python lacks Grapevine .*; add --install", done.err)
 
 
 def test_the_others_train_if_the_first_host_lacks_a_package_and_one_the_port(lab: Lab, expected: Expected) -> None:
@@ -153,7 +153,7 @@ def test_the_others_train_if_the_first_host_lacks_a_package_and_one_the_port(lab
     lab.start(f"exec python -m http.server --bind {lab.address('bob')} 7000", on="bob").wait_for("Serving")
     done = lab.start(f"{RUN} train.py --epochs 3 --needs rare").finish()
     expected.check(done, lab.project)
-    assert re.search("alice takes no part: it lacks the module rare; .* -m pip install", done.err)
+    assert re.search("alice takes no part: its .* lacks the module rare; add --install", done.err)
     assert re.search("bob takes no part: it can't listen on port 7000: .* --port", done.err)
 
 

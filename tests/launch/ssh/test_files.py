@@ -216,7 +216,9 @@ def test_others_cannot_read_a_file_before_it_has_its_mode(tmp_path: Path) -> Non
 
 
 async def test_an_interrupted_command_keeps_the_newest_checkpoint_of_all_hosts(tmp_path: Path) -> None:
-    job = SimpleNamespace(hosts=[], folders=[tmp_path / "project"], named=[], checkpoints=tmp_path / "saved")
+    job = SimpleNamespace(
+        install=None, hosts=[], folders=[tmp_path / "project"], named=[], checkpoints=tmp_path / "saved"
+    )
     job.options = read_options({})
     launcher = Launcher(cast(Any, job), cast(Any, SimpleNamespace(notify=print)))
     async with connected(tmp_path / "a") as first, connected(tmp_path / "b") as second:

@@ -13,11 +13,11 @@ import pytest
 
 from grapevine.channel.variables import CLUSTER, FIRST
 from grapevine.launch.ssh.attempt import Attempt
-from grapevine.launch.ssh.connection import search_script
 from grapevine.launch.ssh.hosts import Host, parse_hosts, read_hostfile
 from grapevine.launch.ssh.job import Job
 from grapevine.launch.ssh.launcher import Launcher
 from grapevine.launch.ssh.messages import Probe, Ready, Start
+from grapevine.launch.ssh.pythons import agent_search
 from grapevine.launch.ssh.supervisor import Supervisor
 from grapevine.options.scripts import read_options
 from tests.conftest import Grapevine
@@ -41,6 +41,8 @@ def test_the_hostfiles_of_deepspeed_and_mpi_are_understood(tmp_path: Path) -> No
         ("--hosts a --copy absent", "--copy: there is no file or folder absent"),
         ("--hosts a --env ABSENT_VARIABLE", "write NAME=VALUE"),
         ("--copy .", "--copy: this option needs --hosts"),
+        ("--install", "--install: this option needs --hosts"),
+        ("--hosts a --requirements absent", "--requirements: can't read absent"),
         ("--port 7000", "--port: this option needs --hosts"),
     ],
 )
@@ -169,7 +171,7 @@ def test_a_python_that_only_a_login_shell_has_is_found(tmp_path: Path, monkeypat
         path.chmod(0o755)
     monkeypatch.setattr("sys.executable", "/absent/python")
     variables = {"PATH": f"{tmp_path}:/usr/bin:/bin", "SHELL": str(tmp_path / "shell")}
-    assert "ssh.agent" in subprocess.check_output(["sh"], input=search_script([]), env=variables, text=True)
+    assert "ssh.agent" in subprocess.check_output(["sh"], input=agent_search([]).script, env=variables, text=True)
 
 
 async def test_a_host_that_starts_again_keeps_the_name_of_its_cluster() -> None:

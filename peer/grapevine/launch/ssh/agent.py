@@ -125,12 +125,7 @@ class Agent:
 
     def serve(self, source: IO[bytes]) -> None:
         """Handle messages until the input ends."""
-        while len(head := source.read(messages.LENGTHS.size)) == messages.LENGTHS.size:
-            text, data = [source.read(length) for length in messages.LENGTHS.unpack(head)]
-            try:
-                message = messages.decode(text)
-            except ValueError:  # the connection has ended inside a frame
-                return
+        for message, data in messages.frames(source):
             self.heard_at = time.monotonic()
             work = partial(self._try, partial(self._handle, message, data))
             if isinstance(message, Setup | Start | Listing | Fetch):  # these can take long, and Pings need answers
@@ -256,6 +251,7 @@ class Agent:
         variables = {
             "PATH": os.pathsep.join([os.path.dirname(sys.executable), os.environ.get("PATH", os.defpath)]),
             "PWD": str(self._folder),
+            messages.ROOT: str(self._place.root) if self._folder.is_relative_to(self._place.root) else "",
             STEPS: str(self._place.temporary / ".steps"),
             "PYTHONUNBUFFERED": "1",
             "TMPDIR": str(self._place.temporary),

@@ -1,19 +1,17 @@
-"""One ssh connection to the agent of a host. It finds a Python with Grapevine there."""
+"""One ssh connection to the agent of a host, or to its installer."""
 
 from __future__ import annotations
 
 import asyncio
 import os
 import re
-import shlex
-import sys
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
-from pathlib import Path
 from typing import Final, TypeVar
 
 from grapevine.launch.ssh import messages
-from grapevine.launch.ssh.messages import Ended, Failed, Message, Output, Part, Ping
+from grapevine.launch.ssh.messages import Ended, Failed, Message, Output, Part, Ping, Progress
+from grapevine.launch.ssh.pythons import MISSING, Search
 from grapevine.system.event_loop import first_of
 from grapevine.system.version import __version__
 
@@ -29,27 +27,8 @@ OPTIONS: Final = (
 )
 #: How long an agent has to start, and to end.
 START_SECONDS, END_SECONDS = 90.0, 20.0
-#: A request fails if the agent sends neither its answer nor a part of a file for so many seconds, as when its disk hangs.
+#: A request fails if the agent sends no answer, progress or part of a file for so many seconds, as when its disk hangs.
 ANSWER_SECONDS: Final = 600.0
-#: This goes to the input of `sh`, so it needs no quoting for the user's shell. It is one command, which `sh` reads before it runs it.
-SEARCH: Final = """{{
-attempt() {{
-  [ -n "$1" ] && command -v "$1" >/dev/null || return 0
-  "$1" -P -c 'import grapevine.launch.ssh' </dev/null >/dev/null 2>&1 && exec "$1" -P -m grapevine.launch.ssh.agent
-  found=${{found:-$(command -v "$1")}}
-}}
-{attempts}
-echo; echo "grapevine missing $found"; exit
-}}
-"""
-#: The Pythons of the command `grapevine` and of the shell, also with the PATH of a login and of a terminal, where conda is activated.
-USUAL: Final = """
-attempt "$(sed -n '1s/^#!//p' "$(command -v grapevine)" 2>/dev/null)"
-attempt python3
-for flag in -lc -ic; do
-  attempt "$("${SHELL:-sh}" $flag 'command -v python3' </dev/null 2>/dev/null | tail -n 1)"
-done
-"""
 #: Errors of ssh that another attempt does not cure.
 REFUSED: Final = re.compile("Permission denied|Host key verification failed|Too many authentication failures")
 
@@ -62,18 +41,9 @@ class Unusable(Exception):
     """The user must change something before the host can take part. The message is the reason and the cure."""
 
 
-def search_script(pythons: Sequence[str]) -> str:
-    """Return the script that starts the agent. pythons: those of `--python`. Without them, the same path as here comes first."""
-    same = [sys.executable]
-    with suppress(ValueError, RuntimeError):
-        same.append(f"~/{Path(sys.executable).relative_to(Path.home())}")
-    quoted = [f'"$HOME"/{shlex.quote(path[2:])}' if path[:2] == "~/" else shlex.quote(path) for path in pythons or same]
-    return SEARCH.format(attempts="\n".join(f"attempt {path}" for path in quoted) + ("" if pythons else USUAL))
-
-
 class Connection:
-    """on_event: called with each Output, Ended and Ping. on_part: with each Part. closed: done when the connection has ended, with the
-    reason."""
+    """on_event: called with each Output, Ended, Ping and Progress. on_part: with each Part. closed: done when the connection has ended,
+    with the reason."""
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         assert process.stdin is not None
@@ -83,7 +53,7 @@ class Connection:
         self.closed: asyncio.Future[Lost | Unusable] = asyncio.get_running_loop().create_future()
         self._process, self._input, self._output = process, process.stdin, process.stdout
         self._answers: asyncio.Queue[Message | None] = asyncio.Queue()
-        self._num_asked = self._num_parts = 0  # requests without an answer, and Parts so far
+        self._num_asked = self._num_parts = 0  # requests without an answer, and Parts and Progress so far
         self._errors = b""
         self._tasks = [asyncio.create_task(self._read_errors())]
 
@@ -119,25 +89,17 @@ class Connection:
                 self._end(Unusable(f"it has not answered with a {kind.__name__}"))
         raise self.closed.result()
 
-    async def open(self, name: str, pythons: Sequence[str]) -> None:
+    async def open(self, name: str, search: Search) -> None:
         """Start the agent. Raise Lost or Unusable."""
-        self._input.write(os.fsencode(search_script(pythons)))
-        install = "-m pip install PATH`, with the path of a clone of Grapevine"
+        self._input.write(os.fsencode(search.script))
         while line := (await self._output.readline()).decode(errors="replace"):
             if line.startswith(messages.GREETING):
                 if (version := line.split()[-1]) != __version__:
-                    raise Unusable(f"it has Grapevine {version}; install {__version__} there, as on this machine")
+                    raise Unusable(f"it has Grapevine {version}, but this machine has {__version__}; add --install")
                 self._tasks += [asyncio.create_task(self._read()), asyncio.create_task(self._ping())]
                 return
-            if line.startswith("grapevine missing"):
-                if python := line.removeprefix("grapevine missing").strip():
-                    raise Unusable(
-                        f"its {python} lacks Grapevine {__version__}; run there `{python} {install}, or name another Python with --python"
-                    )
-                raise Unusable(
-                    f"it has no {' or '.join(pythons) or 'python3'}; install Python 3.11 or newer and Grapevine there, or name its "
-                    "Python with --python"
-                )
+            if line.startswith(MISSING):
+                raise Unusable(search.explain(line))
         reason = await self._reason()
         if REFUSED.search(reason):
             raise Unusable(
@@ -189,7 +151,8 @@ class Connection:
                     continue
                 if isinstance(message, Failed):
                     self._end(Unusable(message.sentence))
-                elif isinstance(message, Output | Ended | Ping):
+                elif isinstance(message, Output | Ended | Ping | Progress):
+                    self._num_parts += isinstance(message, Progress)
                     self.on_event(message, data)
                 elif isinstance(message, Part):
                     self._num_parts += 1
@@ -221,7 +184,7 @@ class Connection:
 
 
 @asynccontextmanager
-async def connect(name: str, pythons: Sequence[str]) -> AsyncIterator[Connection]:
+async def connect(name: str, search: Search) -> AsyncIterator[Connection]:
     """Yield a connection to a new agent on a host. Raise Lost or Unusable."""
     pipe = asyncio.subprocess.PIPE
     # In a session of its own, ssh does not get the terminal's ctrl-C, and can still fetch the results.
@@ -235,7 +198,7 @@ async def connect(name: str, pythons: Sequence[str]) -> AsyncIterator[Connection
     connection = Connection(process)
     try:
         try:
-            await asyncio.wait_for(connection.open(name, pythons), START_SECONDS)
+            await asyncio.wait_for(connection.open(name, search), START_SECONDS)
         except (TimeoutError, asyncio.CancelledError) as error:
             with suppress(ProcessLookupError):
                 process.kill()

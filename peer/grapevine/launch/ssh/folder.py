@@ -60,6 +60,14 @@ class Copy:
             yield from parts(str(path), path)
 
 
+def package_files(top: Path) -> dict[Path, bool]:
+    """Return the files of a module or package in a source tree, and whether git ignores each. Of the ignored files only code counts,
+    which a build may generate."""
+    kept = {*_walk(top, _ignored(top if top.is_dir() else top.parent), ())}
+    found = (path for path in _walk(top, None, ()) if path.is_file())
+    return {path: path not in kept for path in found if path in kept or path.suffix in (".py", ".so")}
+
+
 def _check_size(folder: Path, sizes: Counter[str]) -> None:
     if sizes.total() > MAX_MEGABYTES * 1e6:
         largest = os.path.relpath(folder / sizes.most_common(1)[0][0])

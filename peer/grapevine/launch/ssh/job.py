@@ -15,6 +15,7 @@ from typing import Final
 from grapevine.launch.ssh.connection import Connection, Unusable
 from grapevine.launch.ssh.folder import Copy
 from grapevine.launch.ssh.hosts import Host
+from grapevine.launch.ssh.install.plan import Plan
 from grapevine.launch.ssh.messages import Listing, Ready, Setup
 from grapevine.launch.ssh.transfer import CHECKPOINTS, parts, stamp
 from grapevine.options.request import SLOTS
@@ -29,7 +30,7 @@ KEY_FILE: Final = "hosts.key"
 @dataclass
 class Job:
     """script: its path, or else None. words: the options that each host gets, the script and its arguments. named: the paths of `--copy`.
-    variables: for the environment of the script. options: those of the run. All paths are absolute."""
+    variables: for the environment of the script. options: those of the run. install: for `--install`. All paths are absolute."""
 
     hosts: Sequence[Host]
     script: Path | None
@@ -42,6 +43,7 @@ class Job:
     checkpoints: Path | None
     log_dir: Path | None
     options: ScriptOptions
+    install: Plan | None = field(default=None, repr=False)
 
     def count_peers(self, present: int, absent: int) -> int | None:
         """Return the value of `--peers` for all starts of all hosts, or None if the run has no fixed size. Raise ConfigError.
@@ -63,6 +65,15 @@ class Job:
         waits = self.options.splits_loader and "min_peers" not in self.options.given and not is_late
         return [f"--peers={peers}"] * (peers is not None) + [f"--min-peers={present}"] * (waits and present != peers)
 
+    @property
+    def cure_for_module(self) -> str:
+        """What the user can do if a host lacks a module."""
+        if self.install is None:
+            return "add --install, which gives it the packages of this machine"
+        if self.install.message.requirements:
+            return "add its package to the file of --requirements"
+        return "install its package on this machine, or list the packages with --requirements FILE"
+
     @cached_property
     def folders(self) -> list[Path]:
         """The current folder, and that of the script if it is elsewhere."""
@@ -73,6 +84,8 @@ class Job:
     def copy(self) -> Copy:
         """Raises ConfigError."""
         left_out = {path for path in (self.checkpoints, self.log_dir) if path}
+        if self.install is not None:  # only the installer needs the wheels
+            left_out |= {Path(os.path.abspath(each)) for each in self.install.files.values() if isinstance(each, Path)}
         return Copy(self.folders, [self.script] if self.script else [], self.named, left_out)
 
     @cached_property

@@ -7,10 +7,13 @@ from __future__ import annotations
 
 import json
 import struct
-from typing import Final, NamedTuple, TypeAlias, get_args
+from collections.abc import Iterator
+from typing import IO, Final, NamedTuple, TypeAlias, get_args
 
 #: The first line of an agent, before its version. The start files of a shell may print other lines before it.
 GREETING: Final = "grapevine agent"
+#: The variable with the folder under which a host has the launcher's paths. It is empty in a shared folder.
+ROOT: Final = "GRAPEVINE_COPY_ROOT"
 LENGTHS: Final = struct.Struct(">II")
 #: The launcher sends a Ping after each pause, and the agent returns it. Both give up after so many seconds without a message.
 PING_SECONDS, SILENT_SECONDS = 2.0, 30.0
@@ -109,6 +112,38 @@ class Ping(NamedTuple):
     steps: int = 0
 
 
+class Install(NamedTuple):
+    """The request to an installer. The answer is Installed.
+
+    pins: exact versions. requirements, constraints: the lines of files for pip, instead of pins. key: a hash of all these. files: the
+    launcher's archives that pip may use. wheels, wheels_key: the launcher's own packages, and their hash. needed: the names of the
+    packages without which no script runs. variables: for pip."""
+
+    key: str
+    pins: list[str]
+    requirements: list[str]
+    constraints: list[str]
+    files: list[str]
+    wheels_key: str
+    wheels: list[str]
+    needed: list[str]
+    variables: dict[str, str]
+
+
+class Installed(NamedTuple):
+    """python: that of the environment. If it is empty, the launcher sends the Parts of the lacking files, and repeats its request."""
+
+    python: str
+    lacking: list[str]
+
+
+class Progress(NamedTuple):
+    """What an installer does now. is_notice: whether the user must see this text in any case."""
+
+    text: str
+    is_notice: bool = False
+
+
 Message: TypeAlias = (
     Setup
     | Ready
@@ -124,6 +159,9 @@ Message: TypeAlias = (
     | DropCheckpoints
     | Failed
     | Ping
+    | Install
+    | Installed
+    | Progress
 )
 KINDS: Final = {kind.__name__: kind for kind in get_args(Message)}
 
@@ -137,3 +175,12 @@ def decode(text: bytes) -> Message:
     kind, *fields = json.loads(text)
     message: Message = KINDS[kind](*fields)
     return message
+
+
+def frames(source: IO[bytes]) -> Iterator[tuple[Message, bytes]]:
+    """Yield the messages of a stream with their bytes, until it ends."""
+    while len(head := source.read(LENGTHS.size)) == LENGTHS.size:
+        text, data = [source.read(length) for length in LENGTHS.unpack(head)]
+        if (len(text), len(data)) != LENGTHS.unpack(head):
+            return
+        yield decode(text), data

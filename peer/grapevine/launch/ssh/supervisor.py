@@ -14,8 +14,10 @@ from grapevine.channel.variables import CLUSTER, FIRST
 from grapevine.launch.ssh.attempt import Attempt
 from grapevine.launch.ssh.connection import Connection, Lost, Unusable, connect
 from grapevine.launch.ssh.hosts import Host
+from grapevine.launch.ssh.install.client import Installations
 from grapevine.launch.ssh.job import Job
 from grapevine.launch.ssh.messages import Ended, Message, Output, Ping, Probe, Ready, Start
+from grapevine.launch.ssh.pythons import agent_search
 from grapevine.launch.ssh.terminal import Terminal
 from grapevine.system.exit_codes import ExitCode
 
@@ -41,6 +43,7 @@ class Supervisor:
         self.attempts: list[Attempt] = []
         self.changed, self.is_ending, self.code = asyncio.Event(), False, int(ExitCode.ABSENT)
         self._job, self._terminal = job, terminal
+        self._installations = Installations(job.install, job.pythons, terminal) if job.install else None
         self._addresses: dict[Host, str] = {}
         self._sizes: dict[Host, int] = {}
         self._numbers: dict[Host, range] = {}  # for `{peer}`
@@ -147,7 +150,8 @@ class Supervisor:
         while not self.is_ending:
             began = time.monotonic()
             try:
-                async with connect(host.name, self._job.pythons) as connection:
+                pythons = [await self._installations.prepare(host.name)] if self._installations else self._job.pythons
+                async with connect(host.name, agent_search(pythons)) as connection:
                     ready, is_late = await self._job.set_up(host, connection), first.done()
                     if ready.problem:  # after a lost connection, the earlier agent may have the port for a while
                         problem = (
@@ -307,9 +311,7 @@ class Supervisor:
             return False
         lines, earlier = attempt.last_lines, self.running
         if missing := MISSING.match("".join(lines[-1:])):
-            raise Unusable(
-                f"it lacks the module {missing[1]}; install its package there with `{attempt.ready.python} -m pip install`"
-            )
+            raise Unusable(f"its {attempt.ready.python} lacks the module {missing[1]}; {self._job.cure_for_module}")
         if any(map(OTHER_TRAINING.search, lines)):  # a host without checkpoints would begin again, and replace them
             self.is_ending, self.code = True, code
             self._terminal.notify("\n".join([f"{attempt.name} can't continue the training:", *lines]))

@@ -46,7 +46,7 @@ class Terminal:
 
     def add(self, attempt: Attempt, number: int, data: bytes) -> None:
         """Handle output of any host. number: that of the stream."""
-        self._log(attempt.name, data)
+        self.log(attempt.name, data)
         if number == 2:
             attempt.see_errors(data)
         for piece in attempt.notices.split(data) if number == 2 else [data]:
@@ -80,7 +80,8 @@ class Terminal:
         _write_all(number, data)
         self._num_written += len(data)
 
-    def _log(self, name: str, data: bytes) -> None:
+    def log(self, name: str, data: bytes) -> None:
+        """Add to the file of a host in `--log-dir`."""
         if name in self._logs:
             try:
                 with self._logs[name].open("ab") as file:

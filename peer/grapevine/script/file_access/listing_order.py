@@ -46,6 +46,7 @@ def common_order(agree: Callable[[int, bytes], bytes]) -> AbstractContextManager
     """List folders in the common order inside a `with` block. agree: returns the first value that any machine has had for a key."""
     libraries = tuple(
         {os.path.join(prefix, name, "") for prefix in (sys.prefix, sys.base_prefix) for name in ("lib", "Lib")}
+        | {os.path.join(folder, "") for folder in sys.path if str(folder).endswith("site-packages")}
     )
 
     def ordered(path: Any, entries: list[T], names: Sequence[Any]) -> list[T]:

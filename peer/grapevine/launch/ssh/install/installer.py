@@ -1,0 +1,188 @@
+"""The process that makes the environment on a host. It imports only Python's own modules, and those that client.py sends with it.
+
+An environment has two layers, and each is named by a hash of its content. The base has the packages from an index. A small layer inside it
+has Grapevine and the other packages from the launcher, so a change of these does not install torch again. Neither replaces a package that
+a running script may use."""
+
+from __future__ import annotations
+
+import fcntl
+import hashlib
+import json
+import os
+import platform
+import re
+import shutil
+import signal
+import sys
+import threading
+import time
+import venv
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from importlib.metadata import distributions
+from pathlib import Path
+from typing import Final
+
+from grapevine.launch.ssh.install.link import Link, disk_failure
+from grapevine.launch.ssh.install.pip_runs import Failure, Pip, name_of, site_of
+from grapevine.launch.ssh.messages import (
+    GREETING,
+    SILENT_SECONDS,
+    Failed,
+    Install,
+    Installed,
+    Progress,
+)
+from grapevine.system.version import __version__
+
+#: A layer without this file is the rest of an interrupted installation. The file lists the packages to try again.
+STATE: Final = "left-out.json"
+
+
+def _left_out(layer: Path) -> list[str] | None:
+    """Return None if the layer does not exist, or is incomplete."""
+    with suppress(OSError, ValueError):
+        if (layer / "bin/python").exists():
+            return list(json.loads((layer / STATE).read_text()))
+    return None
+
+
+@contextmanager
+def _building(layer: Path, packages: list[str]) -> Iterator[list[str]]:
+    """Yield the packages that a layer lacks. The block leaves those in the list that it can't install."""
+    try:
+        if (lacking := _left_out(layer)) is None:
+            venv.create(layer, clear=True, symlinks=True)  # without pip, this works without Debian's python3-venv
+            lacking = [*packages]
+        yield lacking
+        (layer / "new").write_text(json.dumps(lacking))
+        (layer / "new").replace(layer / STATE)
+    finally:
+        if not (layer / STATE).exists():
+            shutil.rmtree(layer, ignore_errors=True)
+
+
+class Environment:
+    """The environment of a plan on this host. Raises OSError."""
+
+    def __init__(self, link: Link, plan: Install) -> None:
+        self._link, self._plan = link, plan
+        cache = Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache", "grapevine-environments").expanduser().absolute()
+        cache.mkdir(parents=True, exist_ok=True)
+        # Hosts with one home folder share an environment if they are alike, and if its file system has locks.
+        kind = [os.path.realpath(sys.executable), sys.version_info[:2], platform.machine(), platform.libc_ver()]
+        with (cache / "probe.lock").open("a+") as probe:
+            try:
+                fcntl.flock(probe, fcntl.LOCK_SH)
+            except OSError:
+                kind.append(platform.node())
+        self._base = cache / hashlib.sha256(repr((plan.key, kind)).encode()).hexdigest()[:12]
+        self._top, self._work = self._base / plan.wheels_key, self._base.with_suffix(".tmp")
+
+    def make(self) -> Path:
+        """Install what is missing, and return the Python. Raise Failure or OSError."""
+        if _left_out(self._base) != [] or _left_out(self._top) != []:
+            with self._locked() as pip:
+                if _left_out(self._base) != []:
+                    self._make_base(pip)
+                if _left_out(self._top) != []:
+                    self._make_top(pip)
+        return self._top / "bin/python"
+
+    @contextmanager
+    def _locked(self) -> Iterator[Pip]:
+        with self._base.with_suffix(".lock").open("a+") as lock:
+            while _is_taken(lock.fileno()):
+                self._link.send(Progress("waiting for another installation in this home folder"))
+                time.sleep(1.0)
+            shutil.rmtree(self._work, ignore_errors=True)
+            self._work.mkdir(mode=0o700, exist_ok=True)
+            try:
+                yield Pip(self._link, self._plan, self._work, lock.fileno())
+            finally:
+                shutil.rmtree(self._work, ignore_errors=True)
+
+    def _make_base(self, pip: Pip) -> None:
+        plan, base = self._plan, self._base
+        with _building(base, plan.pins) as lacking:
+            what = "the requirements" if plan.requirements else f"{len(lacking)} package{'s' * (len(lacking) != 1)}"
+            self._link.send(Progress(f"installing {what} in {base}", is_notice=True))
+            self._link.fetch(plan.files, self._work)
+            if plan.requirements:
+                self._install_requirements(pip)
+                return
+            # Without dependencies, pip also copies an environment whose versions contradict each other.
+            pins = sorted({*lacking} & {*plan.pins}, key=lambda each: (name_of(each) not in plan.needed, each))
+            lacking[:] = pip.install_each(base, pins, "--no-deps", "--ignore-installed")
+            lacking += self._install_for_platform(pip)
+
+    def _install_requirements(self, pip: Pip) -> None:
+        lines, constraints = self._plan.requirements, self._file("constraints", self._plan.constraints)
+        errors = ""
+        if any("--hash" in line for line in lines):  # pip would demand hashes for Grapevine's dependencies too
+            hashed = self._file("requirements", [line for line in lines if "--hash" in line or line[0] == "-"])
+            errors = pip.run(self._base, "--no-deps", "-r", hashed)
+        plain = self._file("requirements", [re.sub(r"--hash[= ]\S+|--require-hashes", "", line) for line in lines])
+        if errors := errors or pip.run(self._base, "-r", plain, "-c", constraints):
+            raise Failure(f"it can't install the requirements together with those of Grapevine\n{errors}")
+
+    def _install_for_platform(self, pip: Pip) -> list[str]:
+        """Add the dependencies that the launcher's platform or build does not have, such as CUDA for torch. Return those that fail."""
+        present = [*distributions(path=[str(site_of(self._base))])]
+        known = {*map(name_of, (*self._plan.pins, *self._plan.wheels))}
+        lines = {line for each in present for line in each.requires or () if re.search(r";(?!.*\bextra\b)", line)}
+        versions = self._file("constraints", [f"{each.name}=={each.version}" for each in present])
+        return pip.install_each(
+            self._base, sorted(each for each in lines if name_of(each) not in known), "-c", versions
+        )
+
+    def _make_top(self, pip: Pip) -> None:
+        base, top = self._base, self._top
+        with _building(top, self._plan.wheels) as lacking:
+            self._link.fetch(lacking, self._work)
+            lacking[:] = pip.install_each(top, lacking, "--no-deps", "--ignore-installed", "--no-index")
+            (site_of(top) / "base.pth").write_text(f"import site; site.addsitedir({str(site_of(base))!a})\n")
+            for program in (base / "bin").iterdir():  # commands such as `accelerate` must see both layers
+                if program.is_file() and not (own := top / "bin" / program.name).exists():
+                    if (data := program.read_bytes()).startswith(b"#!"):
+                        own.write_bytes(data.replace(bytes(base / "bin"), bytes(top / "bin")))
+                        own.chmod(0o755)
+                    else:
+                        own.symlink_to(program)
+
+    def _file(self, name: str, lines: Sequence[str]) -> str:
+        (self._work / name).write_text("\n".join(lines))
+        return name
+
+
+def _is_taken(lock: int) -> bool:
+    try:
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+    return False
+
+
+def _end(*_: object) -> None:
+    signal.signal(signal.SIGALRM, signal.SIG_IGN)  # a second one would interrupt the cleanup
+    raise SystemExit
+
+
+def main() -> None:
+    link = Link()
+    for number in (signal.SIGALRM, signal.SIGHUP, signal.SIGTERM):
+        signal.signal(number, _end)
+    signal.alarm(int(SILENT_SECONDS))
+    os.write(1, f"\n{GREETING} {__version__}\n".encode())
+    threading.Thread(target=link.serve, daemon=True).start()
+    try:
+        plan = link.requests.get()
+        os.environ.update(plan.variables)
+        link.send(Installed(str(Environment(link, plan).make()), []))
+    except OSError as error:
+        link.send(disk_failure(error))
+    except Exception as error:
+        link.send(Failed(str(error) if isinstance(error, Failure) else repr(error)))
+    finally:
+        os._exit(0)
