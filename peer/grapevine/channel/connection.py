@@ -15,17 +15,17 @@ from grapevine.channel.shared_batches import BatchMessage
 from grapevine.wire.encoding import Encoding
 
 Message: TypeAlias = CommonMessage | BatchMessage | GossipMessage | Compute | Computed
-_ENCODING: Final = Encoding[Message](Message)
+ENCODING: Final = Encoding[Message](Message)
 
 
 def send(connection: Connection, message: Message) -> None:
     """Send a message to the other process. Raises OSError if that process has ended."""
-    connection.send_bytes(_ENCODING.encode(message))
+    connection.send_bytes(ENCODING.encode(message))
 
 
 def receive(connection: Connection) -> Message:
     """Wait for the next message of the other process. Raises EOFError or OSError if that process has ended."""
-    return _ENCODING.decode(connection.recv_bytes())
+    return ENCODING.decode(connection.recv_bytes())
 
 
 def open_connection(address: tuple[str, int], key: bytes) -> Connection:

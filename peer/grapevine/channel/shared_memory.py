@@ -64,6 +64,13 @@ def take_vector(path: Path, num_elements: int, dtype: torch.dtype | None = None)
     return vector
 
 
+def take_bytes(path: str) -> Tensor:
+    """Return all bytes in a file of the other process, and delete the file."""
+    import torch
+
+    return take_vector(Path(path), os.path.getsize(path), torch.uint8)
+
+
 def remove_file(path: Path) -> None:
     """Delete a file. Some systems refuse this while a process uses it; they clear the folder for temporary files later."""
     with contextlib.suppress(OSError):

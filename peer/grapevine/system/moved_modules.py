@@ -23,6 +23,7 @@ MOVED: Final = MappingProxyType(
         "grapevine.daemon.loop_link": "grapevine.daemon.shared_batches.loop_link",
         "grapevine.daemon.metrics": "grapevine.monitoring.metrics",
         "grapevine.daemon.prometheus_metrics": "grapevine.monitoring.prometheus_metrics",
+        "grapevine.daemon.script_connection": "grapevine.daemon.gossip.script_connection",
         "grapevine.daemon.script_end": "grapevine.daemon.gossip.script_end",
         "grapevine.daemon.script_link": "grapevine.daemon.gossip.script_link",
         "grapevine.daemon.script_trainer": "grapevine.daemon.gossip.script_trainer",

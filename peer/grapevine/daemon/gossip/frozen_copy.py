@@ -18,8 +18,8 @@ from torch import Tensor
 from grapevine.channel.gossip import Frozen, Model, Weight
 from grapevine.channel.shared_memory import make_file, remove_file, take_vector
 from grapevine.daemon.control_links import ControlLinks
+from grapevine.daemon.gossip.script_connection import ScriptConnection
 from grapevine.daemon.gossip.script_requests import REQUESTS, ListFrozen, Request, SendFrozen, as_reply
-from grapevine.daemon.script_connection import ScriptConnection
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.transport.client import PeerUnreachable
 from grapevine.wire.encoding import Encoding

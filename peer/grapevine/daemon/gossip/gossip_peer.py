@@ -23,13 +23,13 @@ from grapevine.daemon.gossip.gradient_trainer import GradientTrainer
 from grapevine.daemon.gossip.neighbor_link import NeighborLink
 from grapevine.daemon.gossip.neighbor_round import NeighborRounds, NeighborTrainer
 from grapevine.daemon.gossip.phase_end import PhaseEnd
+from grapevine.daemon.gossip.script_connection import ScriptConnection
 from grapevine.daemon.gossip.script_link import ScriptLink
 from grapevine.daemon.gossip.script_trainer import ScriptTrainer
 from grapevine.daemon.gossip.site_watch import SiteWatch
 from grapevine.daemon.mean_model import checksum
 from grapevine.daemon.peer import Peer
 from grapevine.daemon.peer_parts import Parts, identity
-from grapevine.daemon.script_connection import ScriptConnection
 from grapevine.daemon.script_watch import TimeLeft, is_cut_off
 from grapevine.members.script_status import MAX_TEXT, ScriptStatus
 from grapevine.monitoring.report.figures import Measured, PeerSummary

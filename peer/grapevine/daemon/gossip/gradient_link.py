@@ -17,10 +17,10 @@ from grapevine.checkpoints.snapshot import BadSnapshot, unpack_tree
 from grapevine.daemon.gossip.gradient_log import AFTER
 from grapevine.daemon.gossip.gradient_ring import GradientRing
 from grapevine.daemon.gossip.gradient_trainer import GradientTrainer
+from grapevine.daemon.gossip.script_connection import ScriptConnection
 from grapevine.daemon.gossip.script_end import other_loops
 from grapevine.daemon.gossip.script_link import ScriptLink, as_file
 from grapevine.daemon.peer import Peer
-from grapevine.daemon.script_connection import ScriptConnection
 from grapevine.transport.client import PeerUnreachable
 
 log = logging.getLogger("grapevine.peer")

@@ -21,10 +21,10 @@ from grapevine.channel.gossip import OLD_RUN, Lengths, Mixed, Moved, Opened
 from grapevine.channel.messages import Finish, Save
 from grapevine.channel.shared_memory import make_file
 from grapevine.daemon.control_links import Change
+from grapevine.daemon.gossip.script_connection import ScriptConnection
 from grapevine.daemon.gossip.script_end import STUCK_SECONDS, ScriptEnd, other_loops
 from grapevine.daemon.gossip.script_trainer import ScriptTrainer
 from grapevine.daemon.peer import Peer
-from grapevine.daemon.script_connection import ScriptConnection
 from grapevine.members.digest import publish_every
 from grapevine.members.loop_progress import LoopProgress
 from grapevine.protocols.gossip.ring import RingAlgorithm

@@ -1,4 +1,4 @@
-"""The daemon's end of the connection to a training loop in another process (grapevine/channel/messages.py)."""
+"""The daemon's end of the connection to a training loop in another process (channel/shared_batches.py)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from grapevine.allreduce.vector_sum import time_limit
-from grapevine.channel.connection import Message, receive, send
+from grapevine.channel.connection import ENCODING, Message
 from grapevine.channel.messages import Advanced, DaemonFailed, Export, Exported, Finish, Interrupt, Left, Save, Saved
 from grapevine.channel.shared_batches import (
     Memory,
@@ -27,7 +27,8 @@ from grapevine.channel.shared_batches import (
     Summed,
     TrainingEnded,
 )
-from grapevine.channel.shared_memory import make_file, map_vector, remove_file, take_vector
+from grapevine.channel.shared_memory import make_file, map_vector, remove_file, take_bytes, take_vector
+from grapevine.daemon.script_socket import ScriptSocket
 from grapevine.daemon.shared_batches.driver import StepDriver
 from grapevine.protocols.shared_batches.events import Begin, Donate, Ended, Failed, Load, Rested, Result, StepEvent
 from grapevine.protocols.shared_batches.messages import Gradient, Origin
@@ -64,7 +65,7 @@ class LoopLink:
         self.is_complete = self.was_interrupted = False
         self.is_stopped: Callable[[], bool] = lambda: False
         self.on_advanced: Callable[[Advanced], object] = lambda advanced: None
-        self._connection = connection
+        self._socket = ScriptSocket(connection)
         self._on_finished = on_finished
         self._events = asyncio.get_running_loop()
         self._vectors: dict[int, Tensor] = {}
@@ -77,18 +78,16 @@ class LoopLink:
 
     def run(self) -> None:
         """Read the messages of the loop from now on."""
-        self._events.add_reader(self._connection.fileno(), self._read)
+        self._socket.listen(ENCODING.decode, self._receive, self._on_end)
 
     def close(self) -> None:
-        with suppress(OSError, ValueError):
-            self._events.remove_reader(self._connection.fileno())
-        self._connection.close()
+        self._socket.close()
         self._remove_state()
         self._exported(None)
 
     async def weights(self) -> Tensor | None:
         """Return the packed weights of the loop after its next step; None if there is none."""
-        if self._connection.closed:
+        if self._socket.is_closed:
             return None
         if self._export is None:
             self._export = self._events.create_future()
@@ -101,18 +100,15 @@ class LoopLink:
             export.set_result(weights)
 
     def send(self, message: Message) -> None:
-        with suppress(OSError, ValueError):  # the loop has ended; `_read` notices it
-            send(self._connection, message)
+        self._socket.write(ENCODING.encode(message))
 
     # messages of the loop
 
-    def _read(self) -> None:
-        try:
-            message = receive(self._connection)
-        except (EOFError, OSError, ValueError):
-            self.close()
-            self._on_finished(False)
-            return
+    def _on_end(self) -> None:
+        self.close()
+        self._on_finished(False)
+
+    def _receive(self, message: Message) -> None:
         match message:
             case Ready(after, whole_seconds, digest, num_elements):
                 self.stepping.begin(after, None if digest is None else Origin(0, digest), whole_seconds, num_elements)
@@ -123,9 +119,9 @@ class LoopLink:
             case Project(number) if number == self._projected[0]:
                 self._projected[1].set()
             case Saved(path):
-                self.stepping.saved(take_vector(Path(path), Path(path).stat().st_size, torch.uint8))
+                self.stepping.saved(take_bytes(path))
             case Exported(path):
-                self._exported(take_vector(Path(path), Path(path).stat().st_size, torch.uint8) if path else None)
+                self._exported(take_bytes(path) if path else None)
             case Advanced():
                 self.on_advanced(message)
             case Interrupt():

@@ -5,11 +5,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import threading
 from collections import deque
 from collections.abc import Callable, Coroutine, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -19,8 +17,8 @@ import torch
 from torch import Tensor
 
 from grapevine.allreduce.host_sum import HostSum
-from grapevine.channel.connection import send_at_once
-from grapevine.channel.shared_memory import make_file, map_vector, remove_file
+from grapevine.channel.shared_memory import make_file, remove_file, take_bytes
+from grapevine.daemon.script_socket import ScriptSocket
 from grapevine.daemon.shared_calls.checkpoints import CallCheckpoints
 from grapevine.daemon.shared_calls.plan_events import PlanEvents
 from grapevine.daemon.shared_calls.sums import CallSums
@@ -66,9 +64,8 @@ class CallDriver:
         self._addresses = addresses
         self._on_totals, self._changes = on_totals, changes
         self._events = asyncio.get_running_loop()
-        self._script: Connection | None = None
+        self._script: ScriptSocket | None = None
         self._writer = ThreadPoolExecutor(1, "reply to the script")
-        self._writing = threading.Lock()
         self.sums = CallSums(
             member.slot,
             transport,
@@ -91,9 +88,8 @@ class CallDriver:
 
     def serve(self, script: Connection) -> None:
         """Answer the requests of the script from now on."""
-        self._script = script
-        self._events.add_reader(script.fileno(), self._read)
-        send_at_once(script)  # uvloop has made it non-blocking, but a long message arrives in several parts
+        self._script = ScriptSocket(script)
+        self._script.listen(decode, self._on_request, self.close)
 
     def close(self) -> None:
         """Take part no longer."""
@@ -102,11 +98,10 @@ class CallDriver:
         self.sums.leave_stream()
         self.member.leave(self._events.time())
         self._carry_out()
-        script, self._script, self._is_closed = self._script, None, True
+        self._is_closed = True
         self._neighbors.pop(self.member.slot, None)
-        if script is not None:
-            self._events.remove_reader(script.fileno())
-            self._writer.submit(script.close)
+        if self._script is not None:
+            self._script.close(self._writer)
         self._writer.shutdown(wait=False)
         if self._timer is not None:
             self._timer.cancel()
@@ -149,13 +144,7 @@ class CallDriver:
             self.member.receive(peer, message, self._events.time())
             self._carry_out()
 
-    def _read(self) -> None:
-        assert self._script is not None
-        try:
-            ask = decode(self._script.recv_bytes())
-        except (EOFError, OSError):
-            self.close()
-            return
+    def _on_request(self, ask: Message) -> None:
         if isinstance(ask, Progress):
             self.sums.fill(ask)
             return
@@ -163,9 +152,9 @@ class CallDriver:
         self.sums.leave_stream()
         self.sums.dtype = torch.bfloat16 if ask.is_half else torch.float32
         if ask.vector:
-            self.sums.memory = _take(Path(ask.vector))
+            self.sums.memory = take_bytes(ask.vector)
         if ask.saved:
-            self.state, self._saved_at = _take(Path(ask.saved)), self._events.time()
+            self.state, self._saved_at = take_bytes(ask.saved), self._events.time()
         if ask.totals is not None:
             before, self.totals = self.totals, ask.totals
             self._on_totals(before, ask.totals)
@@ -231,9 +220,8 @@ class CallDriver:
                 self._write(encode(view))
 
     def _write(self, data: bytes) -> None:
-        if (script := self._script) is not None:
-            with self._writing, suppress(OSError, ValueError):  # the script has ended; `_read` notices it
-                script.send_bytes(data)
+        if self._script is not None:
+            self._script.write(data)
 
     def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
         task = asyncio.create_task(work, name=name)
@@ -274,10 +262,3 @@ class CallDriver:
         self._files = [*self._files[-1:], path]
         path.write_bytes(content)
         return path
-
-
-def _take(path: Path) -> Tensor:
-    """Return the bytes in a file of the script, and delete the file."""
-    content = map_vector(path, path.stat().st_size, torch.uint8)
-    remove_file(path)
-    return content

@@ -9,8 +9,8 @@ from torch import Tensor
 
 from grapevine.channel.gossip import LATER_PHASE, Averaged, Ended, Lengths, Mixed, Moved
 from grapevine.channel.messages import Left
+from grapevine.daemon.gossip.script_connection import ScriptConnection
 from grapevine.daemon.gossip.script_requests import REQUESTS, SendPhase
-from grapevine.daemon.script_connection import ScriptConnection
 from grapevine.launch.slots.start import Slot
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.transport.client import PeerClient, PeerUnreachable

@@ -24,8 +24,8 @@ from grapevine.channel.messages import Joined, Left
 from grapevine.channel.shared_memory import take_vector
 from grapevine.checkpoints.phases import folder_of, next_run, phase_of
 from grapevine.daemon.gossip.gossip_peer import GossipPeer
+from grapevine.daemon.gossip.script_connection import ScriptConnection
 from grapevine.daemon.gossip.script_requests import REQUESTS, Absent, SendPhase, as_reply
-from grapevine.daemon.script_connection import ScriptConnection
 from grapevine.launch.addresses import page_port
 from grapevine.launch.sessions.earlier_phases import fetch_phase, skip_phase
 from grapevine.launch.sessions.early_ends import Absences, Needed, report

@@ -1,4 +1,4 @@
-"""The daemon's end of the connection to a script that is the trainer of a gossip algorithm (grapevine/channel/messages.py)."""
+"""The daemon's end of the connection to a script that is the trainer of a gossip algorithm (channel/gossip.py)."""
 
 from __future__ import annotations
 
@@ -6,16 +6,15 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from multiprocessing.connection import Connection
-from pathlib import Path
 from typing import Final
 
-import torch
 from torch import Tensor
 
-from grapevine.channel.connection import Message, receive, send
+from grapevine.channel.connection import ENCODING, Message
 from grapevine.channel.gossip import Ended, Frozen
 from grapevine.channel.messages import Advanced, Interrupt, Saved
-from grapevine.channel.shared_memory import take_vector
+from grapevine.channel.shared_memory import take_bytes
+from grapevine.daemon.script_socket import ScriptSocket
 
 #: At the end, the daemon waits so many seconds until the script closes the connection, so that it can read the last message.
 CLOSE_SECONDS: Final = 1.0
@@ -34,9 +33,9 @@ class ScriptConnection:
         self.on_frozen: Callable[[Frozen], object] = lambda reply: None
         self.on_ended: Callable[[Ended], object] = lambda ended: None
         self.closed = asyncio.Event()
-        self._connection = connection
+        self._socket = ScriptSocket(connection)
         self._requests: asyncio.Queue[Message | None] = asyncio.Queue()  # it waits for the reply to each
-        asyncio.get_running_loop().add_reader(connection.fileno(), self._read)
+        self._socket.listen(ENCODING.decode, self._receive, self._close)
 
     @property
     def is_closed(self) -> bool:
@@ -47,8 +46,7 @@ class ScriptConnection:
         return None if self.is_closed and self._requests.empty() else await self._requests.get()
 
     def send(self, message: Message) -> None:
-        with suppress(OSError, ValueError):  # `_read` notices that the script has ended
-            send(self._connection, message)
+        self._socket.write(ENCODING.encode(message))
 
     async def finish(self) -> None:
         try:
@@ -59,17 +57,11 @@ class ScriptConnection:
 
     def _close(self) -> None:
         if not self.is_closed:
-            asyncio.get_running_loop().remove_reader(self._connection.fileno())
-            self._connection.close()
+            self._socket.close()
             self.closed.set()
             self._requests.put_nowait(None)
 
-    def _read(self) -> None:
-        try:
-            message = receive(self._connection)
-        except (EOFError, OSError, ValueError):
-            self._close()
-            return
+    def _receive(self, message: Message) -> None:
         match message:
             case Advanced():
                 self.on_advanced(message)
@@ -80,7 +72,7 @@ class ScriptConnection:
             case Interrupt():
                 self.was_interrupted = True
             case Saved(path, steps):
-                state = take_vector(Path(path), Path(path).stat().st_size, torch.uint8) if path else None
+                state = take_bytes(path) if path else None
                 self.on_saved(state, steps)
             case _:
                 self._requests.put_nowait(message)

@@ -1,0 +1,35 @@
+"""Tests the daemon's end of the connection to a script."""
+
+from __future__ import annotations
+
+import asyncio
+
+import uvloop
+
+from grapevine.daemon.script_socket import ScriptSocket
+from grapevine.launch.sessions.listener import ScriptListener
+from grapevine.script.daemon_connection import connect
+
+
+def test_a_message_that_exceeds_the_buffers_of_the_socket_is_not_the_end_of_the_script() -> None:
+    size, sizes = 1 << 24, list[int]()
+
+    def script(variable: str) -> None:
+        with connect(variable, 0) as connection:
+            connection.send_bytes(bytes(size))
+
+    async def daemon() -> None:
+        listener, ended = ScriptListener(), asyncio.Event()
+        sending = asyncio.create_task(asyncio.to_thread(script, listener.variable))
+        socket = ScriptSocket(await listener.loop(0))
+        listener.close()
+
+        def end() -> None:
+            socket.close()
+            ended.set()
+
+        socket.listen(len, sizes.append, end)
+        await asyncio.gather(sending, ended.wait())
+
+    uvloop.run(daemon())
+    assert sizes == [size]
