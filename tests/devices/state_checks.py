@@ -6,9 +6,9 @@ import torch
 from torch import nn
 
 from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
+from grapevine.script.devices import transfers
 from grapevine.script.loader.random_order import StepRandom
 from grapevine.script.shared_calls.recovery.state import Training, read_state, restore_state
-from grapevine.script.step_gradients import transfers
 from grapevine.training.task import seeded
 from tests.devices import fake
 from tests.devices.device import IS_FAKE, open_device

@@ -57,3 +57,20 @@ def generator_state(device: torch.device) -> Tensor:
 
 def restore_generator(device: torch.device, state: Tensor) -> None:
     torch.get_device_module(device.type).set_rng_state(state, device)
+
+
+def synchronize(device: torch.device) -> None:
+    """Wait until a device has done all its work."""
+    if is_accelerator(device):
+        torch.get_device_module(device).synchronize(*(() if device.type == "mps" else (device,)))
+
+
+def has_streams(device: torch.device) -> bool:
+    """Return whether a device can copy while it computes."""
+    backend = torch.get_device_module(device)
+    return device.type != "cpu" and all(hasattr(backend, name) for name in ("Stream", "Event", "current_stream"))
+
+
+def has_pinned_memory(device: torch.device) -> bool:
+    """Return whether the host can go on during a copy to or from this device. With Apple's GPUs, it can't."""
+    return device.type not in ("cpu", "mps")

@@ -14,10 +14,10 @@ from torch.optim import Optimizer
 
 from grapevine.channel.gossip import Model
 from grapevine.channel.shared_memory import make_file, map_vector
+from grapevine.script.devices.transfers import Pair, copy_from_host, copy_to_host, pairs_of
 from grapevine.script.state.model_buffers import Buffer, ModelBuffers, models_of
 from grapevine.script.state.optimizer_state import parameters_of
 from grapevine.script.state.weights import named_weights
-from grapevine.script.step_gradients.transfers import Pair, copy_from_host, copy_to_host, pairs_of
 from grapevine.system.torch_internals import NormBase
 
 #: A buffer with a value of this size stays on its machine.

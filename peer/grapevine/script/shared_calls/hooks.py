@@ -20,6 +20,8 @@ from torch.nn.parameter import is_lazy
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 from torch.utils.data import DataLoader
 
+from grapevine.script.devices.timing import Stopwatch
+from grapevine.script.devices.transfers import fetch
 from grapevine.script.group_of_one import refuse_other_parallelism
 from grapevine.script.patching import Method, outside_compiler, patched, replaced_code
 from grapevine.script.shared_calls.calls.lazy_result import LazyResult
@@ -40,9 +42,9 @@ from grapevine.script.shared_calls.reduction.gradients import PendingGradients
 from grapevine.script.shared_calls.reduction.group import Group
 from grapevine.script.shared_calls.tensors.call_context import is_transformed
 from grapevine.script.shared_calls.tensors.digests import fingerprint, number_of
-from grapevine.script.shared_calls.tensors.transfers import Stopwatch, fetch, has_streams
 from grapevine.script.shared_calls.tensors.trees import Opaque, Tree, take_apart
 from grapevine.system.torch_internals import ORIGINAL_MODULE, UNSCALE_GRADIENTS, loaded_compiler, tree_map_only
+from grapevine.training.devices import has_streams
 
 #: A module has at most so many kinds of calls. Others are computed as if there were no cluster.
 MAX_KINDS = 64

@@ -12,10 +12,10 @@ import torch
 from torch import Tensor
 
 from grapevine.allreduce.contribution import Adder
+from grapevine.script.devices.transfers import Pair, copy_from_host, copy_to_host
 from grapevine.script.step_gradients.agreement import NUM_MARKS
 from grapevine.script.step_gradients.factors import Factors
 from grapevine.script.step_gradients.mean_buffers import ROUNDING, MeanBuffers
-from grapevine.script.step_gradients.transfers import Pair, copy_from_host, copy_to_host
 from grapevine.system.torch_internals import storage_id, storage_use_count
 
 #: The attribute of a gradient which shows that it is the mean of all machines.

@@ -26,6 +26,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 from torch.utils.hooks import RemovableHandle
 
 from grapevine.allreduce.contribution import Adder, Contribution, Sum
+from grapevine.script.devices.timing import CopyTime
 from grapevine.script.patching import Method, before_clipping, outside_compiler, patched
 from grapevine.script.state.model_buffers import ModelBuffers
 from grapevine.script.state.optimizer_state import read_optimizer, restore_optimizer
@@ -36,7 +37,6 @@ from grapevine.script.step_gradients.factors import Factors
 from grapevine.script.step_gradients.gradient_vector import GradientVector, one_thread
 from grapevine.script.step_gradients.losses import Losses
 from grapevine.script.step_gradients.mean_buffers import MeanBuffers
-from grapevine.script.step_gradients.transfers import CopyTime
 from grapevine.system.torch_internals import is_traceable_wrapper_subclass
 from grapevine.training.devices import accelerators_of
 

@@ -15,9 +15,9 @@ from typing import Final
 import torch
 from torch import Tensor
 
+from grapevine.script.devices.transfers import Pair, copy_from_host, copy_to_host, pairs_of
 from grapevine.script.state.constants import checksum, is_large
 from grapevine.script.state.model_buffers import Buffer
-from grapevine.script.step_gradients.transfers import Pair, copy_from_host, copy_to_host, pairs_of
 
 #: A mean that differs less from the machine's own value is only a rounding error. Otherwise constant buffers would change slowly.
 ROUNDING: Final = 1e-6

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
 from grapevine.protocols.shared_calls.messages import Entry, split
+from grapevine.script.devices.transfers import upload
 from grapevine.script.shared_calls.calls.divided import DividedCall, Output
 from grapevine.script.shared_calls.calls.lazy_result import LazyResult
 from grapevine.script.shared_calls.calls.replays import Chance, Drawn, Replays, advance, seed_from_generator, state_of
@@ -36,12 +37,12 @@ from grapevine.script.shared_calls.tensors.packing import (
     travelling,
     unpack,
 )
-from grapevine.script.shared_calls.tensors.transfers import synchronize, upload
 from grapevine.script.shared_calls.tensors.trees import Form, Opaque, Tree, take_apart, tensors_of
 from grapevine.script.shared_calls.trials.joins import weight_of
 from grapevine.script.shared_calls.trials.trial import Trial
 from grapevine.script.shared_calls.trials.watch import Watch
 from grapevine.system.torch_internals import call_module, next_node_number, own_children
+from grapevine.training.devices import synchronize
 
 #: The ways to count agree if no row differs by more.
 AGREEMENT: Final = 1e-9

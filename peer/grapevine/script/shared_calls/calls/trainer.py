@@ -24,9 +24,9 @@ from grapevine.script.shared_calls.reduction.gradients import Backward, PendingG
 from grapevine.script.shared_calls.tensors.call_context import has_hooks, own_random
 from grapevine.script.shared_calls.tensors.digests import fingerprint, number_of
 from grapevine.script.shared_calls.tensors.packing import describe, on_host, pack, unpack
-from grapevine.script.shared_calls.tensors.transfers import synchronize
 from grapevine.script.shared_calls.trials.watch import Watch
 from grapevine.system.torch_internals import tree_leaves
+from grapevine.training.devices import synchronize
 
 #: A trainer collects figures for its log in attributes whose names contain one of these words. Their changes travel with the loss.
 FIGURES: Final = ("metric", "total_train_tokens")

@@ -16,11 +16,11 @@ import torch
 from torch import Tensor
 
 from grapevine.protocols.shared_calls.messages import FAILED, Role
+from grapevine.script.devices.staging import Staging
 from grapevine.script.shared_calls.exchanges import Stream
 from grapevine.script.shared_calls.link import Link
 from grapevine.script.shared_calls.reduction.gradient_layout import GRAD, Gradients, Layout
 from grapevine.script.shared_calls.reduction.group import Group, GroupFailed
-from grapevine.script.shared_calls.tensors.transfers import Staging
 
 #: A vector has so many buckets, unless they would be smaller or larger than these numbers of bytes.
 NUM_BUCKETS: Final = 16

@@ -18,10 +18,10 @@ from torch.optim import LBFGS, Optimizer
 from grapevine.allreduce.low_rank import LowRank
 from grapevine.options.request import COMPRESS_RATIO
 from grapevine.protocols.shared_calls.messages import SMALL_BYTES
+from grapevine.script.devices.transfers import upload
 from grapevine.script.shared_calls.exchanges import RATIO, Exchanges, Sum
 from grapevine.script.shared_calls.reduction.gradient_layout import GRAD, Gradients, Layout
 from grapevine.script.shared_calls.tensors.call_context import Precision
-from grapevine.script.shared_calls.tensors.transfers import upload
 
 #: Residuals are dropped if none of so many last sums has used them, for instance those of an earlier model.
 MAX_AGE: Final = 32

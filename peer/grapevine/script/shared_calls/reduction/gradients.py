@@ -18,6 +18,8 @@ import torch
 from torch import Tensor, nn
 
 from grapevine.protocols.shared_calls.messages import GRADIENTS, Division
+from grapevine.script.devices.timing import Stopwatch
+from grapevine.script.devices.transfers import upload
 from grapevine.script.shared_calls.exchanges import Exchanges, Sum
 from grapevine.script.shared_calls.profile.kinds import Kind
 from grapevine.script.shared_calls.reduction.buckets import Buckets
@@ -26,7 +28,6 @@ from grapevine.script.shared_calls.reduction.gradient_layout import GRAD, Gradie
 from grapevine.script.shared_calls.reduction.group import Group
 from grapevine.script.shared_calls.reduction.streaming import Streaming
 from grapevine.script.shared_calls.tensors.digests import fingerprint, number_of
-from grapevine.script.shared_calls.tensors.transfers import Stopwatch, upload
 from grapevine.system.torch_internals import storage_id, storage_use_count
 
 #: Backward passes are kept until the all-reduce, so that the shards of a lost machine can be computed again. They take at most so many

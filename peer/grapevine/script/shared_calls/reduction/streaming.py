@@ -12,11 +12,12 @@ import torch
 from torch import Tensor
 
 from grapevine.protocols.shared_calls.messages import Role
+from grapevine.script.devices.staging import Staging
 from grapevine.script.shared_calls.exchanges import Exchanges, Stream, Sum
 from grapevine.script.shared_calls.reduction.buckets import Buckets
 from grapevine.script.shared_calls.reduction.gradient_layout import Gradients, Layout
 from grapevine.script.shared_calls.reduction.group import START_SECONDS, Group
-from grapevine.script.shared_calls.tensors.transfers import Staging, has_streams
+from grapevine.training.devices import has_streams
 
 #: The other processes of the group may be late by so many seconds, and by so many times the duration of the backward passes.
 GROUP_SECONDS: Final = 2.0

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from grapevine.protocols.shared_calls.fingerprints import TOLERANCE, Fingerprint
-from grapevine.script.shared_calls.tensors.transfers import fetch
+from grapevine.script.devices.transfers import fetch
 from grapevine.system.torch_internals import as_plain_tensors
 
 #: An input is folded into so many sums. It is a prime, so that another order of the rows gives other sums.

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from grapevine.protocols.shared_calls.messages import join, split
-from grapevine.script.shared_calls.tensors.transfers import bytes_of, fetch
+from grapevine.script.devices.transfers import bytes_of, fetch
 
 #: A result travels with its call, and is logged, if it has at most so many bytes: in training, in an evaluation, and inside an object
 #: together with the other ones there. All results of a call have at most the last number.

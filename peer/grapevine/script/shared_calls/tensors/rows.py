@@ -8,7 +8,7 @@ from typing import Any, TypeAlias
 import torch
 from torch import Tensor
 
-from grapevine.script.shared_calls.tensors.transfers import upload
+from grapevine.script.devices.transfers import upload
 
 #: Consecutive rows, or the numbers of any rows on the CPU.
 Rows: TypeAlias = range | Tensor

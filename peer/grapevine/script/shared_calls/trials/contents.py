@@ -11,7 +11,7 @@ import numpy
 import torch
 from torch import Tensor, nn
 
-from grapevine.script.shared_calls.tensors.transfers import bytes_of
+from grapevine.script.devices.transfers import bytes_of
 from grapevine.system.torch_internals import has_storage, storage_id, version_of
 
 #: Tensors and arrays with at most so many elements are copied. A trial sees the writes into larger and trained tensors as operators.

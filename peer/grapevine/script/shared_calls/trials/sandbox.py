@@ -10,12 +10,12 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.graph import saved_tensors_hooks
 
+from grapevine.script.devices.transfers import fetch
 from grapevine.script.shared_calls.profile.recipe import KEEPS, RESULTS, Contradicted
 from grapevine.script.shared_calls.reduction.gradients import captured
 from grapevine.script.shared_calls.tensors.call_context import Precision, own_random, statistics_of
 from grapevine.script.shared_calls.tensors.graphs import backward, dependencies, twins_of, uses_foreign
 from grapevine.script.shared_calls.tensors.rows import Rows, cut_rows
-from grapevine.script.shared_calls.tensors.transfers import fetch
 from grapevine.script.shared_calls.tensors.trees import (
     Form,
     Opaque,

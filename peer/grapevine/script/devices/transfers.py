@@ -1,23 +1,61 @@
 """Copies many tensors between accelerators and the host, with one synchronisation for each device.
 
-The tensors are flattened into buckets on their device, and travel in their own type through pinned memory. torch's allocator reuses this
-memory."""
+Each wait for a device empties its queue, so the tensors are flattened there. `fetch` makes a single copy, for small tensors of any types.
+Whole models and gradients travel in buckets of one type through pinned memory, which torch's allocator reuses."""
 
 from __future__ import annotations
 
-import time
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
 from typing import Final, NamedTuple
 
 import torch
 from torch import Tensor
 
 from grapevine.system.torch_internals import copy_each
-from grapevine.training.devices import accelerators_of, is_accelerator
+from grapevine.training.devices import has_pinned_memory, is_accelerator
 
 #: A bucket of several tensors has at most so many bytes. This limits the further memory on the device.
 BUCKET_BYTES: Final = 1 << 25
+
+
+# into new tensors
+
+
+def fetch(tensors: Sequence[Tensor]) -> list[Tensor]:
+    """Return the tensors on the CPU, with one synchronisation for each device. Those that are there already are not copied."""
+    found, places = list(tensors), defaultdict[torch.device, list[int]](list)
+    for place, each in enumerate(tensors):
+        if not each.is_cpu:
+            places[each.device].append(place)
+    for group in places.values():
+        group.sort(key=lambda place: -tensors[place].itemsize)  # so that each tensor is aligned
+        is_mixed = len({tensors[place].dtype for place in group}) > 1
+        parts = [bytes_of(tensors[place]) if is_mixed else _flat(tensors[place]) for place in group]
+        for place, part in zip(group, torch.cat(parts).cpu().split_with_sizes([*map(len, parts)]), strict=True):
+            found[place] = part.view(tensors[place].dtype).view(tensors[place].shape)
+    return found
+
+
+def _flat(tensor: Tensor) -> Tensor:
+    plain = tensor if type(tensor) is Tensor and not tensor.requires_grad else tensor.detach().as_subclass(Tensor)
+    return plain if plain.dim() == 1 else plain.reshape(-1)
+
+
+def bytes_of(tensor: Tensor) -> Tensor:
+    """Return the bytes of a tensor, on its device."""
+    flat = _flat(tensor).resolve_conj()
+    return (flat if flat.stride() == (1,) else flat.clone(memory_format=torch.contiguous_format)).view(torch.uint8)
+
+
+def upload(tensor: Tensor, device: torch.device) -> Tensor:
+    """Return a tensor of the CPU on a device, without waiting for the device."""
+    if not has_pinned_memory(device):
+        return tensor.to(device)
+    return tensor.pin_memory().to(device, non_blocking=True)
+
+
+# into existing tensors
 
 
 class Pair(NamedTuple):
@@ -38,13 +76,13 @@ class _Bucket(NamedTuple):
     is_last: bool
 
     def new_memory(self) -> Tensor:
-        """Return a vector of the host for all tensors. Apple's GPUs have no pinned memory."""
+        """Return a vector of the host for all tensors."""
         like, size = self.pairs[0].of_script, sum(pair.on_host.numel() for pair in self.pairs)
-        return torch.empty(size, dtype=like.dtype, device="cpu", pin_memory=not like.is_mps)
+        return torch.empty(size, dtype=like.dtype, device="cpu", pin_memory=has_pinned_memory(like.device))
 
     def can_overlap(self) -> bool:
         """The copy of the last bucket waits for all earlier ones."""
-        return not (self.is_last or self.pairs[0].of_script.is_mps)
+        return not self.is_last and has_pinned_memory(self.pairs[0].of_script.device)
 
     def parts(self, vector: Tensor) -> Iterator[tuple[Pair, Tensor]]:
         return zip(self.pairs, vector.split_with_sizes([pair.on_host.numel() for pair in self.pairs]), strict=True)
@@ -93,24 +131,3 @@ def copy_from_host(pairs: Sequence[Pair]) -> None:
 def pairs_of(vector: Tensor, tensors: Sequence[Tensor]) -> list[Pair]:
     """Return each tensor with its part of a vector that contains all of them."""
     return [*map(Pair, vector.split_with_sizes([each.numel() for each in tensors]), tensors)]
-
-
-class CopyTime:
-    """Measures the time of the copies before and after an all-reduce, which a machine alone would not need."""
-
-    def __init__(self) -> None:
-        self._seconds = 0.0
-
-    @contextmanager
-    def measured(self, computed: Iterable[Tensor] = ()) -> Iterator[None]:
-        """Measure a `with` block. computed: first wait for the devices of these tensors, because their earlier work does not count."""
-        for device in accelerators_of(computed):
-            torch.accelerator.synchronize(device)
-        began = time.monotonic()
-        yield
-        self._seconds += time.monotonic() - began
-
-    def take(self) -> float:
-        """Return the seconds since the last call."""
-        seconds, self._seconds = self._seconds, 0.0
-        return seconds
