@@ -31,9 +31,10 @@ from grapevine.script.shared_batches.shared_loop import SplitLoop
 from grapevine.script.shared_calls.exchanges import Exchanges, Needless
 from grapevine.script.shared_calls.hooks import Hooks
 from grapevine.script.shared_calls.recovery.sources import Sources
-from grapevine.script.shared_calls.recovery.state import random_state, restore_random, trained_parameters
+from grapevine.script.shared_calls.recovery.state import trained_parameters
 from grapevine.script.shared_calls.reduction.group import Group
 from grapevine.script.state.constants import forget_constants, record_constants
+from grapevine.script.state.generators import random_state, restore_random
 from grapevine.script.state.optimizer_state import parameters_of
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice

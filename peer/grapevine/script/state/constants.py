@@ -12,13 +12,13 @@ from collections.abc import Sequence
 from typing import Final, TypeAlias
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.nn.parameter import UninitializedBuffer, UninitializedParameter
 from torch.utils.weak import WeakTensorKeyDictionary
 
 from grapevine.script.state.optimizer_state import StateError
+from grapevine.script.state.weights import modules_in
 from grapevine.system.torch_internals import (
-    CHILDREN,
     as_plain_tensors,
     is_traceable_wrapper_subclass,
     own_buffers,
@@ -76,11 +76,10 @@ def record_constants() -> None:
     """Record the frozen parameters and the buffers of all modules. Call this at the first step, if all machines have built the same
     modules."""
     forget_constants()
-    for module in gc.get_objects():
-        if issubclass(type(module), nn.Module) and CHILDREN in vars(module):
-            for tensor in (*own_parameters(module).values(), *own_buffers(module).values()):
-                if tensor is not None and not tensor.requires_grad and is_large(tensor):
-                    _checksums[tensor] = checksum(tensor)
+    for module in modules_in(gc.get_objects()):
+        for tensor in (*own_parameters(module).values(), *own_buffers(module).values()):
+            if tensor is not None and not tensor.requires_grad and is_large(tensor):
+                _checksums[tensor] = checksum(tensor)
 
 
 def forget_constants() -> None:

@@ -12,7 +12,8 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.utils.weak import WeakTensorKeyDictionary
 
-from grapevine.system.torch_internals import CHILDREN, non_persistent_buffers, own_buffers, own_children
+from grapevine.script.state.weights import outermost_modules
+from grapevine.system.torch_internals import non_persistent_buffers, own_buffers
 
 #: A network that is larger than the trained model by this factor is no version of it.
 MAX_UNTRAINED: Final = 2.0
@@ -71,7 +72,7 @@ def untrained_weights(trained: Iterable[Tensor]) -> list[Tensor]:
     ids = {id(parameter) for parameter in trained}
     found: dict[int, Tensor] = {}
     gc.collect()  # then the modules are in the same order on all machines
-    for root in _all_roots():
+    for root in outermost_modules(gc.get_objects(), with_lazy=True):
         parameters: dict[int, Tensor] = {id(parameter): parameter for parameter in root.parameters()}
         if parameters and not parameters.keys() & ids:
             buffers = (buffer.tensor for module in root.modules() for buffer in _saved_buffers(module))
@@ -87,17 +88,10 @@ def models_of(parameters: Iterable[Tensor]) -> list[nn.Module]:
     return _roots({id(parameter): number for number, parameter in enumerate(parameters)})
 
 
-def _all_roots() -> list[nn.Module]:
-    """Return the modules of this process that are in no other module."""
-    modules = [found for found in gc.get_objects() if issubclass(type(found), nn.Module) and CHILDREN in found.__dict__]
-    children = {id(child) for module in modules for child in own_children(module).values()}
-    return [module for module in modules if id(module) not in children]
-
-
 def _roots(order: dict[int, int]) -> list[nn.Module]:
     """Return the modules that contain trained parameters and are in no other module. order: the number of each parameter by its id."""
     roots = []
-    for module in _all_roots():
+    for module in outermost_modules(gc.get_objects(), with_lazy=True):
         numbers = [order[id(parameter)] for parameter in module.parameters() if id(parameter) in order]
         if numbers:
             roots.append((min(numbers), -len(numbers), -sum(1 for _ in module.modules()), module))

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import gc
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 import torch
 from torch import Tensor
+from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
@@ -39,6 +40,24 @@ def restore_numbers(group: dict[str, Any], values: dict[str, Any]) -> None:
     for name, value in values.items():
         if name in own and own[name] != value:
             replace(group, name, value)
+
+
+def read_schedules(optimizers: Sequence[Optimizer], scalers: Sequence[GradScaler]) -> dict[str, Any]:
+    """Return the entries of a state for the learning-rate schedulers and the loss scales."""
+    return {
+        "schedulers": [numbers(vars(each)) for each in schedulers_of(optimizers)],
+        "scalers": [each.state_dict() for each in scalers],
+    }
+
+
+def restore_schedules(
+    state: Mapping[str, Any], schedulers: Sequence[LRScheduler], scalers: Sequence[GradScaler]
+) -> None:
+    for scheduler, values in zip(schedulers, state["schedulers"], strict=False):
+        restore_numbers(vars(scheduler), values)
+    for scaler, values in zip(scalers, state["scalers"], strict=False):
+        if values and scaler.is_enabled():
+            scaler.load_state_dict(values)
 
 
 def read_optimizer(optimizer: Optimizer) -> dict[str, Any]:

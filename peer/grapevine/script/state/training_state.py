@@ -17,11 +17,11 @@ from grapevine.script.state.optimizer_state import (
     StateError,
     parameters_of,
     read_optimizer,
-    restore_numbers,
+    read_schedules,
     restore_optimizer,
+    restore_schedules,
     schedulers_of,
 )
-from grapevine.script.state.step_settings import numbers
 
 #: Nested lists, and dictionaries with strings as keys, of tensors, numbers, strings and None.
 TrainingState = dict[str, Any]
@@ -48,8 +48,7 @@ def read_state(
             for optimizer in optimizers
         ],
         "untrained": [*map(save, untrained_weights(everything))] if is_whole else [],
-        "scalers": [scaler.state_dict() for scaler in scalers],
-        "schedulers": [numbers(vars(scheduler)) for scheduler in schedulers_of(optimizers)],
+        **read_schedules(optimizers, scalers),
     }
 
 
@@ -82,15 +81,13 @@ def restore_state(
         for optimizer, saved in zip(optimizers, state["optimizers"], strict=True):
             restore_optimizer(optimizer, saved)
             buffers.changing.update(compress(buffers.of(parameters_of(optimizer), everything), saved["changing"]))
-    for scaler, values in zip(scalers, state["scalers"], strict=False):
-        if values and scaler.is_enabled():
-            scaler.load_state_dict(values)
     schedulers = schedulers_of(optimizers)
-    if len(schedulers) == len(state["schedulers"]):
-        for scheduler, values in zip(schedulers, state["schedulers"], strict=True):
-            restore_numbers(vars(scheduler), values)
-            if hasattr(scheduler, "total_steps"):
-                scheduler.last_epoch = max(min(scheduler.last_epoch, scheduler.total_steps - SPARE_STEPS), 0)
+    if len(schedulers) != len(state["schedulers"]):
+        schedulers = []
+    restore_schedules(state, schedulers, scalers)
+    for scheduler in schedulers:
+        if hasattr(scheduler, "total_steps"):
+            scheduler.last_epoch = max(min(scheduler.last_epoch, scheduler.total_steps - SPARE_STEPS), 0)
 
 
 def _has_shape(tensor: Tensor, saved: Saved) -> bool:

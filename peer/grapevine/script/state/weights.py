@@ -1,4 +1,4 @@
-"""The trained models of a script with the names of their `state_dict()`, for `grapevine export`."""
+"""Finds the models of a script, and names their weights as `state_dict()` does."""
 
 from __future__ import annotations
 
@@ -22,10 +22,17 @@ from grapevine.system.torch_internals import (
 )
 
 
-def outermost_modules(objects: Iterable[Any]) -> list[nn.Module]:
-    modules = [each for each in objects if issubclass(type(each), nn.Module) and CHILDREN in vars(each)]
+def modules_in(objects: Iterable[Any]) -> list[nn.Module]:
+    """Return the constructed modules among the objects of the garbage collector. `isinstance` could run the code of a proxy."""
+    return [each for each in objects if issubclass(type(each), nn.Module) and CHILDREN in vars(each)]
+
+
+def outermost_modules(objects: Iterable[Any], *, with_lazy: bool = False) -> list[nn.Module]:
+    """Return the modules that are in no other one. with_lazy: also those with a parameter that has no shape yet."""
+    modules = modules_in(objects)
     children = {id(child) for module in modules for child in own_children(module).values()}
-    return [module for module in modules if id(module) not in children and not any(map(is_lazy, module.parameters()))]
+    roots = [module for module in modules if id(module) not in children]
+    return [root for root in roots if with_lazy or not any(map(is_lazy, root.parameters()))]
 
 
 def named_weights(trained: Iterable[Tensor]) -> dict[str, Tensor]:
@@ -78,3 +85,7 @@ def is_plain(tensor: Tensor) -> bool:
         and tensor.dtype in DTYPES
         and not tensor.is_meta
     )
+
+
+def can_travel(tensor: Tensor) -> bool:
+    return is_plain(tensor) and tensor.numel() > 0

@@ -15,9 +15,10 @@ from torch.optim import Optimizer
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
 from grapevine.protocols.shared_calls.messages import GRADIENTS
 from grapevine.script.shared_calls.exchanges import LAST, Exchanges, Sum
-from grapevine.script.shared_calls.recovery.state import Training, can_travel
+from grapevine.script.shared_calls.recovery.state import Training
 from grapevine.script.shared_calls.tensors.digests import number_of
 from grapevine.script.state.optimizer_state import parameters_of
+from grapevine.script.state.weights import can_travel
 from grapevine.system.torch_internals import tree_leaves
 
 #: A trained weight has at most so many copies, such as moving averages. More weights of its shape are a frozen backbone.

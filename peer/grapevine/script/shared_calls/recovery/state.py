@@ -7,34 +7,32 @@ Large tensors that the training has not changed are left out (constants.py)."""
 from __future__ import annotations
 
 import gc
-import random
 import sys
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from types import FrameType
 from typing import Any, NamedTuple
 
-import numpy
 import torch
 from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
-from grapevine.checkpoints.packing import DTYPES
 from grapevine.script.shared_calls.tensors.digests import number_of
 from grapevine.script.state.constants import check_constant, save
+from grapevine.script.state.generators import random_state, restore_random
 from grapevine.script.state.optimizer_state import (
     StateError,
     parameters_of,
     read_optimizer,
-    restore_numbers,
+    read_schedules,
     restore_optimizer,
+    restore_schedules,
     schedulers_of,
 )
-from grapevine.script.state.step_settings import numbers
-from grapevine.script.state.weights import named_weights, names_in, outermost_modules
+from grapevine.script.state.weights import can_travel, named_weights, names_in, outermost_modules
 from grapevine.system.torch_internals import tree_leaves
-from grapevine.training.devices import accelerators_of, generator_state, restore_generator
+from grapevine.training.devices import accelerators_of
 
 
 class Training(NamedTuple):
@@ -67,8 +65,7 @@ def read_state(training: Training, *, is_final: bool) -> dict[str, Any]:
             }
             for key, group in groups.items()
         },
-        "schedulers": [numbers(vars(each)) for each in schedulers_of(optimizers)],
-        "scalers": [each.state_dict() for each in training.scalers],
+        **read_schedules(optimizers, training.scalers),
         "random": random_state(_accelerators(training)),
     }
 
@@ -94,42 +91,14 @@ def restore_state(training: Training, state: Mapping[str, Any]) -> bool:
             if optimizer is not None and saved is not None:
                 restore_optimizer(optimizer, saved)
     if "random" in state:
-        for scheduler, values in zip(
-            schedulers_of([each for each in training.optimizers if each is not None]), state["schedulers"], strict=False
-        ):
-            restore_numbers(vars(scheduler), values)
-        for scaler, values in zip(training.scalers, state["scalers"], strict=False):
-            if values:
-                scaler.load_state_dict(values)
+        schedulers = schedulers_of([each for each in training.optimizers if each is not None])
+        restore_schedules(state, schedulers, training.scalers)
         restore_random(state["random"], _accelerators(training))
     return all(key in state["groups"] for key, group in groups.items() if group)
 
 
 def _accelerators(training: Training) -> list[torch.device]:
     return accelerators_of(each for module in training.modules for each in module.parameters())
-
-
-def random_state(accelerators: Sequence[torch.device]) -> list[Any]:
-    """Return the state of the global random generators of torch on the CPU, of Python, of numpy, and of these devices."""
-    of_numpy: Any = numpy.random.get_state(legacy=False)
-    keys = of_numpy["state"].get("key")
-    return [
-        torch.get_rng_state(),
-        random.getstate(),
-        None if keys is None else [keys.tolist(), of_numpy["state"]["pos"], of_numpy["has_gauss"], of_numpy["gauss"]],
-        [[device.type, generator_state(device)] for device in accelerators],
-    ]
-
-
-def restore_random(state: Sequence[Any], accelerators: Sequence[torch.device]) -> None:
-    of_torch, (version, words, gauss), of_numpy, of_devices = state
-    torch.set_rng_state(of_torch)
-    for device, (kind, of_device) in zip(accelerators, of_devices, strict=False):
-        if device.type == kind:
-            restore_generator(device, of_device)
-    random.setstate((version, tuple(words), gauss))
-    if of_numpy is not None:
-        numpy.random.set_state(("MT19937", *of_numpy))
 
 
 def _groups(training: Training, loaded: Iterable[Tensor] = ()) -> dict[str, dict[str, Tensor]]:
@@ -192,16 +161,6 @@ def _trained(training: Training) -> list[list[Tensor]]:
     return [found for each in training.optimizers if each is not None and (found := parameters_of(each))] or [
         [each for each in module.parameters() if each.requires_grad] for module in training.modules
     ]
-
-
-def can_travel(tensor: Tensor) -> bool:
-    return (
-        type(tensor) in (Tensor, nn.Parameter)
-        and tensor.dtype in DTYPES
-        and tensor.layout is torch.strided
-        and not tensor.is_meta
-        and tensor.numel() > 0
-    )
 
 
 def _values(container: Any) -> list[Tensor]:

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset
 
-from grapevine.script.shared_calls.recovery.state import can_travel
+from grapevine.script.state.weights import can_travel
 from grapevine.system.torch_internals import CHILDREN, version_of
 
 #: A small tensor has at most so many bytes, and all together at most so many.
