@@ -58,6 +58,19 @@ def upload(tensor: Tensor, device: torch.device) -> Tensor:
 # into existing tensors
 
 
+def overwrite(tensor: Tensor, value: Tensor) -> None:
+    """Give a tensor of the script new values, unnoticed by autograd. It may be expanded, or come from inference mode."""
+    try:
+        tensor.data.copy_(value)
+    except RuntimeError:  # this is rare, and a check would cost time for each tensor in each step
+        with torch.inference_mode(tensor.is_inference()):
+            distinct = tuple(slice(None if stride else 1) for stride in tensor.stride())
+            if torch.equal(bytes_of(value[distinct].expand_as(tensor)), bytes_of(value)):
+                tensor.data[distinct].copy_(value[distinct])
+            else:  # elements that share their memory here have different values
+                tensor.data = value.to(tensor, copy=True)
+
+
 class Pair(NamedTuple):
     """on_host: a contiguous tensor; on a device only with `--compress`. of_script: a tensor with as many elements, on any device."""
 
@@ -118,14 +131,18 @@ def copy_to_host(pairs: Sequence[Pair]) -> None:
 @torch.no_grad()
 def copy_from_host(pairs: Sequence[Pair]) -> None:
     for on_host, target in (pair for pair in pairs if not pair.is_remote):
-        target.data.copy_(on_host.view(target.shape))
+        overwrite(target, on_host.view(target.shape))
     for bucket in _buckets(pair for pair in pairs if pair.is_remote):
         memory = bucket.new_memory()
         for pair, part in bucket.parts(memory):
             part.copy_(pair.on_host.view(-1))
         flat = memory.to(bucket.pairs[0].of_script.device, non_blocking=bucket.can_overlap())
         sources = [part.view(pair.of_script.shape) for pair, part in bucket.parts(flat)]
-        copy_each([pair.of_script.data for pair in bucket.pairs], sources)
+        try:
+            copy_each([pair.of_script.data for pair in bucket.pairs], sources)
+        except RuntimeError:  # as in `overwrite`
+            for pair, source in zip(bucket.pairs, sources, strict=True):
+                overwrite(pair.of_script, source)
 
 
 def pairs_of(vector: Tensor, tensors: Sequence[Tensor]) -> list[Pair]:

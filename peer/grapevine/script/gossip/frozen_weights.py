@@ -13,7 +13,6 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
-import torch
 from torch import Tensor, nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.utils.hooks import RemovableHandle
@@ -22,6 +21,7 @@ from grapevine.channel.gossip import Frozen, Weight
 from grapevine.channel.shared_memory import remove_file
 from grapevine.checkpoints.snapshot import BadSnapshot, pack_tree, unpack_tree
 from grapevine.script.daemon_connection import ClusterError, DaemonConnection
+from grapevine.script.devices.transfers import overwrite
 from grapevine.script.state.constants import checksum, has_checksum
 from grapevine.script.state.model_buffers import models_of
 from grapevine.script.state.weights import is_plain, outermost_modules
@@ -120,8 +120,7 @@ class FrozenWeights:
             if tensor is None or not is_plain(tensor) or not isinstance(value, Tensor) or value.shape != tensor.shape:
                 problem = f"the frozen weight {name} has other values than on peer {message.peer}, and can't be copied"
                 raise ClusterError(f"{problem}; {CURE}", ExitCode.REFUSED)
-            with torch.inference_mode(tensor.is_inference()):
-                tensor.data.copy_(value)
+            overwrite(tensor, value)
         if not self._has_warned:
             self._has_warned = True
             print_warning(COPIED.format(names[0], message.peer))

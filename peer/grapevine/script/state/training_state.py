@@ -11,6 +11,7 @@ from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
+from grapevine.script.devices.transfers import overwrite
 from grapevine.script.state.constants import Saved, check_constant, save
 from grapevine.script.state.model_buffers import ModelBuffers, untrained_weights
 from grapevine.script.state.optimizer_state import (
@@ -77,7 +78,7 @@ def restore_state(
     with torch.no_grad():
         for tensor, value in pairs:
             if isinstance(value, Tensor):
-                tensor.data.copy_(value)
+                overwrite(tensor, value)
         for optimizer, saved in zip(optimizers, state["optimizers"], strict=True):
             restore_optimizer(optimizer, saved)
             buffers.changing.update(compress(buffers.of(parameters_of(optimizer), everything), saved["changing"]))

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from grapevine.protocols.shared_calls.messages import Entry, Position, join, split
+from grapevine.script.devices.transfers import overwrite
 from grapevine.script.shared_calls.exchanges import Exchanges
 from grapevine.script.shared_calls.tensors.packing import describe, pack, travelling, unpack
 from grapevine.system.torch_internals import tree_leaves
@@ -44,9 +45,6 @@ def _replace(result: Any, data: bytes) -> bool:
         for tensor, logged in zip(_tensors(result), unpack(split(data)[0])[0], strict=False):
             has_all &= logged.value is not None
             if logged.value is not None and logged.value.shape == tensor.shape:
-                with (
-                    suppress(RuntimeError),
-                    torch.inference_mode(tensor.is_inference()),
-                ):  # its elements can share memory
-                    tensor.data.copy_(logged.value)
+                with suppress(RuntimeError):  # for instance, the result is sparse
+                    overwrite(tensor, logged.value)
     return has_all

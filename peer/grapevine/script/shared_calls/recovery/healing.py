@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
 from grapevine.protocols.shared_calls.messages import GRADIENTS
+from grapevine.script.devices.transfers import overwrite
 from grapevine.script.shared_calls.exchanges import LAST, Exchanges, Sum
 from grapevine.script.shared_calls.recovery.state import Training
 from grapevine.script.shared_calls.tensors.digests import number_of
@@ -85,6 +86,6 @@ def _broadcast(exchanges: Exchanges, source: int, tensors: Sequence[Tensor]) -> 
     if is_own or vector is None or entry is None or entry.sources != {source: source}:
         return False
     for part, each in zip(vector.split_with_sizes(sizes), tensors, strict=True):
-        if not torch.equal(value := part.view(each.shape).to(each), each):  # a constant can be an expanded tensor
-            each.data.copy_(value)
+        if not torch.equal(value := part.view(each.shape).to(each), each):  # a constant can be in read-only memory
+            overwrite(each, value)
     return True

@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
+from grapevine.script.devices.transfers import overwrite
 from grapevine.script.shared_calls.tensors.digests import number_of
 from grapevine.script.state.constants import check_constant, save
 from grapevine.script.state.generators import random_state, restore_random
@@ -82,7 +83,7 @@ def restore_state(training: Training, state: Mapping[str, Any]) -> bool:
             if isinstance(value := state["groups"].get(key, {}).get(name), list):
                 check_constant(tensor, value)
             elif value is not None and value.shape == tensor.shape:
-                tensor.data.copy_(value)
+                overwrite(tensor, value)
             if tensor.requires_grad and tensor.is_leaf and key in state.get("gradients", ()):
                 gradient = state["gradients"][key].get(name)
                 tensor.grad = None if gradient is None else torch.empty_like(tensor).copy_(gradient)

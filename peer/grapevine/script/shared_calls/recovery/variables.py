@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset
 
+from grapevine.script.devices.transfers import overwrite
 from grapevine.script.state.weights import can_travel
 from grapevine.system.torch_internals import CHILDREN, version_of
 
@@ -61,8 +62,7 @@ class Variables:
             value = saved.get(path)
             fits = value is not None and (value.shape, value.dtype) == (tensor.shape, tensor.dtype)
             if value is not None and fits and not torch.equal(tensor.cpu(), value):  # data can be in read-only memory
-                with suppress(RuntimeError), torch.inference_mode(tensor.is_inference()):  # elements can share memory
-                    tensor.data.copy_(value)
+                overwrite(tensor, value)
 
 
 def _version(tensor: Tensor) -> int | None:

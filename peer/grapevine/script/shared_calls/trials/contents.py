@@ -11,7 +11,7 @@ import numpy
 import torch
 from torch import Tensor, nn
 
-from grapevine.script.devices.transfers import bytes_of
+from grapevine.script.devices.transfers import bytes_of, overwrite
 from grapevine.system.torch_internals import has_storage, storage_id, version_of
 
 #: Tensors and arrays with at most so many elements are copied. A trial sees the writes into larger and trained tensors as operators.
@@ -55,8 +55,7 @@ class Contents:
         for tensors, old in zip(self._small.values(), self._bytes, strict=True):
             for each, part in zip(tensors, old.split_with_sizes([each.nbytes for each in tensors]), strict=True):
                 if not torch.equal(bytes_of(each), part):
-                    with torch.inference_mode(each.is_inference()):
-                        each.copy_(part.clone().view(each.dtype).view(each.shape))
+                    overwrite(each, part.clone().view(each.dtype).view(each.shape))
         for other, state in zip(self._others, self._states, strict=True):
             if not _is_equal(_state(other), state):
                 _set_state(other, state)
