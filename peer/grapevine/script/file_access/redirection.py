@@ -9,8 +9,6 @@ not redirected. Those that are still open at the first step, such as a log, are 
 
 from __future__ import annotations
 
-import builtins
-import io
 import os
 import re
 import shutil
@@ -19,14 +17,27 @@ import tempfile
 import weakref
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from functools import cache, wraps
 from pathlib import Path
 from typing import IO, Any, Final
 
-import torch
-
-from grapevine.script.patching import Method, patched
+from grapevine.script.file_access.functions import (
+    DELETE,
+    LINK,
+    LOAD,
+    MAKE_FOLDER,
+    MAKE_TEMPORARY_FOLDER,
+    METADATA,
+    MOVE,
+    OPEN,
+    OPEN_DESCRIPTOR,
+    SAVE,
+    SAVE_ARGUMENTS,
+    by_position,
+    replaced,
+)
+from grapevine.script.patching import Method
 from grapevine.system.mirror import in_mirror, is_private, original
 
 TEMPORARY: Final = Path(tempfile.gettempdir())
@@ -36,8 +47,6 @@ SYSTEM_FOLDERS: Final = (TEMPORARY, *map(Path, ("/dev", "/proc", "/sys")))
 CACHES: Final = re.compile(r"(HF|TORCH)_HOME|\w+_CACHE(_DIR|_HOME)?")
 #: `OwnFiles` replaces these functions.
 _delete, _move, _open = os.unlink, os.replace, open
-#: The names that torch and safetensors give the arguments of a function that saves: first the content, then the path.
-SAVING: Final = ("obj", "tensors", "f", "filename")
 #: A file that gets a name with one of these ends is a checkpoint. Lightning first writes a temporary file.
 CHECKPOINTS: Final = (".ckpt", ".pt", ".pth", ".safetensors")
 #: A script that misses a file so often waits for it, as for a file with which the user stops it. So many missing files are counted.
@@ -81,7 +90,7 @@ class OwnFiles:
         def new(content: Any, target: Any, *args: Any, **options: Any) -> Any:
             return save(content, self._own(target) if is_path(target) else target, *args, **options)
 
-        return by_position(new, *SAVING)
+        return by_position(new, *SAVE_ARGUMENTS)
 
     def read(self, load: Method) -> Method:
         """Return a new version of a function whose first argument is the path of a file that it reads."""
@@ -271,17 +280,6 @@ class OwnFiles:
         return not any(part.startswith(".") for part in (absolute.relative_to(here) if is_here else absolute).parts)
 
 
-def by_position(function: Method, *names: str) -> Method:
-    """Return a version of a function that gets the arguments with these names by position."""
-
-    @wraps(function)
-    def new(*args: Any, **options: Any) -> Any:
-        first = [options.pop(name) for name in names if name in options]
-        return function(*args, *first, **options)
-
-    return new
-
-
 def absolute_path(path: Any) -> Path:
     return Path(os.path.abspath(os.fsdecode(path)))
 
@@ -321,8 +319,6 @@ def _source(script: str) -> str:
 @contextmanager
 def recorded_files() -> Iterator[list[Path]]:
     """Yield a list that gets the paths of the files which torch and safetensors write in this process, inside a `with` block."""
-    import safetensors.torch as safetensors
-
     written: list[Path] = []
 
     def record(save: Method) -> Method:
@@ -334,7 +330,7 @@ def recorded_files() -> Iterator[list[Path]]:
                 written.append(Path(os.fsdecode(path)))
             return done
 
-        return by_position(new, *SAVING)
+        return by_position(new, *SAVE_ARGUMENTS)
 
     def follow(move: Method) -> Method:
         @wraps(move)
@@ -345,12 +341,7 @@ def recorded_files() -> Iterator[list[Path]]:
 
         return by_position(new, "src", "dst")
 
-    with (
-        patched(torch, "save", record),
-        patched(safetensors, "save_file", record),
-        patched(os, "replace", follow),
-        patched(os, "rename", follow),
-    ):
+    with replaced({SAVE: record, MOVE: follow}):
         yield written
 
 
@@ -370,43 +361,23 @@ def own_files(folder: Path, has_begun: Callable[[], bool], since: float) -> Iter
 
     Call `begin` of the result at the first step."""
     files = OwnFiles(folder, has_begun, since)
-    with saving(files), redirected(files):
+    with replaced({SAVE: files.write, LOAD: files.load}), redirected(files):
         yield files
-
-
-@contextmanager
-def saving(files: OwnFiles) -> Iterator[None]:
-    """Let the functions of torch and safetensors that save and load weights use these files, inside a `with` block."""
-    import safetensors.torch as safetensors
-
-    with (
-        patched(torch, "save", files.write),
-        patched(safetensors, "save_file", files.write),
-        patched(torch, "load", files.load),
-        patched(safetensors, "load_file", files.load),
-        patched(sys.modules["safetensors"], "safe_open", files.load),
-    ):
-        yield
 
 
 @contextmanager
 def redirected(files: OwnFiles) -> Iterator[None]:
     """Let Python's functions for files use these files, inside a `with` block."""
-    with ExitStack() as stack:
-        for owner, name, make in (
-            *((os, name, files.read) for name in ("stat", "chmod", "utime", "listxattr") if hasattr(os, name)),
-            (os, "open", files.open_descriptor),
-            (tempfile, "mkdtemp", files.make_folder),
-            (os, "symlink", files.link),
-            (os, "replace", files.change),
-            (os, "rename", files.change),
-            (os, "remove", files.change),
-            (os, "unlink", files.change),
-            (shutil, "rmtree", files.change),
-            (io, "open", files.open),
-            (builtins, "open", files.open),
-        ):
-            stack.enter_context(patched(owner, name, make))
+    with replaced(
+        {
+            METADATA: files.read,
+            OPEN: files.open,
+            OPEN_DESCRIPTOR: files.open_descriptor,
+            MAKE_TEMPORARY_FOLDER: files.make_folder,
+            LINK: files.link,
+            MOVE + DELETE: files.change,
+        }
+    ):
         yield
 
 
@@ -425,5 +396,5 @@ def common_folders(since: float) -> Iterator[None]:
 
         return new
 
-    with patched(os, "mkdir", make):
+    with replaced({MAKE_FOLDER: make}):
         yield

@@ -19,17 +19,24 @@ from typing import Any, Final
 from zlib import crc32
 
 from grapevine.script.file_access.earlier_files import EarlierFiles
+from grapevine.script.file_access.functions import (
+    INNER_LOAD,
+    INNER_SAVE,
+    LOAD,
+    MAKE_FOLDER,
+    SAVE,
+    SAVE_ARGUMENTS,
+    by_position,
+    replaced,
+)
 from grapevine.script.file_access.redirection import (
-    SAVING,
     OwnFiles,
     absolute_path,
-    by_position,
     is_path,
     place_of,
     redirected,
-    saving,
 )
-from grapevine.script.patching import Method, patched
+from grapevine.script.patching import Method
 from grapevine.system.mirror import PREFIX, original
 from grapevine.system.own_process import print_notice
 
@@ -62,15 +69,8 @@ class StaleWeightGuard(OwnFiles):
     @contextmanager
     def active(self) -> Iterator[None]:
         """Watch the functions that save weights inside a `with` block, because a script may import them before it fast-forwards."""
-        import safetensors.torch as safetensors
-
         try:
-            # A program can import `save_file` and `load_file` before it joins. They call these two functions.
-            with (
-                saving(self),
-                patched(safetensors, "serialize_file", self.write),
-                patched(safetensors, "safe_open", self.load),
-            ):
+            with replaced({SAVE + INNER_SAVE: self.write, LOAD + INNER_LOAD: self.load}):
                 yield
         finally:
             if self._patches is not None:
@@ -85,7 +85,7 @@ class StaleWeightGuard(OwnFiles):
         if self._patches is None:
             self._patches = ExitStack()
             self._patches.enter_context(redirected(self))
-            self._patches.enter_context(patched(os, "mkdir", self._keep_folder))
+            self._patches.enter_context(replaced({MAKE_FOLDER: self._keep_folder}))
 
     def begin(self) -> None:
         """Handle the beginning of a fast-forward."""
@@ -185,7 +185,7 @@ class StaleWeightGuard(OwnFiles):
                 self._buffers.add(_mark(target.getvalue()))
             return done
 
-        return by_position(new, *SAVING)
+        return by_position(new, *SAVE_ARGUMENTS)
 
     def load(self, load: Method) -> Method:
         read = self.read(load)

@@ -4,8 +4,6 @@ Unlike in a fast-forward (stale_weights.py), that model is a valid one. So the s
 
 from __future__ import annotations
 
-import builtins
-import io
 import os
 import time
 from collections.abc import Callable, Iterator
@@ -15,11 +13,18 @@ from pathlib import Path
 from tempfile import NamedTemporaryFile
 from typing import Any
 
-import torch
-
-from grapevine.script.file_access.redirection import SAVING, OwnFiles, by_position
+from grapevine.script.file_access.functions import (
+    INNER_SAVE,
+    MOVE,
+    OPEN,
+    SAVE_ARGUMENTS,
+    SAVE_TORCH,
+    by_position,
+    replaced,
+)
+from grapevine.script.file_access.redirection import OwnFiles
 from grapevine.script.file_access.stale_weights import CLOCK_SECONDS
-from grapevine.script.patching import Method, patched
+from grapevine.script.patching import Method
 from grapevine.system.own_process import print_notice
 
 
@@ -35,16 +40,7 @@ class KeptFiles(OwnFiles):
 
     @contextmanager
     def active(self) -> Iterator[None]:
-        import safetensors.torch as safetensors
-
-        with (
-            patched(torch, "save", self.write),
-            patched(safetensors, "serialize_file", self.write),
-            patched(builtins, "open", self.open),
-            patched(io, "open", self.open),
-            patched(os, "replace", self.change),
-            patched(os, "rename", self.change),
-        ):
+        with replaced({SAVE_TORCH + INNER_SAVE: self.write, OPEN: self.open, MOVE: self.change}):
             yield
 
     def _is_in_copy(self, path: Any) -> bool:
@@ -64,7 +60,7 @@ class KeptFiles(OwnFiles):
         def new(content: Any, target: Any, *args: Any, **options: Any) -> Any:
             return None if self._keeps(target) else save(content, target, *args, **options)
 
-        return by_position(new, *SAVING)
+        return by_position(new, *SAVE_ARGUMENTS)
 
     def open(self, old: Method) -> Method:
         @wraps(old)

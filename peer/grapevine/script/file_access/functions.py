@@ -1,0 +1,60 @@
+"""The functions that write and read a script's files, grouped by what they do. Each guard of files replaces some of these groups."""
+
+from __future__ import annotations
+
+import builtins
+import io
+import os
+import shutil
+import tempfile
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from functools import wraps
+from types import ModuleType
+from typing import Any, Final, TypeAlias
+
+import safetensors.torch
+import torch
+
+from grapevine.script.patching import Method, patched
+
+Functions: TypeAlias = tuple[tuple[ModuleType, str], ...]
+
+SAVE_TORCH: Final[Functions] = ((torch, "save"),)
+SAVE: Final[Functions] = (*SAVE_TORCH, (safetensors.torch, "save_file"))
+LOAD: Final[Functions] = ((torch, "load"), (safetensors.torch, "load_file"), (safetensors, "safe_open"))
+#: A program can import `save_file` and `load_file` before it joins. They call these two functions.
+INNER_SAVE: Final[Functions] = ((safetensors.torch, "serialize_file"),)
+INNER_LOAD: Final[Functions] = ((safetensors.torch, "safe_open"),)
+OPEN: Final[Functions] = ((io, "open"), (builtins, "open"))
+OPEN_DESCRIPTOR: Final[Functions] = ((os, "open"),)
+METADATA: Final[Functions] = tuple((os, name) for name in ("stat", "chmod", "utime", "listxattr") if hasattr(os, name))
+MOVE: Final[Functions] = ((os, "replace"), (os, "rename"))
+DELETE: Final[Functions] = ((os, "remove"), (os, "unlink"), (shutil, "rmtree"))
+LINK: Final[Functions] = ((os, "symlink"),)
+MAKE_FOLDER: Final[Functions] = ((os, "mkdir"),)
+MAKE_TEMPORARY_FOLDER: Final[Functions] = ((tempfile, "mkdtemp"),)
+
+#: The names that torch and safetensors give the arguments of a function that saves: first the content, then the path.
+SAVE_ARGUMENTS: Final = ("obj", "tensors", "f", "filename")
+
+
+@contextmanager
+def replaced(wrappers: Mapping[Functions, Callable[[Method], Method]]) -> Iterator[None]:
+    """Replace groups of functions inside a `with` block. A wrapper gets each old function of its group, and returns the new one."""
+    with ExitStack() as stack:
+        for functions, wrap in wrappers.items():
+            for module, name in functions:
+                stack.enter_context(patched(module, name, wrap))
+        yield
+
+
+def by_position(function: Method, *names: str) -> Method:
+    """Return a version of a function that gets the arguments with these names by position."""
+
+    @wraps(function)
+    def new(*args: Any, **options: Any) -> Any:
+        first = [options.pop(name) for name in names if name in options]
+        return function(*args, *first, **options)
+
+    return new
