@@ -11,19 +11,16 @@ import numpy as np
 from numpy import median
 
 from grapevine.balancing.shards import Share
+from grapevine.balancing.verdict import GOOD, NEWS_SECONDS, gain_sentences, is_poor, steps_sentence
 
 #: The speed is that of so many steps at most. Medians ignore those with an evaluation.
 MAX_STEPS: Final = 1000
 #: No sentence names a speed that comes from fewer steps.
 MIN_STEPS: Final = 3
-#: The summary names a reason if the gain is below this fraction of the number of machines.
-GOOD: Final = 0.75
 #: The reason is slow machines if `Share.lacking` is at least this, and the gain is close to the sum of all speeds.
 SLOWER: Final = 0.5
 #: The reason is the exchange of gradients if it takes more than this fraction of a step.
 WAITING: Final = 0.2
-#: A sentence about the gain appears after so many seconds with the same number of machines.
-NEWS_SECONDS: Final = 10.0
 #: Steps that take longer are not too short for several machines.
 SHORT_SECONDS: Final = 0.1
 #: A larger gradient needs a fast link.
@@ -137,13 +134,9 @@ class Pace:
     def summary(self) -> Iterator[str]:
         """Yield sentences about the steps, and why the machines are not faster."""
         seconds = self._last_at - self._first_at
-        share = (
-            f"; this one computed {self._own / self._all:.0%} of the samples"
-            if self.num_machines > 1 and self._all
-            else ""
-        )
+        steps = steps_sentence(self.num_steps, seconds, self.num_machines, self._own, self._all)
         copied = "; further steps came as a copy of another machine's model" if self.has_copied else ""
-        yield f"{self.num_steps} steps in {seconds:.1f} s{share}{copied}"
+        yield steps + copied
         if self.num_missing:
             missing = self.num_missing / (self.num_missing + self._all)
             yield (
@@ -160,10 +153,8 @@ class Pace:
 
     def _sentences(self, gain: float) -> Iterator[str]:
         if self.num_machines > 1 and len(self._steps) >= MIN_STEPS:
-            unit = "times as many samples as" if self.is_whole or self._counts_samples else "times as fast as"
-            yield f"{self.num_machines} machines: {gain:.1f} {unit} the fastest one alone"
-            if reason := self.reason():
-                yield f"it is not more because {reason}"
+            counts_samples = self.is_whole or self._counts_samples
+            yield from gain_sentences(gain, self.num_machines, self.reason(), counts_samples=counts_samples)
 
     def reason(self) -> str:
         """Return why the machines are not much faster together than one of them. Empty if they are."""
@@ -171,7 +162,7 @@ class Pace:
 
     def limit(self) -> tuple[str, str]:
         """Return (the key in `script_status.LIMITS`, the sentence) for `reason`."""
-        if self.num_machines == 1 or not self._steps or self.gain >= GOOD * self.num_machines:
+        if self.num_machines == 1 or not self._steps or not is_poor(self.gain, self.num_machines):
             return "", ""
         if self.has_unequal_sites:
             return "slower", "the sites have different amounts of data, and the largest one sets the pace"

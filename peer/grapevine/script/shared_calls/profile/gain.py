@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Final, TypeAlias
 
+from grapevine.balancing.verdict import GOOD, NEWS_SECONDS, gain_sentences, is_poor, steps_sentence
 from grapevine.protocols.shared_calls.messages import Cost, Obstacle, Totals, View
 from grapevine.script.shared_calls.profile.advice import CURES, FIRST_CALLS, Advice, min_rows
 from grapevine.script.shared_calls.profile.kinds import Kind
@@ -18,10 +19,6 @@ from grapevine.system.own_process import print_notice
 #: The accounts of a `Timesheet`, further seconds, and numbers of rows and steps.
 Sums: TypeAlias = defaultdict[str, float]
 
-#: The gain is poor below this fraction of the number of machines.
-GOOD: Final = 0.75
-#: A line about a poor gain appears after so many seconds with the same number of machines.
-NEWS_SECONDS: Final = 10.0
 #: The page and the metrics show the gain since the oldest of so many marks, with so many seconds between two of them.
 NUM_MARKS: Final = 4
 MARK_SECONDS: Final = 10.0
@@ -150,7 +147,7 @@ class Gain:
         if now > self._news_at and self._at_step["all"] > NEWS_SECONDS:
             self._news_at = math.inf
             if reason := self.reason():
-                print_notice(f"{self._sentence()}; it is not more because {reason}")
+                print_notice("; ".join(gain_sentences(self.gain, self.num_machines, reason)))
 
     def report(self) -> tuple[dict[int, Cost] | None, Totals]:
         """Return the fields `costs` and `totals` of a request."""
@@ -212,7 +209,7 @@ class Gain:
 
     def _limit(self, sums: Sums) -> tuple[str, str]:
         """Return (the key in CURES, the sentence) for `reason`."""
-        if self.num_machines == 1 or _gain(sums) >= GOOD * self.num_machines or not sums["all"] or not self.kinds:
+        if not is_poor(_gain(sums), self.num_machines) or not sums["all"] or not self.kinds:
             return "", ""
         if sums["incomplete"] > (1 - GOOD) * sums["all"]:
             return "late", CURES["late"]
@@ -221,23 +218,14 @@ class Gain:
             sums, _gain(sums), self.steps, self.kinds, plan, self.num_machines, self.min_batch_norm, is_remote
         ).limit()
 
-    def _sentence(self) -> str:
-        return f"{self.num_machines} machines: {self.gain:.1f} times as fast as the fastest one alone"
-
     def summary(self) -> Iterator[str]:
         """Yield the sentences for the end of the script."""
         sums = self._at_step
-        share = (
-            f"; this one computed {sums['own rows'] / sums['rows']:.0%} of the samples"
-            if self.num_machines > 1 and sums["rows"]
-            else ""
-        )
+        num_steps = self.steps - self._first_step
         before = f"fast-forwarded to step {self._first_step}, then " if self._first_step else ""
-        yield f"{before}{self.steps - self._first_step} steps in {sums['all']:.1f} s{share}"
+        yield before + steps_sentence(num_steps, sums["all"], self.num_machines, sums["own rows"], sums["rows"])
         if self.num_machines > 1 and sums["all"]:
-            yield self._sentence()
-            if reason := self.reason():
-                yield f"it is not more because {reason}"
+            yield from gain_sentences(self.gain, self.num_machines, self.reason())
         yield describe(parts_of(self.sheet.read()))
 
 

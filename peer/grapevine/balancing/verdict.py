@@ -1,0 +1,29 @@
+"""When the gain of a cluster is poor, and the sentences about it. Each engine measures its gain and finds the cause itself."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+#: The gain is poor below this fraction of the number of machines.
+GOOD: Final = 0.75
+#: A sentence about the gain appears after so many seconds with the same number of machines.
+NEWS_SECONDS: Final = 10.0
+
+
+def is_poor(gain: float, num_machines: int) -> bool:
+    return num_machines > 1 and gain < GOOD * num_machines
+
+
+def steps_sentence(num_steps: int, seconds: float, num_machines: int, own: float, total: float) -> str:
+    """own, total: the samples of this machine and of all."""
+    share = f"; this one computed {own / total:.0%} of the samples" if num_machines > 1 and total else ""
+    return f"{num_steps} steps in {seconds:.1f} s{share}"
+
+
+def gain_sentences(gain: float, num_machines: int, reason: str, *, counts_samples: bool = False) -> Iterator[str]:
+    """reason: why the gain is poor, or empty. counts_samples: more machines give more samples, not shorter steps."""
+    unit = "times as many samples as" if counts_samples else "times as fast as"
+    yield f"{num_machines} machines: {gain:.1f} {unit} the fastest one alone"
+    if reason:
+        yield f"it is not more because {reason}"
