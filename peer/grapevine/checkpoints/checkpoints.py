@@ -19,6 +19,7 @@ from typing import Any, Final, NamedTuple
 
 from torch import Tensor
 
+from grapevine.checkpoints.rotation import Rotation
 from grapevine.checkpoints.snapshot import BadSnapshot, NewerSnapshot, Snapshot, read
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.logs import event
@@ -131,19 +132,8 @@ class CheckpointFolder:
         If the disk is full, old checkpoints are deleted first. Raises OSError if the write fails nevertheless. The newest earlier
         checkpoint then still exists."""
         path = self.path / f"{samples_clock:015}{SUFFIX}"
-        temporary = path.with_suffix(".partial")
-        while True:
-            try:
-                write_whole(path, temporary, packed.numpy().data)
-                break
-            except OSError as error:
-                temporary.unlink(missing_ok=True)
-                earlier = _files_in(self.path)
-                if error.errno != errno.ENOSPC or len(earlier) < 2:
-                    raise
-                earlier[0].unlink(missing_ok=True)
-        for old in _files_in(self.path)[:-KEPT]:
-            old.unlink(missing_ok=True)
+        rotation = Rotation(lambda: _files_in(self.path), KEPT, makes_room=True)
+        rotation.write(path, path.with_suffix(".partial"), packed.numpy().data)
         return path
 
     def begin(self, samples_clock: int, *, continues: bool) -> Path | None:

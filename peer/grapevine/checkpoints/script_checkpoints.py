@@ -4,7 +4,7 @@ A file consists of MAGIC, the length of the header in four bytes, the header as 
 CRC-32 of all these bytes. All formats must keep this frame. A file gets its name when it is complete on the disk, so several
 machines can use one folder.
 
-Importing this module must not load torch, as `calls` does, because `grapevine run` checks the folder before the scripts start."""
+Importing this module must not load torch, as the messages do, because `grapevine run` checks the folder before the scripts start."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Final, NamedTuple
 
+from grapevine.checkpoints.rotation import Rotation
 from grapevine.system.exit_codes import ConfigError
-from grapevine.system.output import write_whole
 
 if TYPE_CHECKING:
     from grapevine.protocols.shared_calls.messages import Entry, Fact, Position
@@ -198,12 +198,6 @@ def write(folder: Path, header: Header, messages: Iterable[Entry | Fact] | None,
         with suppress(OSError):
             if time.time() > each.stat().st_mtime + ABANDONED_SECONDS:
                 each.unlink()
-    try:
-        write_whole(
-            path, temporary := _temporary(folder), memoryview(start), memoryview(log), state, memoryview(checksum)
-        )
-    finally:
-        temporary.unlink(missing_ok=True)
-    for each in files_in(folder)[KEPT:]:
-        each.unlink(missing_ok=True)
+    rotation = Rotation(lambda: files_in(folder)[::-1], KEPT)
+    rotation.write(path, _temporary(folder), memoryview(start), memoryview(log), state, memoryview(checksum))
     return path
