@@ -1,4 +1,5 @@
-"""For how long a training with private data has gone on without the data of one site. missing_sites.py measures this."""
+"""For how long a training with private data has gone on without the data of one site. protocols/gossip/scripts/missing_sites.py measures
+this."""
 
 from __future__ import annotations
 

@@ -31,7 +31,7 @@ MAX_VERSION: Final = 1 << 62
 MAX_INCARNATION_STEP: Final = 1 << 32
 #: The maximum number of checkpoints in one record.
 MAX_CHECKPOINTS: Final = 8
-#: The epoch of a valid proposal (views.py) is smaller than this. A new epoch begins when the set of members changes.
+#: The epoch of a valid proposal (protocols/gossip/views.py) is smaller than this. A new epoch begins when the set of members changes.
 MAX_EPOCH: Final = 1 << 20
 #: The epoch may also increase by at most this number at once. This limit applies after this peer has made its first proposal.
 MAX_EPOCH_STEP: Final = 1 << 18
@@ -72,7 +72,7 @@ class Checkpoint(NamedTuple):
 
 
 class Proposal(NamedTuple):
-    """The view that a peer proposes for the next sum, and its training state (views.py).
+    """The view that a peer proposes for the next sum, and its training state (protocols/gossip/views.py).
 
     members: a hash of the proposed peers. round: the next one. finished_in: the id of the view whose sum produced the state."""
 

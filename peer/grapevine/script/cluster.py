@@ -1,4 +1,5 @@
-"""A script as a part of a cluster. It shares the calls of its model (calls/), splits its loader (split/), or uses gossip (gossip/)."""
+"""A script as a part of a cluster. It shares the calls of its model (shared_calls/), splits its loader (shared_batches/), or uses gossip
+(gossip/)."""
 
 from __future__ import annotations
 

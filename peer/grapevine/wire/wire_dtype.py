@@ -22,7 +22,8 @@ class WireDtype:
 
     @property
     def keeps_replicas(self) -> bool:
-        """Whether gossip algorithms send only changes (replicas.py), because this format would lose too much of a whole vector."""
+        """Whether gossip algorithms send only changes (protocols/gossip/replicas.py), because this format would lose too much of a whole
+        vector."""
         return self.kind in ("int8", "top-k")
 
     @classmethod

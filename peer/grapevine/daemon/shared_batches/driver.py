@@ -1,7 +1,7 @@
 """Makes the steps of one peer together with the other machines (protocols/shared_batches). It connects the protocol with the
 links of the peer and with its training loop.
 
-Small gradients travel inside the messages of the protocol, and large ones as vector_sum.py describes.
+Small gradients travel inside the messages of the protocol, and large ones as allreduce/vector_sum.py describes.
 """
 
 from __future__ import annotations

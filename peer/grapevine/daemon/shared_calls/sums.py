@@ -1,5 +1,5 @@
-"""The large sums of one script that shares calls. The daemon adds up the vectors of its own scripts (host_sum.py), and the gate all-reduces
-the result with the other hosts (vector_sum.py).
+"""The large sums of one script that shares calls. The daemon adds up the vectors of its own scripts (allreduce/host_sum.py), and the gate
+all-reduces the result with the other hosts (allreduce/vector_sum.py).
 
 A script that streams its vector gets each range of the sum at once. Otherwise the sum is kept until the script has got that far."""
 

@@ -1,6 +1,6 @@
 """`grapevine run`: start one or more copies of a script on this machine, and connect them to a cluster.
 
-This process is the daemon of all copies (loop_daemon.py), and waits until they have ended.
+This process is the daemon of all copies (launch/sessions/loop_daemon.py), and waits until they have ended.
 """
 
 from __future__ import annotations

@@ -2,7 +2,8 @@
 
 The daemon and the simulator pass in each event with the time, and a `Sender` for two kinds of control messages:
 
-- Records (members.py). From the records and its own links, a peer computes which peers take part in a round, and which it can reach.
+- Records (members/records.py). From the records and its own links, a peer computes which peers take part in a round, and which it can
+  reach.
 - CLOSED messages. Peers forward each of them once, or only the first one of each round if the closing policy needs no others."""
 
 from __future__ import annotations

@@ -93,7 +93,7 @@ class Exchange(NamedTuple):
     phase: the number of this exchange within the round.
     send[j] [k]: the vector for peer j. It must not change before the answer. receive[j]: the number of elements that peer j sends.
     atomic: whether the exchange with a neighbour counts only if both peers have received the vector of the other one.
-    dtype: the type of all vectors of this exchange: float32, or uint8 if they are encoded (compression.py).
+    dtype: the type of all vectors of this exchange: float32, or uint8 if they are encoded (wire/compression.py).
     buffers[j]: the memory for the vector of peer j. A failed exchange leaves a part of the vector in it, so atomic ones have no buffers."""
 
     phase: int

@@ -3,10 +3,11 @@
 The members of a run are its present peers. A sum is wrong if two members assume different sets of members. So they first agree on a view:
 an epoch number, and the members that form the ring in this epoch. While the members stay the same, no further messages are necessary.
 
-**Proposals.** A member proposes a view in its own record (members.py) when the set of reachable members changes, when its sum fails, or
-when another member is in a later epoch. It proposes only one view in an epoch. A view is valid as soon as all of its members have proposed
-it. So two valid views of the same epoch have no member in common. All members compute the set from the same records, so their proposals
-become equal when the records have arrived. The keys of exchanges contain the epoch, so a sum never contains a vector of an earlier view.
+**Proposals.** A member proposes a view in its own record (members/records.py) when the set of reachable members changes, when its sum
+fails, or when another member is in a later epoch. It proposes only one view in an epoch. A view is valid as soon as all of its members have
+proposed it. So two valid views of the same epoch have no member in common. All members compute the set from the same records, so their
+proposals become equal when the records have arrived. The keys of exchanges contain the epoch, so a sum never contains a vector of an
+earlier view.
 
 **The common state.** A proposal also identifies the training state of its member. A sum needs the contributions of all members. So if a
 member has finished a round, its state contains all contributions of this round. The others then copy this state and do not repeat the

@@ -1,7 +1,8 @@
 """Decides for the leader (leader.py) which machines rest, because the steps are faster without them.
 
 A machine is sent away when it joins, if its link is too slow or the steps are too short. It rests later if it is always a straggler, or if
-the measured times show that one machine alone is faster (`Team` in planning.py). From time to time, all machines are measured again.
+the measured times show that one machine alone is faster (`Team` in balancing/planning.py). From time to time, all machines are measured
+again.
 """
 
 from __future__ import annotations

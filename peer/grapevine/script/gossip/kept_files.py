@@ -1,6 +1,6 @@
 """Keeps the checkpoints of an earlier process while a script skips steps. The script would replace all of them by its present model.
 
-Unlike in a fast-forward (stale_weights.py), that model is a valid one. So the script may write it into new files."""
+Unlike in a fast-forward (script/file_access/stale_weights.py), that model is a valid one. So the script may write it into new files."""
 
 from __future__ import annotations
 

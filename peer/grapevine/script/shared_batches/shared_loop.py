@@ -1,10 +1,10 @@
 """A training loop as a rank of synchronous data parallelism.
 
-All machines run the same loop. Each one computes a shard of every batch (batches.py). The gradients are all-reduced before their first use
-(gradients.py), so all machines make the same optimizer steps. A machine that joins late copies the model and the optimizer, but neither the
-variables of the script nor the position in the data.
+All machines run the same loop. Each one computes a shard of every batch (script/loader/batches.py). The gradients are all-reduced before
+their first use (script/step_gradients/hooks.py), so all machines make the same optimizer steps. A machine that joins late copies the model
+and the optimizer, but neither the variables of the script nor the position in the data.
 
-The daemon is another process (loop_daemon.py), so the process of the loop imports no network library.
+The daemon is another process (launch/sessions/loop_daemon.py), so the process of the loop imports no network library.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Tells drift from real differences between machines.
 
 What each machine computes by itself differs by rounding, and training amplifies that. A difference counts as drift if it is small or such a
-computation can explain it, and if it does not return at once after its repair (healing.py). In both cases, the leader uses no shard of a
-machine that differs."""
+computation can explain it, and if it does not return at once after its repair (recovery/healing.py). In both cases, the leader uses no
+shard of a machine that differs."""
 
 from __future__ import annotations
 

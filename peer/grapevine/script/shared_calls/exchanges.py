@@ -177,7 +177,7 @@ class Exchanges:
 
     @property
     def reads_position(self) -> Position:
-        """Where the reads since the last event are logged: after its sums, also that of healing.py."""
+        """Where the reads since the last event are logged: after its sums, also that of recovery/healing.py."""
         return *self.position[:2], 3 * LAST
 
     @contextmanager

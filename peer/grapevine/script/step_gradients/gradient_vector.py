@@ -31,7 +31,7 @@ class GradientVector:
     (losses.py), and the loss.
 
     After a sum, the `.grad` of a parameter is a part of this vector, so nothing is copied back. This is possible for contiguous float32
-    gradients in main memory. Others get a copy (transfers.py).
+    gradients in main memory. Others get a copy (script/devices/transfers.py).
 
     kind: identifies the shapes of the parameters and buffers. num_exact: the number of elements in `tail`, after the gradients.
     marks: the elements for `Agreement`. real_shapes: of the gradients in the vector, where a complex number has two elements.

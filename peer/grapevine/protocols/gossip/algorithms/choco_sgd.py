@@ -13,7 +13,8 @@ The next difference contains everything that C omitted. With this error feedback
 (theorem 4). Peers send the result of their own step, so they can't exchange models while they compute the gradient. D-PSGD and MATCHA with
 the same formats exchange while they compute the step.
 
-In the paper, a lost message makes the replicas differ for the rest of the run. replicas.py explains how this implementation prevents that.
+In the paper, a lost message makes the replicas differ for the rest of the run. protocols/gossip/replicas.py explains how this
+implementation prevents that.
 Without losses, all replicas of a peer are equal, and the algorithm is that of the paper.
 
 Each peer sends one payload of the format and 8 bytes to each neighbour per round. Memory in addition to D-PSGD: for each edge two vectors

@@ -1,4 +1,5 @@
-"""Repairs drift (drift.py): after a step, one machine broadcasts its weights and the state of its optimizers to those that have drifted.
+"""Repairs drift (shared_calls/drift.py): after a step, one machine broadcasts its weights and the state of its optimizers to those that
+have drifted.
 
 The broadcast is a sum with one term. Unlike a fast-forward, it hides no result and no gradient from the script."""
 

@@ -2,7 +2,7 @@
 
 The script's own variables need no copy, because the other machine has run every line. But it has run them with wrong weights. So the state
 has all modules of the process, and all lists and dicts that mirror the trained parameters, such as a moving average or the best model.
-Large tensors that the training has not changed are left out (constants.py)."""
+Large tensors that the training has not changed are left out (script/state/constants.py)."""
 
 from __future__ import annotations
 

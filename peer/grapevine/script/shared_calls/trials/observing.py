@@ -193,7 +193,9 @@ class Observer(internals.TorchDispatchMode):
 class _Functions(TorchFunctionMode):
     """Sees what no operator shows. Instead of BatchNorm, it normalizes each row by itself."""
 
-    _READING = frozenset({"tolist", "numpy", "__array__", "__repr__"})  # by name, because reads.py replaces them
+    _READING = frozenset(
+        {"tolist", "numpy", "__array__", "__repr__"}
+    )  # by name, because recovery/reads.py replaces them
     _HOOKING = frozenset({T.register_hook, T.register_post_accumulate_grad_hook})
     _ASSIGNING = frozenset({T.data.__set__, T.grad.__set__})
 
