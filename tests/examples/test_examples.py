@@ -18,7 +18,8 @@ from tests.script.machines import machines
 
 ROOT = Path(__file__).parents[2]
 FASHION = Path(os.environ.get("FASHION_MNIST", "/usr/share/datasets/fashion-mnist"))
-LIMIT_SECONDS = 170.0
+#: Only a process that hangs reaches this limit. On a busy computer, examples/lora.py needs three minutes.
+LIMIT_SECONDS = 500.0
 
 needs_fashion = pytest.mark.skipif(
     not FASHION.is_dir(), reason="SKIPPED: apt install dataset-fashion-mnist, or set FASHION_MNIST to its folder"
