@@ -26,6 +26,8 @@ from grapevine.wire.encoding import Encoding
 
 #: A piece ends after so many bytes or weights. The list of checksums has at most so many bytes.
 PIECE_BYTES, PIECE_WEIGHTS = 64 << 20, 1000
+#: A script has at most so many open requests. A peer whose request is refused repeats it.
+MAX_OPEN: Final = 8
 
 
 class _Listed(NamedTuple):
@@ -77,7 +79,7 @@ class FrozenCopy:
             if self._script.is_closed:
                 remove_file(path)
             for i, j in piece.items():
-                self._weights[i] = other[j]
+                self._weights[i] = self._weights[i]._replace(checksum=other[j].checksum)
         self._control.publish_loop(frozen=frozen)
 
     def _pieces(self, pairs: Sequence[tuple[int, int]]) -> Iterator[tuple[dict[int, int], int]]:
@@ -95,14 +97,20 @@ class FrozenCopy:
     async def answer(self, request: ListFrozen | SendFrozen) -> Tensor | None:
         if isinstance(request, ListFrozen):
             return as_reply(_LIST.encode(_Listed((*self._weights,))))
-        if not all(0 <= number < len(self._weights) for number in request.numbers):
+        if not self._is_piece(request.numbers):
             return None
         if request.numbers not in self._replies:
+            if len(self._replies) >= MAX_OPEN:
+                return None
             self._replies[request.numbers] = asyncio.get_running_loop().create_future()
             self._script.send(Frozen(request.numbers))
         with suppress(TimeoutError):
             return await asyncio.wait_for(asyncio.shield(self._replies[request.numbers]), self._timeout)
         return None
+
+    def _is_piece(self, numbers: Sequence[int]) -> bool:
+        pairs = [(number, number) for number in dict.fromkeys(numbers) if 0 <= number < len(self._weights)]
+        return len(pairs) == len(numbers) and len([*self._pieces(pairs)]) == 1
 
     def _on_reply(self, reply: Frozen) -> None:
         path = Path(reply.path)

@@ -112,18 +112,27 @@ class FrozenWeights:
         names = [self._described[number][0] for number in message.numbers]
         try:
             values = unpack_tree(Path(message.path).read_bytes())
+            if not isinstance(values, list) or len(values) != len(tensors):
+                raise BadSnapshot("has the wrong number of tensors")
         except BadSnapshot as error:
             raise ClusterError(f"the copy of the frozen weights {error}", ExitCode.LOST) from None
         finally:
             remove_file(Path(message.path))
         for name, tensor, value in zip(names, tensors, values, strict=True):
-            if tensor is None or not is_plain(tensor) or not isinstance(value, Tensor) or value.shape != tensor.shape:
+            if tensor is None or not _can_replace(value, tensor):
                 problem = f"the frozen weight {name} has other values than on peer {message.peer}, and can't be copied"
                 raise ClusterError(f"{problem}; {CURE}", ExitCode.REFUSED)
             overwrite(tensor, value)
         if not self._has_warned:
             self._has_warned = True
             print_warning(COPIED.format(names[0], message.peer))
+
+
+def _can_replace(value: object, own: Tensor) -> bool:
+    """Infinite values are valid, because masks have them."""
+    if not (is_plain(own) and isinstance(value, Tensor) and (value.shape, value.dtype) == (own.shape, own.dtype)):
+        return False
+    return not value.isnan().any() or bool(own.isnan().any())
 
 
 def _saved_tensors(module: nn.Module) -> dict[str, Tensor]:

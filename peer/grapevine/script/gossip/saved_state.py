@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -62,14 +63,25 @@ class Received:
         """is_in_step: whether the script has a gradient already."""
         try:
             if self._moments:
-                gradients.restore_moments(unpack_tree(self._moments))
+                gradients.restore_moments(_without_nan(unpack_tree(self._moments)))
             if self._own:
                 state = unpack_tree(self._own)
+                _without_nan([(each["states"], each["settings"]) for each in state["optimizers"]])
                 if is_in_step:  # the present gradient has the old scale
                     state = _without_schedules(state, gradients) | {"scalers": []}
                 gradients.restore(state, skips=not is_in_step)
-        except (StateError, BadSnapshot, LookupError, TypeError) as error:
+        except (StateError, BadSnapshot, LookupError, TypeError, AttributeError, ValueError) as error:
             print_warning(f"the optimizers begin without a part of their saved state: {error}")
+
+
+def _without_nan(tree: Any) -> Any:
+    """Return a tree of values. Raises StateError if one is NaN."""
+    if isinstance(tree, dict | list | tuple):
+        for each in tree.values() if isinstance(tree, dict) else tree:
+            _without_nan(each)
+    elif tree.isnan().any() if isinstance(tree, Tensor) else isinstance(tree, float) and math.isnan(tree):
+        raise StateError("it contains NaN")
+    return tree
 
 
 def _take(path: str) -> bytes:

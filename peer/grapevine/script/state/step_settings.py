@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import json
-from typing import Any
+from typing import Any, Final
 
 import torch
 from torch import Tensor
 
+from grapevine.system.own_process import print_warning
+
 Group = dict[str, Any]
+INVALID: Final = (
+    "another machine has sent invalid settings for the optimizer, so this one keeps its own; run the same script on all"
+)
 
 
 class StepSettings:
@@ -16,7 +21,7 @@ class StepSettings:
 
     def __init__(self) -> None:
         self._values: list[Any] = []
-        self._text = ""
+        self._text, self._has_warned = "", False
         self._has_tensors = False  # the content of a tensor can change while the tensor stays the same
         self._changes: list[
             tuple[Group, str, Any, Any]
@@ -34,11 +39,11 @@ class StepSettings:
         """Use the settings of the cluster until `restore` is called. text: from `read` on one of the machines; "": keep the own ones."""
         if text in ("", self._text):
             return
-        for group, values in zip(groups, json.loads(text), strict=False):
-            own = numbers(group)
-            for name, value in values.items():
-                if name in own and own[name] != value:
-                    self._changes.append((group, name, replace(group, name, value), value))
+        if (changes := _differences(groups, text)) is not None:
+            self._changes += [(group, name, replace(group, name, value), value) for group, name, value in changes]
+        elif not self._has_warned:
+            self._has_warned = True
+            print_warning(INVALID)
 
     def restore(self) -> None:
         """Return to the script's own settings. Values that the step itself has changed stay, such as a count of steps."""
@@ -46,6 +51,26 @@ class StepSettings:
             if _plain(group[name]) == value:
                 replace(group, name, own)
         self._changes.clear()
+
+
+def _differences(groups: list[Group], text: str) -> list[tuple[Group, str, Any]] | None:
+    """Return the group, the name and the value of each setting that differs in a text; None: it is invalid."""
+    try:
+        found = [
+            (group, name, values[name])
+            for group, values in zip(groups, json.loads(text), strict=False)
+            for name, own in numbers(group).items()
+            if values.get(name, own) != own
+        ]
+    except (ValueError, TypeError, AttributeError, RecursionError):
+        return None
+    return found if all(_fits(value, _plain(group[name])) for group, name, value in found) else None
+
+
+def _fits(value: Any, own: Any) -> bool:
+    if isinstance(own, list):
+        return isinstance(value, list) and len(value) == len(own) and all(map(_fits, value, own))
+    return type(value) in (int, float) and abs(value) <= torch.finfo(torch.float32).max
 
 
 def rate_of(groups: list[Group]) -> float:
