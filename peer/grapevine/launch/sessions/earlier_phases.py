@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import mmap
+import os
+import weakref
 from contextlib import suppress
 
 import torch
@@ -12,8 +15,20 @@ from grapevine.channel.messages import Left
 from grapevine.daemon.gossip.script_connection import ScriptConnection
 from grapevine.daemon.gossip.script_requests import REQUESTS, SendPhase
 from grapevine.launch.slots.start import Slot
+from grapevine.protocols.gossip.algorithm import is_finite
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.transport.client import PeerClient, PeerUnreachable
+
+
+class ModelFile:
+    """Keeps the file of a phase's vector after its deletion. It is mapped only while another machine copies it."""
+
+    def __init__(self, path: str) -> None:
+        self._descriptor = os.open(path, os.O_RDONLY)
+        weakref.finalize(self, os.close, self._descriptor)
+
+    def as_bytes(self) -> Tensor:
+        return torch.frombuffer(mmap.mmap(self._descriptor, 0, access=mmap.ACCESS_COPY), dtype=torch.uint8)
 
 
 async def fetch_phase(slot: Slot, request: SendPhase, vector: Tensor) -> None:
@@ -22,8 +37,8 @@ async def fetch_phase(slot: Slot, request: SendPhase, vector: Tensor) -> None:
         with suppress(PeerUnreachable):
             async with PeerClient(address, slot.keyring.credentials()) as client:
                 data = await client.ask_script(REQUESTS.encode(request), vector.nbytes, slot.config.round_timeout)
-            if len(data) == vector.nbytes:
-                vector.copy_(torch.frombuffer(data, dtype=vector.dtype))
+            if len(data) == vector.nbytes and is_finite(model := torch.frombuffer(data, dtype=vector.dtype)):
+                vector.copy_(model)
                 return
     problem = f"the run has ended phase {request.phase}, and no peer has sent a model of it that fits this script"
     raise Fatal(ExitCode.LOST, f"{problem}; start the same script on all machines")

@@ -15,7 +15,6 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-import torch
 from torch import Tensor
 
 from grapevine.assembly.parts import BAD_INPUT, make_schedule
@@ -27,7 +26,7 @@ from grapevine.daemon.gossip.gossip_peer import GossipPeer
 from grapevine.daemon.gossip.script_connection import ScriptConnection
 from grapevine.daemon.gossip.script_requests import REQUESTS, Absent, SendPhase, as_reply
 from grapevine.launch.addresses import page_port
-from grapevine.launch.sessions.earlier_phases import fetch_phase, skip_phase
+from grapevine.launch.sessions.earlier_phases import ModelFile, fetch_phase, skip_phase
 from grapevine.launch.sessions.early_ends import Absences, Needed, report
 from grapevine.launch.sessions.listener import ScriptListener
 from grapevine.launch.sessions.session import Session
@@ -61,7 +60,7 @@ class GossipSession(Session):
         super().__init__(request if request.checkpoint is None else request._replace(run_seed=0), stopped)
         self._has_slot = [asyncio.Event() for _ in range(request.num_loops)]
         self._absences, self._have_stepped = Absences(request), set[int]()
-        self._finals: dict[SendPhase, Tensor] = {}  # the vectors of ended phases, which are files
+        self._finals: dict[SendPhase, ModelFile] = {}
 
     def forget(self, number: int) -> None:
         self._has_slot[number].set()
@@ -104,6 +103,7 @@ class GossipSession(Session):
     async def _follow(self, loop: _Loop, options: Mapping[str, object]) -> None:
         """Serve all phases of a loop. Raises Fatal."""
         while isinstance(model := await loop.script.request(), Model):
+            file = ModelFile(model.path)
             vector = take_vector(Path(model.path), model.num_elements)
             self._have_stepped.add(loop.number)
             await self._wait_for_turn(loop.number)
@@ -114,10 +114,9 @@ class GossipSession(Session):
             if not left.goes_on:
                 return
             if self._request.seed is None:  # other machines can join
-                self._finals.setdefault(SendPhase(loop.phase, model.fingerprint), vector)
+                self._finals.setdefault(SendPhase(loop.phase, model.fingerprint), file)
             loop.phase += 1
             loop.script.send(left)
-            gc.collect()  # the vectors of the last peer
 
     async def _serve_phase(self, loop: _Loop, model: Model, vector: Tensor, slot: Slot) -> Left | Fatal:
         """Return how a phase has ended. Raises an error after which the search should try again."""
@@ -142,6 +141,8 @@ class GossipSession(Session):
             config = config.model_copy(update={"checkpoint": folder_of(config.checkpoint, loop.phase)})
         make = partial(GossipPeer, script=script, model=model, vector=vector, is_stopped=self._stopped.is_set)
         async with open_peer(slot._replace(config=config, begins=True), make) as host:
+            if loop.phase > 1:  # until now, the connection has referred to the last peer and its vectors
+                gc.collect()
 
             def explain() -> None:
                 if host.state in ("starting", "ready") and not (number or host.control.coordination.has_begun):
@@ -180,7 +181,7 @@ class GossipSession(Session):
             self._absences.add(request)
             return as_reply(b".")
         if isinstance(request, SendPhase):
-            return self._finals[request].view(torch.uint8) if request in self._finals else None
+            return self._finals[request].as_bytes() if request in self._finals else None
         return await host.frozen.answer(request)
 
 
