@@ -4,19 +4,24 @@ from __future__ import annotations
 
 import math
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import torch
 
+from grapevine.allreduce.pending import Pending
 from grapevine.channel.gossip import NUM_MARKS, Offer
 from grapevine.checkpoints.script_optimizer import ScriptOptimizer
 from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
-from grapevine.daemon.gossip.gradient_log import AFTER, MAX_SUMS, Pending, SumLog
+from grapevine.daemon.gossip.gradient_log import AFTER, MAX_SUMS, SumLog
 from grapevine.daemon.gossip.gradient_ring import GradientRing
 from grapevine.daemon.gossip.gradient_trainer import CommonOptimizer
+from grapevine.daemon.gossip.state_copy import StateCopy
 from grapevine.protocols.gossip.algorithm import PeerState, Update
 from grapevine.protocols.gossip.effects import Accumulate, Accumulated, GetView, Inbox, View
 from grapevine.protocols.gossip.round import advance
+from grapevine.system.exit_codes import Fatal
+from grapevine.transport.client import PeerUnreachable
 
 SHAPES = (200, 130), (7,), (5,), (3,)
 SIZES = [*map(math.prod, SHAPES)]
@@ -123,13 +128,22 @@ def test_a_snapshot_has_the_sums_after_the_saved_state() -> None:
     loading.made = 1
     with pytest.raises(ValueError, match="behind"):
         loading.load_state_dict(saved)
-    saved["sums"][0][1][0] = [0, 1, 9]
-    with pytest.raises(ValueError, match="invalid"):
-        loading.load_state_dict(saved)
+    slots, values, weights, present = saved["sums"][0][1]
+    for mean in ([[0, 1, 9], values, weights, present], [slots, values, weights, present.double()]):
+        saved["sums"][0][1] = mean
+        with pytest.raises(ValueError, match="invalid"):
+            loading.load_state_dict(saved)
 
 
-def test_a_state_of_format_1_keeps_its_optimizers_and_its_count_of_steps() -> None:
-    site, state = Site(0), torch.ones(3, dtype=torch.uint8)
-    (loading := CommonOptimizer("", site.pending, site.log)).load_state_dict({"names": "", "state": state, "steps": 7})
-    assert loading.state is state
-    assert loading.state_dict()["format"] == 1
+async def test_the_attempts_to_copy_a_state_have_one_deadline() -> None:
+    site, snapshots, lost = Site(1), AsyncMock(), PeerUnreachable("no reply")
+    clock, view = site.ring.state_id()
+    good, old = (Mock(samples_clock=each, algorithm={"finished_in": view}) for each in (clock, clock - 1))
+    snapshots.fetch.side_effect, site.log.is_stale = [lost, good, lost, old, lost], True
+    copy = StateCopy(site.ring, snapshots, 100)
+    for now, source in ((0, 0), (50, 0), (200, 0), (250, None), (299, 0)):
+        site.ring.source = source
+        await copy.after_round(1, now)
+    snapshots.take_over.assert_awaited_once_with(good, 1)
+    with pytest.raises(Fatal, match=r"in 3 attempts \(no reply"):
+        await copy.after_round(1, 300)

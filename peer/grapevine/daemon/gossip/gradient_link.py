@@ -5,7 +5,7 @@ The script sends an `Offer` with each gradient. It gets a sum only while a round
 from __future__ import annotations
 
 import asyncio
-import logging
+import time
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -13,17 +13,15 @@ from typing import Any
 from torch import Tensor
 
 from grapevine.channel.gossip import Mixed, Moved, Offer
-from grapevine.checkpoints.snapshot import BadSnapshot, unpack_tree
+from grapevine.checkpoints.snapshot import unpack_tree
 from grapevine.daemon.gossip.gradient_log import AFTER
 from grapevine.daemon.gossip.gradient_ring import GradientRing
 from grapevine.daemon.gossip.gradient_trainer import GradientTrainer
 from grapevine.daemon.gossip.script_connection import ScriptConnection
-from grapevine.daemon.gossip.script_end import other_loops
+from grapevine.daemon.gossip.script_end import STUCK_SECONDS, other_loops
 from grapevine.daemon.gossip.script_link import ScriptLink, as_file
+from grapevine.daemon.gossip.state_copy import StateCopy
 from grapevine.daemon.peer import Peer
-from grapevine.transport.client import PeerUnreachable
-
-log = logging.getLogger("grapevine.peer")
 
 
 class GradientLink(ScriptLink):
@@ -38,7 +36,9 @@ class GradientLink(ScriptLink):
         self._has_ended_skipping = False
         self._storing: asyncio.Task[None] | None = None
         trainer.is_awaited, self.end.of_script = lambda: ring.is_awaited, trainer.model
-        host.snapshots.has_common_optimizer, host.after_round = True, self._copy_if_needed
+        copy = StateCopy(ring, host.snapshots, max(host.config.round_timeout, STUCK_SECONDS))
+        host.snapshots.has_common_optimizer = True
+        host.after_round = lambda: copy.after_round(host.control.round, time.monotonic())
 
     @property
     def is_skipping(self) -> bool:
@@ -103,17 +103,6 @@ class GradientLink(ScriptLink):
 
     def _ask_for_report(self) -> None:
         """The script reports each gradient anyway."""
-
-    async def _copy_if_needed(self) -> None:
-        if (source := self._ring.source) is None:
-            return
-        snapshots = self._host.snapshots
-        try:
-            snapshot = await snapshots.fetch(source)
-            if (snapshot.samples_clock, snapshot.algorithm.get("finished_in")) == self._ring.state_id():
-                await snapshots.take_over(snapshot, self._host.control.round)
-        except (PeerUnreachable, BadSnapshot) as error:  # a later round tries again
-            log.info("peer %d did not get the state of peer %d: %s", self._host.peer, source, error)
 
     # the state of the script
 

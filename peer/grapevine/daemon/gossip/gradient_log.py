@@ -1,4 +1,4 @@
-"""What a daemon keeps for a script that exchanges gradients: those that are in no sum yet, and the sums that it has not applied yet.
+"""The sums of gradients that a script has not applied yet.
 
 A vector consists of slots: one for each parameter, and a last one for the change of all buffers."""
 
@@ -11,62 +11,14 @@ from typing import Any, Final, NamedTuple, cast
 import torch
 from torch import Tensor
 
+from grapevine.allreduce.pending import Gradient
 from grapevine.channel.gossip import SumKey
-from grapevine.protocols.gossip.algorithm import is_finite, zeros
+from grapevine.protocols.gossip.algorithm import is_finite
 
 #: The key (step, AFTER) follows all sums of this step.
 AFTER: Final = 1 << 20
 #: A log has at most so many sums. They have the size of so many models, or so many elements if that is more.
 MAX_SUMS, MAX_MODELS, MIN_ELEMENTS = 64, 6, 1 << 23
-
-
-class Gradient(NamedTuple):
-    """values: those of some slots, one after the other. weights, present [slots]: how much each counts, and whether it has a gradient."""
-
-    slots: list[int]
-    values: Tensor
-    weights: Tensor
-    present: Tensor
-
-
-class Pending:
-    """The weighted sum of a script's gradients. sizes: of the slots."""
-
-    def __init__(self, sizes: Sequence[int]) -> None:
-        self.sizes = sizes
-        self._sums = zeros(sum(sizes)).split_with_sizes(sizes)
-        self._weights, self._present = [0.0] * len(sizes), [False] * len(sizes)
-
-    def add(self, slot: int, values: Tensor, weight: float, *, is_present: bool) -> None:
-        if self._weights[slot]:
-            self._sums[slot].add_(values, alpha=weight)
-        else:
-            torch.mul(values, weight, out=self._sums[slot])
-        self._present[slot] = is_present or bool(self._weights[slot] and self._present[slot])
-        self._weights[slot] += weight
-
-    def take(self, slots: list[int]) -> Gradient:
-        """Remove these slots, and return their means."""
-        weights = [self._weights[slot] for slot in slots]
-        values = zeros(sum(self.sizes[slot] for slot in slots))
-        for slot, part, weight in zip(slots, self.parts(slots, values), weights, strict=True):
-            if weight:
-                torch.div(self._sums[slot], weight, out=part)
-        present = [float(bool(self._weights[slot]) and self._present[slot]) for slot in slots]
-        self.clear(slots)
-        return Gradient(slots, values, torch.tensor(weights), torch.tensor(present))
-
-    def put_back(self, taken: Gradient) -> None:
-        parts = self.parts(taken.slots, taken.values)
-        for slot, part, weight, present in zip(taken.slots, parts, taken.weights, taken.present, strict=True):
-            self.add(slot, part, float(weight), is_present=bool(present))
-
-    def clear(self, slots: Sequence[int] | None = None) -> None:
-        for slot in range(len(self.sizes)) if slots is None else slots:
-            self._weights[slot] = 0.0
-
-    def parts(self, slots: Sequence[int], values: Tensor) -> Sequence[Tensor]:
-        return values.split_with_sizes([self.sizes[slot] for slot in slots])
 
 
 class Entry(NamedTuple):
@@ -87,7 +39,8 @@ def read_entry(tree: Any, sizes: Sequence[int]) -> Entry:
         case [[int(step), int(index)], [list(), Tensor(), Tensor(), Tensor()], str(settings), bool(finite)]:
             slots, *tensors = cast(Any, tree[1])
             size = sum(sizes[slot] if type(slot) is int and 0 <= slot < len(sizes) else math.nan for slot in slots)
-            if [each.shape for each in tensors] == [(size,), *[(len(slots),)] * 2] and all(map(is_finite, tensors)):
+            shapes = [each.shape for each in tensors if each.dtype is torch.float32]
+            if shapes == [(size,), *[(len(slots),)] * 2] and all(map(is_finite, tensors)):
                 return Entry((step, index), Gradient(slots, *tensors), settings, finite)
     raise ValueError("a gradient is invalid")
 

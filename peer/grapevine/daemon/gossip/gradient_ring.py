@@ -16,9 +16,10 @@ from torch import Tensor
 
 from grapevine.allreduce.contribution import Shapes
 from grapevine.allreduce.low_rank import LowRank
+from grapevine.allreduce.pending import Gradient, Pending
 from grapevine.allreduce.rounding import FINE_BLOCK, FinelyRounded
 from grapevine.channel.gossip import NUM_MARKS, Offer, SumKey
-from grapevine.daemon.gossip.gradient_log import Entry, Gradient, Pending, SumLog
+from grapevine.daemon.gossip.gradient_log import Entry, SumLog
 from grapevine.protocols.gossip.algorithm import (
     MAX_FLOAT32_INTEGER,
     PeerState,
@@ -102,6 +103,10 @@ class GradientRing(RingAllReduce):
         self._shapes, self._ratio, self._pending, self._log = shapes, ratio, pending, log
         self._view, self._num_sums = View(-1, ()), 0
         self._ring, self._codec = lru_cache(4 * NUM_KEPT)(self._make_ring), lru_cache(NUM_KEPT)(self._make_codec)
+
+    @property
+    def is_stale(self) -> bool:
+        return self._log.is_stale
 
     @property
     def is_awaited(self) -> bool:

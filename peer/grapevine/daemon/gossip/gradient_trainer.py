@@ -5,7 +5,6 @@ and the sums after it. All methods that use vectors run through `RoundRunner.off
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
@@ -14,11 +13,12 @@ import torch
 from torch import Tensor
 
 from grapevine.allreduce.contribution import SKIPPED, Sum
+from grapevine.allreduce.pending import Pending
 from grapevine.channel.gossip import PRESENT, Model, Moved, Offer, SumKey
-from grapevine.channel.shared_memory import map_vector
+from grapevine.channel.slots import map_slots
 from grapevine.checkpoints.script_optimizer import ScriptOptimizer
 from grapevine.checkpoints.snapshot import BadSnapshot
-from grapevine.daemon.gossip.gradient_log import AFTER, Entry, Pending, SumLog, read_entry
+from grapevine.daemon.gossip.gradient_log import AFTER, Entry, SumLog, read_entry
 from grapevine.daemon.gossip.script_trainer import ScriptTrainer
 from grapevine.protocols.gossip.algorithm import zeros
 from grapevine.training.trainer import ChunkEvent
@@ -69,10 +69,8 @@ class GradientTrainer(ScriptTrainer):
 
     def __init__(self, vector: Tensor, model: Model, notify: Callable[[ChunkEvent], None]) -> None:
         super().__init__(zeros(0), model.names, 1, notify)
-        sizes = [*map(math.prod, model.shapes)]
-        shared = map_vector(Path(model.gradient_path), len(vector) + len(sizes))
-        *self._slots, self._flags = shared.split_with_sizes([*sizes, len(sizes)])
-        self.model, self.pending, self.log = vector, Pending(sizes), SumLog(len(vector))
+        self._slots, self._flags = map_slots(Path(model.gradient_path), model.shapes)
+        self.model, self.pending, self.log = vector, Pending([*map(len, self._slots)]), SumLog(len(vector))
         self.local_optimizer = CommonOptimizer(model.names, self.pending, self.log)
         self.had_other_model = False  # than the common one at the end of a loop
         self.is_awaited: Callable[[], bool] = lambda: False

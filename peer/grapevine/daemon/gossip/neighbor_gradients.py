@@ -12,8 +12,8 @@ from typing import Final
 import torch
 from torch import Tensor
 
+from grapevine.allreduce.pending import Pending
 from grapevine.channel.gossip import PRESENT
-from grapevine.daemon.gossip.gradient_log import Pending
 from grapevine.protocols.gossip.algorithm import is_finite, zeros
 from grapevine.protocols.gossip.effects import Exchange
 from grapevine.wire.compression import WireFormat

@@ -6,7 +6,6 @@ gradients that have arrived during its step, and its own one travels in the next
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
@@ -14,7 +13,7 @@ from typing import Final
 from torch import Tensor
 
 from grapevine.channel.gossip import MixGradient, Model
-from grapevine.channel.shared_memory import map_vector
+from grapevine.channel.slots import map_slots
 from grapevine.daemon.gossip.neighbor_gradients import NeighborGradients
 from grapevine.daemon.gossip.script_trainer import ScriptTrainer
 from grapevine.options.config import Config
@@ -36,13 +35,13 @@ class NeighborTrainer(ScriptTrainer):
 
     def __init__(self, vector: Tensor, model: Model, config: Config, notify: Callable[[ChunkEvent], None]) -> None:
         super().__init__(vector, model.names, 1, notify)
-        sizes = [*map(math.prod, model.shapes)]
-        shared = map_vector(Path(model.gradient_path), len(vector) + len(sizes))
-        # The last slot has the buffers, which travel with the model.
-        *self._slots, _, self._flags, _ = shared.split_with_sizes([*sizes, len(sizes) - 1, 1])
+        slots, flags = map_slots(Path(model.gradient_path), model.shapes)
+        self._slots, self._flags = slots[:-1], flags[:-1]  # the last slot has the buffers, which travel with the model
         wire = WireDtype.parse(config.wire_dtype or "fp32")
         wire = WireDtype("int8") if wire.keeps_replicas else wire  # top-k would need error feedback
-        self.gradients = NeighborGradients(sizes[:-1], wire_format(wire), reuses=config.partition == "own")
+        self.gradients = NeighborGradients(
+            [*map(len, self._slots)], wire_format(wire), reuses=config.partition == "own"
+        )
         self.waiting = 0.0
         self._counts_samples = config.weighting == "samples"
         self._has_exchanged = self._awaits_step = False

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 
 import torch
 from torch import Tensor
 
 from grapevine.channel.gossip import ABSENT, NUM_MARKS, PRESENT
-from grapevine.channel.shared_memory import make_file, map_vector
+from grapevine.channel.slots import make_slots, map_slots
 from grapevine.script.gossip.model_vector import ModelVector
 from grapevine.script.step_gradients.gradient_vector import GradientVector
 
@@ -23,9 +22,8 @@ class GradientSlots:
         self._model, self._common = model, model.vector[model.message.num_params :]
         self._numbers = {id(each): number for number, each in enumerate(model.parameters)}
         self.shapes = (*((*each.shape, *[2] * each.is_complex()) for each in model.parameters), (len(self._common),))
-        sizes = [*map(math.prod, self.shapes), len(self.shapes)]
-        self.path = make_file(4 * sum(sizes))
-        *self._slots, self._flags = map_vector(self.path, sum(sizes)).split_with_sizes(sizes)
+        self.path = make_slots(self.shapes)
+        self._slots, self._flags = map_slots(self.path, self.shapes)
 
     def write(self, gradient: GradientVector, present: int) -> None:
         """present: as in `Contribution`."""

@@ -8,13 +8,14 @@ from __future__ import annotations
 import math
 import time
 from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 from torch import Tensor
 from torch.optim import Optimizer
 
 from grapevine.allreduce.contribution import SKIPPED, Contribution, Sum
+from grapevine.allreduce.pending import Pending
 from grapevine.channel.gossip import MixGradient
-from grapevine.script.gossip.accumulation import Accumulation
 from grapevine.script.gossip.gradient_slots import GradientSlots
 from grapevine.script.gossip.participant import Participant
 from grapevine.script.gossip.saved_state import own_state, packed
@@ -31,7 +32,8 @@ class OwnSteps(Participant):
 
     def __init__(self, slots: GradientSlots | None, *parts: Any) -> None:
         super().__init__(*parts)
-        self.slots, self._accumulation, self._report_seconds = slots, Accumulation(), 0.0
+        self.slots, self._report_seconds = slots, 0.0
+        self._pending = WeakKeyDictionary[GradientVector, Pending]()
         self._has_moved = False  # since the last report
         self._is_stale = False  # whether the model is not that of the run, because the loop has skipped steps
 
@@ -42,10 +44,15 @@ class OwnSteps(Participant):
         )
 
     def _replace(self, optimizer: Optimizer, gradient: GradientVector, own: Contribution) -> Sum:
-        self._accumulation.add(gradient, own.weight, own.present)
+        if gradient not in self._pending:
+            self._pending[gradient] = Pending([*map(len, gradient.flat_parts)])
+        for slot, part in enumerate(gradient.flat_parts if own.weight else ()):
+            self._pending[gradient].add(slot, part, own.weight, is_present=bool(own.present >> slot & 1))
         if not (self.count.applies and own.is_finite):
             return SKIPPED._replace(is_finite=own.is_finite)
-        weight, present = self._accumulation.take(gradient)
+        mean = self._pending[gradient].take([*range(len(gradient.flat_parts))])
+        gradient.flat.copy_(mean.values)
+        weight, present = float(mean.weights[0]), sum(int(bit) << at for at, bit in enumerate(mean.present.tolist()))
         if self.slots is not None and weight:
             self._finish_request()
             self.slots.write(gradient, present)
@@ -71,7 +78,7 @@ class OwnSteps(Participant):
             self._report()
 
     def leave_loop(self) -> None:
-        self._accumulation = Accumulation()
+        self._pending.clear()
         super().leave_loop()
 
     def _report(self, since: float | None = None, **fields: Any) -> None:

@@ -1,0 +1,62 @@
+"""Gradient accumulation with a weight for each slot of a vector. A slot is the gradient of one parameter, or the change of all buffers."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+
+class Gradient(NamedTuple):
+    """values: those of some slots, one after the other. weights, present [slots]: how much each counts, and whether it has a gradient."""
+
+    slots: list[int]
+    values: Tensor
+    weights: Tensor
+    present: Tensor
+
+
+class Pending:
+    """The weighted sum of a script's gradients. sizes: of the slots."""
+
+    def __init__(self, sizes: Sequence[int]) -> None:
+        self.sizes = sizes
+        self._sums = _zeros(sum(sizes)).split_with_sizes(sizes)
+        self._weights, self._present = [0.0] * len(sizes), [False] * len(sizes)
+
+    def add(self, slot: int, values: Tensor, weight: float, *, is_present: bool) -> None:
+        if self._weights[slot]:
+            self._sums[slot].add_(values, alpha=weight)
+        else:
+            torch.mul(values, weight, out=self._sums[slot])
+        self._present[slot] = is_present or bool(self._weights[slot] and self._present[slot])
+        self._weights[slot] += weight
+
+    def take(self, slots: list[int]) -> Gradient:
+        """Remove these slots, and return their means."""
+        weights = [self._weights[slot] for slot in slots]
+        values = _zeros(sum(self.sizes[slot] for slot in slots))
+        for slot, part, weight in zip(slots, self.parts(slots, values), weights, strict=True):
+            if weight:
+                torch.div(self._sums[slot], weight, out=part)
+        present = [float(bool(self._weights[slot]) and self._present[slot]) for slot in slots]
+        self.clear(slots)
+        return Gradient(slots, values, values.new_tensor(weights), values.new_tensor(present))
+
+    def put_back(self, taken: Gradient) -> None:
+        parts = self.parts(taken.slots, taken.values)
+        for slot, part, weight, present in zip(taken.slots, parts, taken.weights, taken.present, strict=True):
+            self.add(slot, part, float(weight), is_present=bool(present))
+
+    def clear(self, slots: Sequence[int] | None = None) -> None:
+        for slot in range(len(self.sizes)) if slots is None else slots:
+            self._weights[slot] = 0.0
+
+    def parts(self, slots: Sequence[int], values: Tensor) -> Sequence[Tensor]:
+        return values.split_with_sizes([self.sizes[slot] for slot in slots])
+
+
+def _zeros(size: int) -> Tensor:
+    return torch.zeros(size, dtype=torch.float32, device="cpu")  # a script can change both defaults

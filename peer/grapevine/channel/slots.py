@@ -1,0 +1,26 @@
+"""The layout of the file through which a script with gossip and its daemon pass gradients."""
+
+from __future__ import annotations
+
+import math
+from pathlib import Path
+
+from torch import Tensor
+
+from grapevine.allreduce.contribution import Shapes
+from grapevine.channel.shared_memory import make_file, map_vector
+
+
+def make_slots(shapes: Shapes) -> Path:
+    """Make a file for slots with these shapes. Raises OSError."""
+    return make_file(4 * sum(_sizes(shapes)))
+
+
+def map_slots(path: Path, shapes: Shapes) -> tuple[list[Tensor], Tensor]:
+    """Return the flat slots, and their flags [slots]."""
+    *slots, flags = map_vector(path, sum(sizes := _sizes(shapes))).split_with_sizes(sizes)
+    return slots, flags
+
+
+def _sizes(shapes: Shapes) -> list[int]:
+    return [*map(math.prod, shapes), len(shapes)]
