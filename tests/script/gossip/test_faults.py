@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import signal
 import time
 from pathlib import Path
@@ -143,6 +144,21 @@ def test_a_run_continues_from_its_checkpoints_as_without_the_interruption(
     result = grapevine("export", str(tmp_path / "saved"), "--save", str(tmp_path / "mean.safetensors"))
     assert result.code == 0, result
     torch.testing.assert_close(load_file(tmp_path / "mean.safetensors"), torch.load(tmp_path / "model-0.pt"))
+
+
+@RARE
+@pytest.mark.parametrize("algorithm", ["dpsgd", "ring-all-reduce"])
+def test_unequal_sites_continue_from_checkpoints_of_format_1(algorithm: str, machine: Start, tmp_path: Path) -> None:
+    """A release without accumulation has written them, with these options and steps=8."""
+    here = Path(__file__).parent
+    shutil.copytree(here / "format-1" / algorithm, tmp_path / "saved")
+    machine(script := str(here.parent / "scripts" / "twin_sites.py"), "site=0", "steps=16").finish()
+    expected = torch.load((tmp_path / "weights.pt").rename(tmp_path / "expected.pt"))
+    options = f"--partition own --closing barrier --whole-batches --algorithm {algorithm} --checkpoint saved"
+    for output in run_local(machine, tmp_path, 2, options, "steps=16", script):
+        assert "the run is at step 8" in output
+        assert "an earlier release does not accumulate" in output
+    torch.testing.assert_close(torch.load(tmp_path / "weights.pt"), expected)
 
 
 @RARE
