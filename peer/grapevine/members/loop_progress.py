@@ -33,6 +33,7 @@ class LoopProgress(NamedTuple):
     goes_on: bool = False
     trained: int = 0
     untrained: int = 0
+    keeps_training: bool = False
 
     @property
     def is_valid(self) -> bool:

@@ -114,8 +114,7 @@ class Cluster:
         elif not request.is_gossip and (request.seed is None or request.checkpoint is not None):
             self._patches.enter_context(common_order(self._agree))  # other machines can have other file systems
         if request.is_gossip:
-            self._split = loop = GossipLoop(self._daemon, request, seed)
-            loop.on_first_step = self._before_first_step
+            self._split = loop = GossipLoop(self._daemon, request, seed, self._before_first_step)
             loop.activate(self._optimizers)
             return
         if request.splits_loader:

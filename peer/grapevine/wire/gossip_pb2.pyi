@@ -894,6 +894,7 @@ class LoopProgress(_message.Message):
     GOES_ON_FIELD_NUMBER: _builtins.int
     TRAINED_FIELD_NUMBER: _builtins.int
     UNTRAINED_FIELD_NUMBER: _builtins.int
+    KEEPS_TRAINING_FIELD_NUMBER: _builtins.int
     round: _builtins.int
     """The round of the member at this time; 0 without common rounds."""
     steps: _builtins.int
@@ -933,6 +934,8 @@ class LoopProgress(_message.Message):
     """A checksum of the mixed weights at the end of the script."""
     untrained: _builtins.int
     """A checksum of all other weights and buffers at the end of its last training loop."""
+    keeps_training: _builtins.bool
+    """Whether its steps after the end of another site count (--keep-training)."""
     @_builtins.property
     def rates(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
         """The learning rate that the script has set, for the first optimizers of a step."""
@@ -961,10 +964,11 @@ class LoopProgress(_message.Message):
         goes_on: _builtins.bool = ...,
         trained: _builtins.int = ...,
         untrained: _builtins.int = ...,
+        keeps_training: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accumulation", b"accumulation", "began", b"began", "checksum", b"checksum", "epoch", b"epoch", "frozen", b"frozen", "goes_on", b"goes_on", "has_finished", b"has_finished", "is_skipping", b"is_skipping", "mean", b"mean", "measured", b"measured", "num_ended", b"num_ended", "num_left", b"num_left", "planned", b"planned", "private", b"private", "rates", b"rates", "round", b"round", "rounds", b"rounds", "speed", b"speed", "steps", b"steps", "trained", b"trained", "untrained", b"untrained"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accumulation", b"accumulation", "began", b"began", "checksum", b"checksum", "epoch", b"epoch", "frozen", b"frozen", "goes_on", b"goes_on", "has_finished", b"has_finished", "is_skipping", b"is_skipping", "keeps_training", b"keeps_training", "mean", b"mean", "measured", b"measured", "num_ended", b"num_ended", "num_left", b"num_left", "planned", b"planned", "private", b"private", "rates", b"rates", "round", b"round", "rounds", b"rounds", "speed", b"speed", "steps", b"steps", "trained", b"trained", "untrained", b"untrained"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

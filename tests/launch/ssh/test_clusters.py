@@ -84,6 +84,16 @@ def test_hosts_do_not_wait_for_a_site_without_a_step(site: int, lab: Lab) -> Non
     assert not lab.leftovers()
 
 
+def test_the_failure_of_one_site_reaches_the_exit_code(lab: Lab) -> None:
+    lab.start_sshd()
+    (lab.project / "train.py").write_text(
+        f"import sys, runpy\nrunpy.run_path({TRAIN!r})\nif 'site=1' in sys.argv: sys.exit(2)"
+    )
+    lab.start(f"{RUN} --partition own train.py site={{peer}}").finish(ExitCode.INCOMPLETE)
+    assert (lab.project / "model-0.pt").exists()
+    assert not lab.leftovers()
+
+
 def test_the_hostfile_of_the_guide_works_in_a_shared_folder(lab: Lab, expected: Expected) -> None:
     lab.start_sshd(shares_folder=True)
     done = lab.start(guide_commands("--hostfile")).finish()

@@ -13,11 +13,11 @@ QUIET: Final = ("--metrics-port", "-1")
 
 
 def run_local(
-    machine: Start, folder: Path, count: int, options: str, arguments: str = "", script: str = TRAIN
+    machine: Start, folder: Path, count: int, options: str, arguments: str = "", script: str = TRAIN, code: int = 0
 ) -> list[str]:
     """Run so many processes to their end, and return the output of each one."""
     words = ["run", *QUIET, "--local", str(count), "--log-dir", "logs", *options.split()]
-    machine(*words, script, "site={peer}", *arguments.split()).finish()
+    machine(*words, script, "site={peer}", *arguments.split()).finish(code)
     return [(folder / "logs" / f"peer-{number}.log").read_text() for number in range(count)]
 
 

@@ -187,6 +187,39 @@ def test_a_site_that_exits_inside_its_loop_claims_no_mean(machine: Start, tmp_pa
         assert MEAN not in output
 
 
+@RARE
+@pytest.mark.parametrize("line", ["if step == 20: break", "if step == 18: break"])
+def test_the_failure_of_a_further_site_reaches_the_exit_code(line: str, machine: Start, tmp_path: Path) -> None:
+    """Only the small site notices that the loop counts steps. It breaks at the first batch of an epoch, or at a later one."""
+    lines = f"""
+optimizer, step = sgd(model), 0
+for _ in range(9):
+    for batch in DataLoader(x[: 80 if site else 320], 16):
+        {line}
+        model.zero_grad()
+        loss(batch).backward()
+        optimizer.step()
+        step += 1
+"""
+    command = machine("run", *QUIET, "--local", "2", *OWN.split(), write(tmp_path, lines), "site={peer}")
+    assert "the script counts steps" in command.finish(ExitCode.INCOMPLETE)
+
+
+@RARE
+@pytest.mark.skipif(not Path("/proc/self/maps").exists(), reason="needs Linux")
+def test_the_daemon_keeps_no_model_of_an_earlier_phase_in_memory(machine: Start, tmp_path: Path) -> None:
+    lines = """
+for phase in range(5):
+    model = nn.Linear(4, 1)
+    train(sgd(model))
+    with open(f"/proc/{os.getppid()}/maps") as maps:
+        print(f"mapped-{phase}", sum("/grapevine-" in line for line in maps))
+"""
+    write(tmp_path, lines)
+    output = start(machine, tmp_path, 0, f"{OWN} --join {free_address()} --local 2 --peers 2").finish()
+    assert 0 < printed("mapped-4", output) <= printed("mapped-0", output)
+
+
 AVERAGE = """
 optimizer, average = sgd(model), torch.optim.swa_utils.AveragedModel(model)
 for _ in range(2):
@@ -214,7 +247,8 @@ model.load_state_dict(saved[site])
     ids=["buffer", "average", "best", "phase"],
 )
 def test_different_models_are_reported(options: str, lines: str, cause: str, machine: Start, tmp_path: Path) -> None:
-    for output in run_local(machine, tmp_path, 2, options, script=write(tmp_path, lines)):
+    code = ExitCode.INCOMPLETE if "phase" in cause else ExitCode.OK  # site 1 has trained alone
+    for output in run_local(machine, tmp_path, 2, options, script=write(tmp_path, lines), code=code):
         assert DIFFERENT in output
         assert cause in output
         assert MEAN not in output

@@ -12,7 +12,7 @@ import torch
 
 from grapevine.system.exit_codes import ExitCode
 from tests.script.gossip.runs import QUIET, run_local
-from tests.script.machines import Start
+from tests.script.machines import Machine, Start
 
 pytestmark = pytest.mark.processes
 RARE = pytest.mark.scripts
@@ -24,6 +24,17 @@ def run(machine: Start, folder: Path, options: str, arguments: str, count: int =
     outputs = run_local(machine, folder, count, f"--partition own {options}", f"sites={count} {arguments}", SITE)
     assert len({lines("final", each)[0] for each in outputs}) == 1, outputs
     return outputs
+
+
+def run_with_pause(machine: Start, folder: Path, options: str, arguments: str = "", step: int = 7) -> list[str]:
+    """Site 1 pauses after this step, until the daemon of site 0 holds its script because of that."""
+
+    def start(*words: str, **variables: str) -> Machine:
+        (command := machine(*words, **variables)).wait_for(f"peer 0 waits; the slowest site has made {step} steps")
+        (folder / "logs" / "go").touch()
+        return command
+
+    return run(start, folder, f"{options} --log-level debug", f"{arguments} pause={step} hold=1")
 
 
 def lines(name: str, output: str) -> list[str]:
@@ -55,7 +66,7 @@ def test_sites_get_the_weights_of_one_machine_with_the_joined_batches(
 )
 def test_a_straggler_has_the_same_weights_after_each_step(options: str, machine: Start, tmp_path: Path) -> None:
     """Site 1 pauses until site 0 has made two steps without it, and reports how far that one has then got."""
-    one, other = run(machine, tmp_path, options, "pause=7 clip=1")
+    one, other = run_with_pause(machine, tmp_path, options, "clip=1")
     assert lines("step", one) == lines("step", other)
     assert len({*lines("step", one)}) == 24
     assert lines("lead", other) == ["2"]
@@ -66,14 +77,14 @@ def test_a_straggler_has_the_same_weights_after_each_step(options: str, machine:
     "algorithm", ["dpsgd", *(pytest.param(each, marks=RARE) for each in ("matcha", "relay", "ad-psgd", "sync-sgd"))]
 )
 def test_no_site_gets_far_ahead(algorithm: str, machine: Start, tmp_path: Path) -> None:
-    _, other = run(machine, tmp_path, f"--algorithm {algorithm}", "pause=7")
+    _, other = run_with_pause(machine, tmp_path, f"--algorithm {algorithm}")
     assert lines("lead", other) == ["2"]
 
 
 @pytest.mark.parametrize(
     ("options", "arguments"),
     [
-        ("", "stop=9 pause=9"),
+        ("", "stop=9"),
         pytest.param("--algorithm dpsgd", "stop=9", marks=RARE),
         pytest.param("--algorithm relay", "stop=9", marks=RARE),
         pytest.param("", "stop=9 loops=2", marks=RARE),
@@ -82,7 +93,7 @@ def test_no_site_gets_far_ahead(algorithm: str, machine: Start, tmp_path: Path) 
 def test_the_others_do_not_train_on_after_a_site_has_ended(
     options: str, arguments: str, machine: Start, tmp_path: Path
 ) -> None:
-    one, other = run(machine, tmp_path, options, arguments)
+    one, other = run_with_pause(machine, tmp_path, options, arguments, 9)
     left_out = re.search(r"has left out its last (\d+) steps", one)
     assert left_out, one
     assert 24 - 9 - 3 <= int(left_out[1]) <= 24 - 9
@@ -104,6 +115,19 @@ def test_a_loop_over_epochs_that_counts_steps_is_an_error(machine: Start, tmp_pa
     output = machine("run", *QUIET, *words).finish(ExitCode.INCOMPLETE)
     assert "--site-steps 24" in output
     assert "14 times fewer" in output
+
+
+@RARE
+def test_an_early_stop_after_as_many_steps_as_a_small_site_plans_is_no_error(machine: Start, tmp_path: Path) -> None:
+    small, _ = run(machine, tmp_path, "", "larger=2 stop=24")
+    assert "has left out its last" in small
+
+
+@RARE
+def test_an_option_allows_the_last_two_steps_too(machine: Start, tmp_path: Path) -> None:
+    one, _ = run(machine, tmp_path, "--keep-training", "stop=22")
+    assert len({*lines("step", one)}) == 24
+    assert lines("step", one)[-1] == lines("final", one)[0]
 
 
 @RARE

@@ -1,8 +1,8 @@
 """The script of a site, with AdamW. Without `site`, one machine trains on the joined batches of all. Its arguments are NAME=NUMBER.
 
 larger: site k has 1 + k * larger times the data of site 0. limit: the steps of each site. every: of the second optimizer.
-After so many steps, site 1 does the following. pause: it waits until site 0 has a `lead`. stop: it leaves its first loop.
-lower: it lowers its learning rate. change: it changes its weights. overflow: its loss is infinite."""
+After so many steps, site 1 does the following. pause: it waits until site 0 has a `lead`, and with `hold` for the file go.
+stop: it leaves its first loop. lower: it lowers its learning rate. change: it changes its weights. overflow: its loss is infinite."""
 
 from __future__ import annotations
 
@@ -67,7 +67,8 @@ def train(stop: int) -> None:
         if "pause" in now:
             while lead(step) < (given["lead"] or 2):
                 time.sleep(0.05)
-            time.sleep(0.7)
+            while given["hold"] and not Path(os.environ["LOGS"], "go").exists():
+                time.sleep(0.05)
             print("lead", lead(step))
         if "lower" in now:
             optimizers[0].param_groups[0]["lr"] = 1e-6

@@ -21,9 +21,8 @@ from tests.script.shared_batches.two_processes import LocalAdder, Machine, Share
 
 def test_an_optimizer_that_cannot_share_its_gradients_is_reported_when_it_is_created() -> None:
     adder = LocalAdder()
-    gradients = Gradients(adder, lambda: 1.0)
     sentences: list[str] = []
-    gradients.on_refusal = sentences.append
+    gradients = Gradients(adder, lambda: 1.0, on_refusal=sentences.append)
     with gradients.active():
         model = nn.Linear(4, 1, dtype=torch.float64)
         optimizer = LBFGS(model.parameters())

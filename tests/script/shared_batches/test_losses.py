@@ -68,7 +68,7 @@ def train_and_print(machine: Machine, name: str) -> list[Tensor]:
     """Return which warnings have appeared, the losses that the script sees after each step, and the model."""
     model = make_model()
     optimizer = SGD(model.parameters(), lr=0.01)
-    machine.gradients.num_whole = lambda: BATCH
+    machine.num_whole = BATCH
     scaler = torch.amp.GradScaler("cpu", init_scale=1024.0)
     losses = []
     for x, y in batches(machine, num_whole=2):

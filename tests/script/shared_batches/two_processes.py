@@ -72,8 +72,10 @@ class Machine:
         self.num_steps = 0
         self._samples = self._last = 0
         self.warnings: list[str] = []
-        self.gradients = Gradients(self.adder, self._weight, self.warnings.append)
-        self.gradients.on_step = self._count_step
+        self.gradients = Gradients(
+            self.adder, self._weight, self.warnings.append, on_step=self._count_step, num_whole=lambda: self.num_whole
+        )
+        self.num_whole = 0
 
     def _count_step(self, _: Optimizer) -> None:
         self.num_steps += 1

@@ -90,12 +90,15 @@ class ScriptEnd:
                 self._adopt(number, mean, await asyncio.to_thread(checksum, mean), max(each.steps for each in loops))
 
     def _leader(self, number: int, others: Mapping[int, LoopProgress]) -> int:
-        """Scripts that exchange gradients take the model of one that has ended: the newest, without the few steps that lack a site."""
+        """Scripts that exchange gradients take the model of one that has ended: the newest, without the few steps that lack a site.
+
+        The steps of a site with --keep-training always count."""
         loops = {**others, self._control.peer: self._own}
         ended = {j: each.steps for j, each in loops.items() if each.num_ended >= number and not each.is_skipping}
         if self.of_script is None or not ended:
             return min(loops)
         least = max(ended.values()) - (LEAD + 1) * self._has_own_data  # the end of a site releases a waiting step
+        least = max(least, *(steps * loops[j].keeps_training for j, steps in ended.items()))
         return min((steps, j) for j, steps in ended.items() if steps >= least)[1]
 
     async def _follow(self, others: Mapping[int, LoopProgress], round: int) -> None:

@@ -6,6 +6,7 @@ training loop. `Opened` makes it report after its present step."""
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import time
 from collections.abc import Callable, Mapping
@@ -31,6 +32,8 @@ from grapevine.protocols.gossip.ring import RingAlgorithm
 from grapevine.protocols.gossip.scripts.lockstep import Lockstep, last_step
 from grapevine.protocols.gossip.scripts.pacing import Pacing
 from grapevine.protocols.gossip.scripts.rates import Rates
+
+log = logging.getLogger("grapevine.peer")
 
 #: The peer updates its `LoopProgress` so many times between two periodic records.
 UPDATES: Final = 5
@@ -131,10 +134,12 @@ class ScriptLink:
 
     async def _keep_in_step(self, unless: Callable[[], bool]) -> None:
         """Wait while this site is too far ahead of another one."""
-        control, loop = self._host.control, self._num_left + 1
+        control, loop, logged = self._host.control, self._num_left + 1, None
         while self._is_site and not (self.is_skipping or self._is_stopped() or unless()):
-            if self._lockstep.may_go_on(loop, self.progress.rounds, other_loops(control), time.monotonic()):
+            if self._lockstep.may_go_on(loop, self.progress.rounds, others := other_loops(control), time.monotonic()):
                 break
+            if (slowest := min((each.steps for each in others.values()), default=logged)) != logged:
+                log.debug("peer %d waits; the slowest site has made %d steps", control.peer, logged := slowest)
             self._is_held = True
             await control.state_changed.next()
         self._is_held = False
@@ -145,7 +150,7 @@ class ScriptLink:
         if not self._is_over:
             trainer.steps = max(trainer.steps, moved.steps)
         if self._is_site:
-            self._publish(rates=moved.rates)
+            self._publish(rates=moved.rates, keeps_training=moved.keeps_training)
         self._host.control.state_changed.set()
 
     async def _reply(self, moved: Moved) -> Mixed:

@@ -70,6 +70,7 @@ SAME_WARNING_SECONDS: Final = 1.0
 async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bool, log_dir: Path | None) -> int:
     """Run the copies of a script until all have ended. Return the exit code of the first one, which has the results. Raise ConfigError.
 
+    With private data, the failure of any other copy gives `ExitCode.INCOMPLETE`.
     request: the cluster, and the number of copies. words: the script and its arguments. log_dir: the folder for the output of the copies.
     If it is None, the terminal shows the output of the first copy, and the last lines of each one that has failed."""
     events, copies, stopped = asyncio.get_running_loop(), list[ScriptCopy](), asyncio.Event()
@@ -140,6 +141,8 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
             connection.cancel()
         if not await asyncio.to_thread(places.finish, has_succeeded=not code):
             code = code or 1
+        if request.has_own_data and any(copy.has_failed for copy in copies):  # no other site has its data
+            code = code or ExitCode.INCOMPLETE
     return code if code >= 0 else 128 - code
 
 
@@ -294,10 +297,14 @@ class ScriptCopy:
                     self._save(data)
                     self.on_output(data)
             code = self._process.wait()
-        if code and code not in INTERRUPTED and not self._was_stopped and not self._is_repeated():
+        if self.has_failed and not self._is_repeated():
             lines = self._last.decode(errors="replace").splitlines()[-LAST_LINES:]
             print_notice("\n".join([f"process {self._number} ended with exit code {code}:", *lines]))
         return code
+
+    @property
+    def has_failed(self) -> bool:
+        return self._process.returncode not in (None, 0, *INTERRUPTED) and not self._was_stopped
 
     def _is_repeated(self) -> bool:
         """Return whether the first copy has failed too. It has already shown the error then."""

@@ -66,6 +66,7 @@ class Launcher:
                 for attempt in hosts.running:
                     attempt.is_dropped = True
                 if await self._bring_all():
+                    self.code = self.code or (ExitCode.INCOMPLETE if self._has_failed_site else ExitCode.OK)
                     break
             elif hosts.is_hopeless:
                 hosts.is_ending = True
@@ -89,6 +90,13 @@ class Launcher:
     @property
     def _has_results(self) -> bool:
         return any(each.is_complete or not self.hosts.running for each in self.hosts.finished)
+
+    @property
+    def _has_failed_site(self) -> bool:
+        """Whether the last script of a host with private data has failed."""
+        last = {each.name: each.ended for each in self.hosts.attempts}
+        has_own_data = self._job.options.given.get("partition") == "own"
+        return has_own_data and any(each.done() and each.result() for each in last.values())
 
     async def _wait_for_change(self) -> None:
         with suppress(TimeoutError):

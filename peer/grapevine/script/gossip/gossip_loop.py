@@ -64,14 +64,22 @@ class GossipLoop:
 
     seed: the same on all machines. on_first_step: called before the first one."""
 
-    def __init__(self, daemon: DaemonConnection, request: ClusterRequest, seed: int) -> None:
-        self.on_first_step: Callable[[], object] = lambda: None
+    def __init__(
+        self, daemon: DaemonConnection, request: ClusterRequest, seed: int, on_first_step: Callable[[], object]
+    ) -> None:
+        self._on_first_step = on_first_step
         self.batches = Batches(seed, self._divide, are_whole=request.whole_batches)
-        self.gradients = gradients = Gradients(self, self.batches.samples_of_step, print_warning)
+        self.gradients = gradients = Gradients(
+            self,
+            self.batches.samples_of_step,
+            print_warning,
+            keeps_own=self._before_step,
+            on_step=self._after_step,
+            on_refusal=daemon.lose,
+            num_whole=lambda: self.batches.num_whole,
+        )
         self.batches.random.accelerators = gradients.accelerators
-        gradients.is_alone, gradients.on_step, gradients.on_refusal = self._before_step, self._after_step, daemon.lose
         gradients.losses.is_idle, gradients.sums_buffers = not request.sums_gradients, False
-        gradients.num_whole = lambda: self.batches.num_whole
         self._daemon, self._request, daemon.on_lost = daemon, request, self._continue_alone
         self._pid, self._patches, self._end = os.getpid(), ExitStack(), LoopEnd(self.end_loop)
         self._files, self._times = KeptFiles(self._is_behind), StepTimes(request, self.batches)
@@ -152,6 +160,7 @@ class GossipLoop:
         if (script := self._script) is None or os.getpid() != self._pid:
             return
         if script.is_stopped:
+            self._sites.end_stopped_loop()
             script.leave_loop()
             self._phases.end_loop(script.model)
             self._use_part()
@@ -266,7 +275,7 @@ class GossipLoop:
     def _begin(self) -> None:
         """Join the cluster, and continue with its model. Raises ClusterError."""
         if self._script is None:
-            self.on_first_step()
+            self._on_first_step()
         script = self._join()
         script.begin()
         self._daemon.can_go_on, self._files.began_at = True, script.mixed.began_at

@@ -56,18 +56,16 @@ def has_line_search(optimizers: list[Optimizer]) -> bool:
 class SiteRules:
     """end_loop: gets the common model. planned: the steps of the present loop, or 0. num_left_out: after other sites had ended.
 
-    warning: for the summary, or empty."""
+    warning: for the summary, or empty. failure: why the script lacks the result of its training."""
 
     def __init__(
         self, request: ClusterRequest, gradients: Gradients, batches: Batches, end_loop: Callable[[], object]
     ) -> None:
         self.planned = self.num_left_out = self._limit = 0
         self.warning, self._largest = "", 1.0  # as in `Mixed`
-        self._by_epochs, self._num_own, self._of_largest = (
-            False,
-            0,
-            math.inf,
-        )  # the steps of two scripts in a loop that was cut short
+        self.failure: ClusterError | None = None
+        self._by_epochs = False
+        self._num_own, self._of_largest = 0, math.inf  # the steps of two scripts in a loop that was cut short
         self._request, self._gradients, self._batches, self._end_loop = request, gradients, batches, end_loop
 
     def before_step(self, site: Participant, planned: int) -> None:
@@ -97,12 +95,13 @@ class SiteRules:
         if site.count.in_loop > self._limit:
             raise ClusterError(NEVER_ENDS, ExitCode.CONFIG)
 
-    @property
-    def failure(self) -> ClusterError | None:
-        """An error if this script has made as many steps as that of a larger site, so that the epochs were the wrong measure."""
-        if abs(self._num_own - self._of_largest) <= self._largest / 2 + 1:
-            return ClusterError(COUNTS_STEPS.format(self._num_own), ExitCode.INCOMPLETE)
-        return None
+    def end_stopped_loop(self) -> None:
+        """Set `failure` if the epochs were the wrong measure: this loop has broken off after as many steps as that of a larger site.
+
+        Equal numbers alone prove nothing, because a site of 4 times the size can stop early after a quarter of its epochs."""
+        if abs(self._num_own - self._of_largest) <= self._largest / 2 + 1 and self._batches.is_inside_epoch:
+            self.failure = ClusterError(COUNTS_STEPS.format(self._num_own), ExitCode.INCOMPLETE)
+        self._of_largest = math.inf
 
     def _agree_on_length(self, site: Participant, planned: int) -> None:
         optimizers, self._largest = self._gradients.optimizers, 1.0

@@ -150,6 +150,10 @@ class Batches:
         return max((each.length or 0 for each in self._steps.latest if each.is_looped), default=0)
 
     @property
+    def is_inside_epoch(self) -> bool:
+        return self._steps.is_inside_epoch
+
+    @property
     def has_loader(self) -> bool:
         """Whether a step has used the batches of a DataLoader."""
         return self._sources.longest is not None

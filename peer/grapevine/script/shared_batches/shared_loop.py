@@ -99,14 +99,18 @@ class SplitLoop:
         self._computes_since = time.monotonic()
         self._daemon, daemon.on_lost = daemon, self._continue_alone
         self.batches = Batches(self._daemon.join().seed if seed is None else seed, self._begin, are_whole=whole_batches)
-        self.gradients = Gradients(self, self._weight, print_warning)
+        self.gradients = Gradients(
+            self,
+            self._weight,
+            print_warning,
+            keeps_own=self._add_alone,
+            on_step=self._after_step,
+            on_refusal=self._refuse,
+            num_whole=lambda: self.batches.num_whole,
+        )
         self.batches.random.accelerators = self.gradients.accelerators
         self.gradients.ratio = ratio
-        self.gradients.on_step = self._after_step
         self.gradients.agreement = Agreement(self._batch_mark, print_warning)
-        self.gradients.is_alone = self._add_alone
-        self.gradients.num_whole = lambda: self.batches.num_whole
-        self.gradients.on_refusal = self._refuse
 
     def activate(self) -> None:
         """Share the batches and the gradients of this process from now on. Models, optimizers and loaders may exist already."""

@@ -103,36 +103,38 @@ class Gradients:
 
     adder: the connection to the other machines. weight: returns the number of samples in the gradient; called once for each sum.
     warn: as in `Losses`. copy_time: of the copies to and from the vectors.
-
-    Attributes that the owner can set:
+    keeps_own: called with the weight of each gradient, a function for its kind, and whether it is the last sum before the steps. Returns
+    whether the optimizer gets this gradient as it is, so that short steps stay short. Otherwise `adder` replaces it or skips the step.
     on_step: called with the optimizer after each step. Steps that GradScaler skips do not count, nor does a step inside another one.
+    on_refusal: called with a sentence when the script creates an optimizer whose gradients can't be added up. From then on, there are no
+    sums. So the script must compute whole batches itself.
+    num_whole: returns how many samples the batch of this step has on all machines together; 0: unknown.
+
+    Attributes:
     is_whole_process: whether all models in this process belong to the training, so that a new machine also needs those without optimizer.
     ratio: of `--compress`, or 0. factors: those of the present sum.
     sums_buffers: whether float buffers travel with the gradients. summing: the optimizer of the last sum.
     agreement: compares the machines in each sum; None: nobody does.
-    num_whole: returns how many samples the batch of this step has on all machines together; 0: unknown.
     loss: the loss of the last whole batch, as this machine's part estimates it; None: unknown.
-    whole_loss: the loss of the last whole batch, in several numbers if the step has accumulated batches.
-    is_alone: called with the weight of a gradient, a function for its kind, and whether it is the last sum before the steps. Returns
-    whether this machine makes the step without the others. Then nothing is done, so that short steps stay short.
-    on_refusal: called with a sentence when the script creates an optimizer whose gradients can't be added up. From then on, there are no
-    sums. So the script must compute whole batches itself."""
+    whole_loss: the loss of the last whole batch, in several numbers if the step has accumulated batches."""
 
     def __init__(
         self,
         adder: Adder,
         weight: Callable[[], float],
         warn: Callable[[str], object] = lambda _: None,
+        *,
+        keeps_own: Callable[[float, Callable[[], str], bool], bool] = lambda *_: False,
+        on_step: Callable[[Optimizer], object] = lambda _: None,
+        on_refusal: Callable[[str], object] = lambda _: None,
+        num_whole: Callable[[], float] = lambda: 0.0,
     ) -> None:
-        self.on_step: Callable[[Optimizer], object] = lambda _: None
+        self._keeps_own, self._on_step, self._on_refusal, self._num_whole = keeps_own, on_step, on_refusal, num_whole
         self.is_whole_process, self.ratio = False, 0.0
         self.factors: Factors | None = None
         self.sums_buffers = True
         self.summing: Optimizer | None = None
         self.agreement: Agreement | None = None
-        self.is_alone: Callable[[float, Callable[[], str], bool], bool] = lambda *_: False
-        self.on_refusal: Callable[[str], object] = lambda _: None
-        self.num_whole: Callable[[], float] = lambda: 0.0
         self.loss: float | None = None
         self.whole_loss: Sequence[float | Tensor] = ()
         self.refusal: str | None = None
@@ -332,7 +334,7 @@ class Gradients:
             self._outermost = None
             # A fused optimizer gets this attribute from GradScaler and skips the step itself.
             if not getattr(optimizer, "found_inf", False):
-                self.on_step(optimizer)
+                self._on_step(optimizer)
 
     # sums
 
@@ -347,7 +349,7 @@ class Gradients:
             self._watch(trained, _trainable(optimizer))
             if self.refusal is None and (sentence := reason_to_refuse(optimizer)) is not None:
                 self.refusal = sentence
-                self.on_refusal(sentence)
+                self._on_refusal(sentence)
         return trained
 
     def _add_up_if_new(
@@ -378,7 +380,7 @@ class Gradients:
             self._summed.append(trained)
             trained.is_summed, trained.is_skipped = True, False
             weight, self.summing = self._weight(), optimizer
-            if self.is_alone(weight, lambda: self._kind(optimizer, trained), trained.last is None):
+            if self._keeps_own(weight, lambda: self._kind(optimizer, trained), trained.last is None):
                 self.whole_loss, _ = self.losses.take(0.0, 0.0)
                 vector.mark()
                 return loss
@@ -400,7 +402,7 @@ class Gradients:
         loss: float | None,
     ) -> float | None:
         """Replace the gradients by their mean over all machines, and the last loss too. Return this loss; None: it is unknown."""
-        printed, (factor, density) = self.losses.take(weight, self.num_whole(), trained.number)
+        printed, (factor, density) = self.losses.take(weight, self._num_whole(), trained.number)
         if loss is None and printed:
             loss = sum(map(float, printed))
         self.loss = None if loss is None else loss * factor if weight and density else 0.0
