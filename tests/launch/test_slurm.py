@@ -40,7 +40,7 @@ def test_compressed_lists_of_nodes_are_expanded() -> None:
 def test_only_a_task_of_srun_is_in_a_step() -> None:
     assert (step().num_tasks, step().num_local, step(SLURM_NODEID="2").num_local) == (5, 2, 1)
     assert slurm.find_step({"SLURM_JOB_ID": "41", "SLURM_NTASKS": "4", "SLURM_PROCID": "0"}) is None
-    assert slurm.find_step(VARIABLES | {"SLURM_PTY_PORT": "1"}) is None
+    assert slurm.find_step(VARIABLES | {"SLURM_STEP_ID": "4294967290"}) is None
     with pytest.raises(ConfigError, match="--join"):
         step(SLURM_NODEID="7")
 

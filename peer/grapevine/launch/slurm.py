@@ -33,6 +33,8 @@ RANKS: Final = re.compile(
 )
 #: With one of these variables, Slurm gives each task its own GPUs.
 BOUND: Final = ("SLURM_GPUS_PER_TASK", "SLURM_NTASKS_PER_GPU")
+#: The number of the step in which `salloc` starts a shell on a node.
+INTERACTIVE_STEP: Final = str(0xFFFFFFFA)
 #: The ports of steps. They are below those that Linux gives to outgoing connections.
 PORTS: Final = range(20000, 32000)
 #: The secrets of killed jobs are deleted after so many seconds.
@@ -83,7 +85,7 @@ class Step(NamedTuple):
 
 def find_step(variables: Mapping[str, str]) -> Step | None:
     """Return the step of which this process is a task. None: srun has not started it, or only a shell. Raise ConfigError."""
-    if "SLURM_STEP_NODELIST" not in variables or "SLURM_PTY_PORT" in variables:
+    if "SLURM_STEP_NODELIST" not in variables or _is_typed(variables):
         return None
     try:
         counts = [
@@ -105,6 +107,21 @@ def find_step(variables: Mapping[str, str]) -> Step | None:
         )
     except (KeyError, ValueError, IndexError) as error:
         raise ConfigError(f"the variables of Slurm are incomplete ({error!r}); name the cluster with --join") from None
+
+
+def _is_typed(variables: Mapping[str, str]) -> bool:
+    """Return whether the shell of `salloc` or `srun --pty` has started this process, so that no other task runs the same command.
+
+    The tasks of an srun in that shell inherit SLURM_PTY_PORT, but not its terminal. A shell gives each command a new process group."""
+    if variables.get("SLURM_STEP_ID") == INTERACTIVE_STEP:
+        return True
+    if "SLURM_PTY_PORT" not in variables or variables.get("SLURM_TASK_PID") == str(os.getpgrp()):
+        return False
+    try:
+        os.close(os.open(os.ctermid(), os.O_RDONLY))
+    except OSError:
+        return False
+    return True
 
 
 def expand(nodes: str) -> list[str]:
