@@ -240,6 +240,7 @@ services:
       GF_ANALYTICS_CHECK_FOR_UPDATES: "false"
       GF_ANALYTICS_CHECK_FOR_PLUGIN_UPDATES: "false"
       GF_PLUGINS_PREINSTALL_DISABLED: "true"
+      GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH: /etc/grafana/provisioning/dashboards/${HOME_DASHBOARD:-cluster}.json
       GF_LOG_MODE: console
     volumes:
       - {type: bind, source: ./docker/grafana/provisioning, target: /etc/grafana/provisioning, read_only: true}

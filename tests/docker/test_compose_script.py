@@ -91,3 +91,14 @@ def test_containers_end_if_the_script_fails_or_is_missing(project: Project) -> N
     project.compose("up", "--detach", "--no-build", "script")
     assert exit_code(containers[0]) == 2
     assert "the containers see only the current folder, or SCRIPT_FOLDER" in output(containers[0])
+
+
+@pytest.mark.parametrize(("script", "board"), [("train.py", "script"), ("", "cluster")])
+def test_grafana_opens_the_dashboard_of_what_trains(script: str, board: str) -> None:
+    needs_engine()
+    services = json.loads(docker("compose", "config", "--format", "json", environment={"SCRIPT": script}))["services"]
+    home = Path(services["grafana"]["environment"]["GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH"])
+    mount = services["grafana"]["volumes"][0]
+    assert (
+        json.loads(Path(mount["source"], home.relative_to(mount["target"])).read_text())["uid"] == f"grapevine-{board}"
+    )

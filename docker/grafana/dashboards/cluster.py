@@ -189,10 +189,9 @@ def _progress() -> Section:
         [
             time_series(
                 "Rounds behind the fastest peer",
-                "Finished rounds of the fastest peer minus those of each peer. After an interruption of a peer, its number returns to "
-                "about 0.",
+                "The last published round of the fastest peer minus that of each peer. It is 0 while a peer keeps up.",
                 Query(
-                    f'scalar(max(grapevine_round{{run="$run"}})) - max by (peer) (grapevine_round{{{SELECTOR}}})',
+                    f"max by (peer) (grapevine_rounds_behind{{{SELECTOR}}})",
                     "peer {{peer}}",
                 ),
                 unit="none",

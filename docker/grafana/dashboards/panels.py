@@ -42,7 +42,7 @@ from grafana_foundation_sdk.models.prometheus import PromQueryFormat
 #: The data source of all panels. It is a variable of the dashboard, so a dashboard also works in another Grafana.
 SOURCE = DataSourceRef(type_val="prometheus", uid="${datasource}")
 #: Widths of panels. A dashboard is 24 wide.
-FULL, HALF, THIRD, QUARTER, EIGHTH = 24, 12, 8, 6, 3
+FULL, HALF, THIRD, QUARTER, EIGHTH, TWELFTH = 24, 12, 8, 6, 3, 2
 #: Heights of panels, in units of about 30 pixels.
 LOW, HIGH, TALL = 4, 8, 10
 
@@ -136,6 +136,7 @@ def stat_panel(
     thresholds: Sequence[Threshold] = (),
     decimals: int | None = None,
     trend: bool = True,
+    width: int = EIGHTH,
 ) -> AnyPanel:
     """Return a panel with one large value and its recent curve. trend: if False, show the name of the series instead of its value, and no
     curve."""
@@ -144,7 +145,7 @@ def stat_panel(
         .title(title)
         .description(description)
         .datasource(SOURCE)
-        .span(EIGHTH)
+        .span(width)
         .height(LOW)
         .unit(unit)
         .graph_mode(values.BigValueGraphMode.AREA if trend else values.BigValueGraphMode.NONE)

@@ -10,6 +10,7 @@ from dashboards.panels import (
     GREEN,
     RED,
     THIRD,
+    TWELFTH,
     YELLOW,
     AnyPanel,
     Query,
@@ -62,6 +63,11 @@ def _named(expr: str, labels: str = "host") -> str:
     return f"({expr}) * on (peer) group_left ({labels}) topk by (peer) (1, {known})"
 
 
+def _lost(*states: str) -> str:
+    """Return how many others the peers in these states miss. One that is cut off misses all of them."""
+    return f'max(sum by (peer) (grapevine_peers{{{RUN},state=~"suspect|left"}}) and on (peer) {_in_state(*states)})'
+
+
 GAIN = f"quantile(0.5, {_of_training('grapevine_gain_ratio')})"
 LIMIT = f"sum by (limit) ({_of_training('grapevine_script_gain_limit')})"
 PROGRESS = f"max(grapevine_script_progress_ratio{{{RUN}}} and on (peer) {_in_state('training', 'ended')})"
@@ -105,6 +111,7 @@ def _now() -> Section:
                 Query(f"count({_in_state('training')}) or vector(0)"),
                 unit="none",
                 decimals=0,
+                width=TWELFTH,
             ),
             stat_panel(
                 "Fast-forwarding",
@@ -113,6 +120,15 @@ def _now() -> Section:
                 unit="none",
                 thresholds=steps(GREEN, (1, YELLOW)),
                 decimals=0,
+            ),
+            stat_panel(
+                "Lost",
+                "Number of peers that do not answer, or have left, while the others train.",
+                Query(f"{_lost('training', 'resting')} or {_lost('cut_off')} or vector(0)"),
+                unit="none",
+                thresholds=steps(GREEN, (1, RED)),
+                decimals=0,
+                width=TWELFTH,
             ),
             stat_panel(
                 "Differing or alone",
@@ -129,6 +145,7 @@ def _now() -> Section:
                 unit="none",
                 thresholds=steps(GREEN, (1, RED)),
                 decimals=0,
+                width=TWELFTH,
             ),
         ],
     )

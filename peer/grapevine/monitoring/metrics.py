@@ -178,6 +178,13 @@ def _peers(peer: MeteredPeer) -> Values:
     return {status: numbers[status] for status in Status}
 
 
+def _rounds_behind(peer: MeteredPeer) -> Values:
+    """Prometheus can't compute this from grapevine_round, because it reads the peers at different times."""
+    own = peer.coordination
+    rounds = [held.member.round for other, held in own.members.held.items() if own.is_alive(other)]
+    return max([own.round, *rounds]) - own.round
+
+
 def _of_script(read: Callable[[ScriptStatus], Values]) -> Callable[[MeteredPeer], Values]:
     """Return the function that reads a metric which only scripts have."""
     return lambda peer: None if (script := peer.script()) is None else read(script)
@@ -316,6 +323,11 @@ SECTIONS["Rounds"] = [
         "grapevine_round_age_seconds",
         "How many seconds ago the last round of this peer ended",
         read=lambda peer: max(peer.measure().seconds - peer.totals.last_round_ended, 0.0),
+    ),
+    Metric(
+        "grapevine_rounds_behind",
+        "How many rounds this peer is behind the highest round that a connected peer has published",
+        read=_rounds_behind,
     ),
     Metric("grapevine_round_seconds", "Seconds from the start of a round to its end", buckets=_ROUND_SECONDS),
     Metric(

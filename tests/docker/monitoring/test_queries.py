@@ -114,6 +114,28 @@ def test_every_query_of_panels_and_rules_returns_data(monitoring: Monitoring) ->
     wait_until(problems, lambda found: not found)
 
 
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize(
+    ("options", "condition"),
+    [
+        ("--algorithm dpsgd --closing barrier", "count({} == 0) == 3"),
+        ("--algorithm shared-batch", "count({} == 0) == 3"),
+        ("--algorithm relay --straggler 0=20x", "{} > 50 and on (peer) grapevine_round{{peer='0'}}"),
+    ],
+)
+def test_only_a_slow_peer_is_rounds_behind(options: str, condition: str, tmp_path: Path) -> None:
+    first = free_block(4)
+    (query,) = (each for each in queries("cluster.json", BOARDS["cluster.json"]) if "Rounds behind" in each.where)
+    behind = with_variables(query.expr, {**VALUES, "run": "grapevine"})
+    with (
+        start_command("up", "--peers", "3", "--chunk-seconds", "0.003", *options.split(), "--metrics-port", str(first)),
+        running(tmp_path, first + 3, static(range(first, first + 3))) as prometheus,
+    ):
+        scrapes_differ = "max(grapevine_round) > min(grapevine_round > 20)"
+        prometheus.wait_until(f"({condition.format(behind)}) and on () {scrapes_differ}", bool)
+
+
 #: The labels of alerts that do not concern a single peer.
 OTHER_LABELS = {
     "GrapevineConsensusDistanceGrows": {"run"},

@@ -52,12 +52,17 @@ def test_every_panel_has_data_and_every_alert_ends_with_its_cause(tmp_path: Path
         first, second, third = start(0, "1"), start(1, "1"), start(2, "3")
         wait_for_alerts(prometheus, "GrapevineScriptLeftOut")
         values = {**VALUES, "run": first.state()["about"]["run"]}
+        (lost,) = (with_variables(each.expr, values) for each in QUERIES if each.where == "script.json: Lost (A)")
+        prometheus.wait_until(f"({lost}) == 0", bool)
         os.kill(third.machine.pid, signal.SIGTERM)
+        prometheus.wait_until(f"({lost}) == 1", bool)
         wait_for_alerts(prometheus)
 
         os.killpg(second.machine.pid, signal.SIGSTOP)
         wait_for_alerts(prometheus, "GrapevinePeerDown", "GrapevinePeerAlone")
+        prometheus.wait_until(f"({lost}) == 2", bool)
         os.killpg(second.machine.pid, signal.SIGCONT)
+        prometheus.wait_until(f"({lost}) == 1", bool)
         second.wait_until(lambda found: 0 < found["script_part_ratio"] < 1)
         wait_for_alerts(prometheus)
 

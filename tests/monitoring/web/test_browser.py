@@ -258,3 +258,23 @@ def test_a_silent_peer_and_a_lost_connection_look_like_a_failure(
     expect(page.locator("#live.off")).to_have_text("this peer has stopped")
     expect(page.locator("#facts")).to_contain_text("state of peer 0unknownpeers online0 of 4")
     page.close()
+
+
+@pytest.mark.slow
+def test_a_rate_appears_only_when_it_is_known(browser: Browser, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("grapevine.monitoring.web.server.UPDATE_SECONDS", 1000.0)
+    with server_thread(make_monitor()) as server:
+        page = browser.new_page()
+        page.goto(f"http://127.0.0.1:{server.port}/")
+        expect(page.locator("#peer-0")).to_be_visible()
+        whole = page.request.get(f"http://127.0.0.1:{server.port}/state").json()
+
+        def shown(at: float, sent: int, *, is_first: bool = False) -> str:
+            links = [{"peer": 1, "round_trip": None, "sent": sent, "received": 0, "behind": None}]
+            page.evaluate("receive", whole | {"at": at, "links": links} | ({} if is_first else {"about": None}))
+            return page.locator("#links [data-label=sent]").inner_text()
+
+        assert shown(0, 0, is_first=True) == shown(0.25, 4) == "\N{EN DASH}"
+        assert shown(2.25, 1_800_000) == "800 kB/s"
+        assert shown(60, 1_900_000, is_first=True) == "\N{EN DASH}", "the peer may have restarted"
+        page.close()

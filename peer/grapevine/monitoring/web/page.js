@@ -394,15 +394,16 @@ function choosePanels() {
 /* connections of the peer that serves this page */
 
 const LINK_LABELS = ["round-trip time", "sent", "received"];
-let previous = null, rates = new Map(); /* bytes per second by neighbour, from the last two states */
+/* A peer sends in bursts, so a rate needs at least MIN_RATE_SECONDS. It is the mean of about RATE_SECONDS. */
+const MIN_RATE_SECONDS = 2, RATE_SECONDS = 5;
+let recent = [], rates = new Map(); /* the last states of this connection, and the bytes per second by neighbour */
 function measureLinks() {
-  const seconds = previous ? current.at - previous.at : 0;
-  if (seconds > 0) {
-    const old = new Map(previous.links.map((link) => [link.peer, link]));
-    rates = new Map(current.links.filter((link) => old.has(link.peer)).map((link) =>
-      [link.peer, ["sent", "received"].map((way) => Math.max(0, link[way] - old.get(link.peer)[way]) / seconds)]));
-  }
-  previous = current;
+  recent = [...recent.filter((state) => state.at < current.at), current];
+  while (recent.length > 2 && current.at - recent[1].at >= RATE_SECONDS) recent.shift();
+  const seconds = current.at - recent[0].at, old = new Map(recent[0].links.map((link) => [link.peer, link]));
+  const rate = (bytes) => seconds >= MIN_RATE_SECONDS && bytes >= 0 ? bytes / seconds : null;
+  rates = new Map(current.links.filter((link) => old.has(link.peer)).map((link) =>
+    [link.peer, ["sent", "received"].map((way) => rate(link[way] - old.get(link.peer)[way]))]));
 }
 function amount(bytes) {
   const power = bytes < 1000 ? 0 : Math.min(4, Math.floor(Math.log10(bytes) / 3)), value = bytes / 1000 ** power;
@@ -458,7 +459,7 @@ function draw() {
   drawHeader(); drawProgress(); drawEnd(); drawWarnings(); drawTopology(); drawLoss(); drawPeers(); drawTimes(); drawLinks(); drawReasons(); drawEvents(); choosePanels();
 }
 function receive(data) {
-  if (data.about) { about = data.about; events = new Map(); curve = data.curve; }
+  if (data.about) { about = data.about; events = new Map(); curve = data.curve; recent = []; }
   if (!about) return;
   current = data;
   receivedAt = performance.now();
