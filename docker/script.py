@@ -23,6 +23,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from grapevine.security.secret import VARIABLE, private_file, read_token, split_secrets
+from grapevine.system.passed_signals import FOR_SCRIPT
 from grapevine.system.text_file import read_text
 
 from . import health, join
@@ -77,8 +78,8 @@ class Container:
 
     def run(self, command: list[str]) -> int:
         """Run a command, after a crash again. Return its exit code. Raises CannotJoin."""
-        for number in (signal.SIGTERM, signal.SIGINT):
-            signal.signal(number, self._stop)
+        for number in (signal.SIGTERM, signal.SIGINT, *FOR_SCRIPT):
+            signal.signal(number, self._pass_on)
         code = self._run_once(command)
         for _ in range(MAX_RESTARTS):
             if code - 128 not in CRASHES or self._is_stopped or not any(map(self._trains, self._names)):
@@ -110,8 +111,8 @@ class Container:
     def _trains(self, host: str) -> bool:
         return not health.check(host, self._metrics_port)
 
-    def _stop(self, number: int, _: object) -> None:
-        self._is_stopped = True
+    def _pass_on(self, number: int, _: object) -> None:
+        self._is_stopped |= number not in FOR_SCRIPT
         if self._process is not None:
             self._process.send_signal(number)
 

@@ -8,7 +8,7 @@ from typing import Any
 from typer.main import get_command
 
 from grapevine.cli.app import app
-from grapevine.cli.options import DEFAULT, NO, PANELS, default_of, described
+from grapevine.cli.options import DEFAULT, PANELS, default_of, described
 from grapevine.cli.script_help import GOSSIP, MACHINES, SHARING
 from grapevine.options.config import declared, flag, is_alike
 
@@ -23,8 +23,12 @@ HEADER = """\
 `grapevine run [OPTIONS] SCRIPT [ARGS...]` runs [your own script](../guides/own-script.md). Write its options before the name of the script.
 
 `grapevine.join(..., local_steps=4, config="run.toml")` has the same options by their Python names, except those that start processes. The
-file of `--config` may contain the options that tasks have too: `local_steps = 4`. The command line has precedence over it. A script gets
-no options from GRAPEVINE_* variables. An option that would have no effect is an error, unless the file has its default value.
+file of `--config` may contain every option: `local_steps = 4`, `hosts = ["alice", "bob"]`, `full_precision = true`, or `module = true` for
+`-m`. An option that may be repeated takes a list. Paths start at the current folder.
+
+The command line has precedence over the file. So `--join`, `--hosts`, `--hostfile` or several tasks of Slurm replace its hosts.
+A script gets no options from GRAPEVINE_* variables.
+An option that would have no effect is an error, unless the file has its default value.
 """
 TASKS = """\
 ## Options for a task
@@ -37,7 +41,7 @@ These options apply to `grapevine up`, `peer`, `join`, `simulate` and `compare`.
 4. in the `defaults` of the [task](../guides/own-task.md)
 
 Options with a star (*) must be equal on all peers. Peers that differ in one refuse each other.
-`grapevine COMMAND --help-all` shows the options of a command.
+`grapevine COMMAND --help` shows the options of a command.
 """
 COLUMNS = ("| option | default | what it does |", "|---|---|---|")
 
@@ -45,7 +49,7 @@ COLUMNS = ("| option | default | what it does |", "|---|---|---|")
 def reference() -> str:
     """Return the text of docs/reference/options.md."""
     run = get_command(app).commands["run"]  # type: ignore[attr-defined]
-    options = [each for each in run.params if each.param_type_name == "option" and not each.name.startswith(NO)]
+    options = [each for each in run.params if each.param_type_name == "option" and not each.hidden]
     lines = [HEADER]
     for panel in (None, MACHINES, SHARING, GOSSIP):
         lines += [f"### {panel}\n"] * bool(panel)

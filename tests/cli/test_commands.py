@@ -9,9 +9,11 @@ import sys
 from pathlib import Path
 
 import pytest
+from typer.main import get_command
 
 from grapevine import __version__
-from grapevine.options.config import OPTIONS, Config, choices, flag
+from grapevine.cli.app import app
+from grapevine.options.config import OPTIONS, REMOVED_OPTIONS, Config, choices, flag
 from tests.conftest import Grapevine
 
 GRAPH_0 = [[[1, 5], [6, 7], [0, 4], [2, 3]], [[1, 7], [3, 6]], [[1, 0], [3, 7], [5, 6]], [[1, 2], [7, 0]], [[3, 1]]]
@@ -291,30 +293,22 @@ def test_the_help_lists_all_commands_and_unknown_variables_are_errors(
     assert (wrong.code, "did you mean GRAPEVINE_TOPOLOGY" in wrong.err) == (2, True)
 
 
-@pytest.mark.parametrize("command", ["up", "simulate", "compare", "peer", "plan"])
-def test_the_help_fits_a_terminal_and_shows_the_main_options(
+@pytest.mark.parametrize("command", ["up", "simulate", "compare", "peer", "plan", "run", "join"])
+def test_the_help_fits_a_terminal_and_shows_every_option(
     grapevine: Grapevine, monkeypatch: pytest.MonkeyPatch, command: str
 ) -> None:
     monkeypatch.setenv("COLUMNS", "80")
-    pages = {page: grapevine(command, page).out for page in ("--help", "--help-all")}
-    for text in pages.values():
-        assert max(map(len, text.splitlines())) <= 80
-        assert "…" not in text
-    shown = {page: set(re.findall(r"│ --(?:no-)?([a-z-]+) ", text)) for page, text in pages.items()}
-    assert len(shown["--help"]) <= 23, "about 15 options of the config, and those of the command"
-    assert shown["--help"] < shown["--help-all"]
+    text = grapevine(command, "--help").out
+    assert max(map(len, text.splitlines())) <= 80
+    assert "…" not in text
+    declared = get_command(app).commands[command].params  # type: ignore[attr-defined]
+    options = {each.opts[0] for each in declared if each.name not in (*REMOVED_OPTIONS, "help_all")}
+    shown = {*re.findall(r"│ --(?:no-)?([a-z-]+) ", text)} - {"help"}
+    assert shown == {each[2:].removeprefix("no-") for each in options if each.startswith("--")}
     if command == "peer":
-        words = " ".join(pages["--help-all"].replace("│", " ").split())
-        assert {flag(name).removeprefix("--") for name in OPTIONS} < shown["--help-all"]
-        assert all(choice in words for name in OPTIONS for choice in choices(name))
-
-
-def test_an_option_that_is_not_in_the_short_help_works(grapevine: Grapevine) -> None:
-    assert "--in-flight" not in grapevine("simulate", "--help").out
-    assert (
-        grapevine("simulate", "--algorithm", "dpsgd", "--in-flight", "redo", "--peers", "2", "--max-rounds", "1").code
-        == 0
-    )
+        assert grapevine(command, "--help-all").out == text
+        assert {flag(name).removeprefix("--") for name in OPTIONS} < shown
+        assert all(choice in text for name in OPTIONS for choice in choices(name))
 
 
 def test_the_command_line_can_turn_off_a_switch_of_the_config_file(

@@ -44,10 +44,10 @@ def launched(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[tuple[Clus
 @pytest.fixture
 def requested(grapevine: Grapevine, launched: list[tuple[ClusterRequest, list[str]]]) -> Requested:
     def run(words: str) -> ClusterRequest:
-        done = grapevine("run", *words.split(), "t.py", "--peers", "9", "--config", "x")
+        done = grapevine("run", *words.split(), "t.py", "--peers", "9", "--config", "x", "-h")
         assert (done.code, done.err) == (0, "")
         request, of_script = launched.pop()
-        assert of_script == ["t.py", "--peers", "9", "--config", "x"]
+        assert of_script == ["t.py", "--peers", "9", "--config", "x", "-h"]
         return request
 
     return run

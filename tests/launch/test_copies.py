@@ -9,11 +9,13 @@ import signal
 import sys
 import threading
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 
 from grapevine.launch.local.processes import LAST_BYTES, ScriptCopy, _open_logs
 from grapevine.system.exit_codes import ConfigError
+from grapevine.system.passed_signals import Receipts
 
 
 class FullDisk(io.BytesIO):
@@ -24,7 +26,9 @@ class FullDisk(io.BytesIO):
 
 
 def start(program: str, log: io.BytesIO | None = None) -> ScriptCopy:
-    return ScriptCopy(1, [sys.executable, "-I", "-S", "-c", program], {}, log, is_shown=False)
+    with TemporaryDirectory() as folder:
+        receipts = Receipts(Path(folder), 1)
+    return ScriptCopy(1, [sys.executable, "-I", "-S", "-c", program], {}, log, is_shown=False, receipts=receipts)
 
 
 def test_only_the_last_output_of_a_copy_is_kept(capsys: pytest.CaptureFixture[str]) -> None:

@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 from typing import Final
 
-_ENDING: Final = re.compile(r"-?phase-(\d+)$")
+_ENDING: Final = re.compile(r"-?phase-(\d{1,7})$")  # eight digits are a seed, after the name of a script
 
 
 def phase_of(name: str) -> int:

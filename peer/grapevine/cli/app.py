@@ -17,7 +17,16 @@ from typing import Annotated
 import typer
 
 from grapevine.cli import script
-from grapevine.cli.options import JOIN_OPTIONS, Certificates, JoinCommand, SecretFile, all_but, switch, with_options
+from grapevine.cli.options import (
+    JOIN_OPTIONS,
+    Certificates,
+    Commands,
+    JoinCommand,
+    SecretFile,
+    all_but,
+    switch,
+    with_options,
+)
 from grapevine.launch.addresses import check_address
 from grapevine.monitoring.terminal.console import Reporter, lines_above, make_console
 from grapevine.options.config import DAEMON_OPTIONS, Config
@@ -33,6 +42,8 @@ from grapevine_topology import TopologyError
 app = typer.Typer(
     name="grapevine",
     help="Peer-to-peer training for PyTorch, in which no machine waits for a slow one.",
+    cls=Commands,
+    context_settings={"help_option_names": ["--help", "-h"]},
     no_args_is_help=True,
     add_completion=False,
     pretty_exceptions_enable=False,

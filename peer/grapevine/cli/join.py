@@ -17,6 +17,7 @@ from grapevine.launch.addresses import check_address
 from grapevine.launch.slots.start import Slot, SlotSearch, no_slot, request_invitation
 from grapevine.monitoring.terminal.console import Reporter
 from grapevine.options.config import SCRIPT, Config
+from grapevine.options.run_names import name_of
 from grapevine.security.keyring import Keyring, find_keyring, is_local, keyrings_for
 from grapevine.security.secret import VARIABLE
 from grapevine.system.event_loop import run_loop
@@ -59,7 +60,8 @@ def invite(address: str, chosen: Keyring | None, console: Console) -> None:
         raise Fatal(ExitCode.REFUSED, no_slot(address, answer))
     reachable = invitation.addresses[status.peer] or address
     lines = [
-        f"{len(invitation.empty_slots)} of {status.num_peers} slots of run {status.run!r} are empty. To take one with a new machine:"
+        f"{len(invitation.empty_slots)} of {status.num_peers} slots of run {name_of(status.run)!r} are empty. "
+        "To take one with a new machine:"
     ]
     is_script = status.task == SCRIPT
     command = f"    grapevine {'run --join' if is_script else 'join'} {reachable}"

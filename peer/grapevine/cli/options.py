@@ -15,7 +15,7 @@ from typing import Annotated, Any, Literal, NamedTuple
 
 import typer
 from rich.markup import escape
-from typer.core import TyperCommand
+from typer.core import TyperCommand, TyperGroup
 
 from grapevine.options.config import (
     CHOICE_OPTIONS,
@@ -43,15 +43,6 @@ GROUPS = {
     "peer": "This machine",
     "log_level": "Logs and traces",
 }
-#: The options that `--help` shows. `--help-all` shows every option.
-MAIN = frozenset(
-    (
-        *("peers", "algorithm", "topology", "closing"),
-        *("task", "batch_size", "lr", "optimizer", "partition"),
-        *("scenario", "target_loss", "max_rounds", "max_seconds", "report", "save", "checkpoint"),
-        *("peer", "listen", "addresses", "secret_file"),
-    )
-)
 #: Finds the part "(default: ...)" of an option's description. Options have it if their default depends on other options.
 DEFAULT = re.compile(r" \(default: ([^)]*)\)")
 #: The end of the description of an option that must be equal on all peers.
@@ -86,8 +77,8 @@ PANELS = _panels()
 
 
 def with_options(names: Collection[str], **always: object) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Return a decorator for the function `f(config, ...)` of a command. The command then accepts the options `names`, --config FILE and
-    --help-all, and `f` gets their values in `config`. always: values of options that the user can't set."""
+    """Return a decorator for the function `f(config, ...)` of a command. The command then accepts the options `names` and --config FILE,
+    and `f` gets their values in `config`. always: values of options that the user can't set."""
 
     def decorate(command: Callable[..., None]) -> Callable[..., None]:
         own = [p for p in inspect.signature(command, eval_str=True).parameters.values() if p.name != "config"]
@@ -108,17 +99,16 @@ def with_options(names: Collection[str], **always: object) -> Callable[[Callable
 
 
 class Help(NamedTuple):
-    """How a command shows an option. text: its description, which may contain "(default: ...)". is_main: whether `--help` shows it."""
+    """How a command shows an option. text: its description, which may contain "(default: ...)"."""
 
     text: str
     panel: str | None
-    is_main: bool
 
 
 def with_typed_options(shown: Mapping[str, Help]) -> Callable[[Callable[..., None]], Callable[..., None]]:
     """Return a decorator for the function `f(typed, file, ...)` of a command that has its own defaults and checks.
 
-    The command then accepts the options in `shown`, --config FILE and --help-all. `f` gets the typed values, and the file."""
+    The command then accepts the options in `shown` and --config FILE. `f` gets the typed values, and the file."""
 
     def decorate(command: Callable[..., None]) -> Callable[..., None]:
         own = [
@@ -176,6 +166,16 @@ def all_but(*names: str) -> list[str]:
 JOIN_OPTIONS = [name for name in OPTIONS if name in MACHINE_OPTIONS - {"peer", "addresses", "min_peers", "resume"}]
 
 
+class Commands(TyperGroup):
+    """The group of all commands. Without it, typer shows `--help <bool>`, as if this option took a value."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        for command in (self, *self.commands.values()):
+            if (option := command.get_help_option(ctx)) is not None:
+                option.metavar = ""
+        return super().parse_args(ctx, args)
+
+
 class JoinCommand(TyperCommand):
     """The command `grapevine join`. If the user sets an option that must be the same on all machines, the error says why that is
     impossible."""
@@ -196,31 +196,23 @@ def check_allowed(task: str, allowed: str | None) -> None:
 
 
 def _common() -> list[inspect.Parameter]:
-    """Return the parameters of every command with options of the config: --config and --help-all."""
+    """Return the parameters of every command with options of the config."""
     file = typer.Option(
         "--config", "-c", help="Config file; `grapevine init` writes one with comments", show_default=False
     )
-    more = typer.Option(
-        "--help-all", metavar="", is_eager=True, callback=_show_all, help="Show every option", show_default=False
-    )
-    return [
-        _keyword("config", Annotated[Path | None, file]),
-        _keyword("help_all", Annotated[bool, more], default=False),
-    ]
+    former = switch("--help-all", "The same as --help", hidden=True, is_eager=True, callback=_show_help)
+    return [_keyword("config", Annotated[Path | None, file]), _keyword("help_all", Annotated[bool, former], False)]
+
+
+def _show_help(context: typer.Context, wanted: bool) -> None:
+    if wanted:
+        typer.echo(context.get_help())
+        raise typer.Exit
 
 
 def _removed() -> list[inspect.Parameter]:
     removed: dict[str, Any] = dict.fromkeys(REMOVED_OPTIONS, str) | {"reflection": bool}
     return [_keyword(name, Annotated[kind | None, typer.Option(hidden=True)]) for name, kind in removed.items()]
-
-
-def _show_all(context: typer.Context, wanted: bool) -> None:
-    if wanted:
-        for parameter in context.command.params:
-            if not _changes_nothing(parameter.name or ""):
-                parameter.hidden = False  # type: ignore[attr-defined]
-        typer.echo(context.get_help())
-        raise typer.Exit
 
 
 def described(name: str, left_out: Collection[str] = ()) -> str:
@@ -254,31 +246,24 @@ def _text(default: object) -> str:
     return f"{default:g}" if isinstance(default, float) else str(default).lower()
 
 
-def _changes_nothing(name: str) -> bool:
-    """Return whether a parameter was removed, or sets a boolean option to the value that it has anyway. The help does not show it."""
-    if name.startswith(NO):
-        return declared(name.removeprefix(NO)).default is False
-    return name in REMOVED_OPTIONS or (name in OPTIONS and declared(name).default is True)
-
-
 def _help_of(name: str) -> Help:
     default, panel = default_of(name), next(title for title, members in PANELS.items() if name in members)
-    return Help(described(name) + (f" [default: {default}]" if default else ""), panel, name in MAIN)
+    return Help(described(name) + (f" [default: {default}]" if default else ""), panel)
 
 
 def _parameters(name: str, own: Help | None = None) -> list[inspect.Parameter]:
     """Return the command-line parameters of a config option. There is one, or for a boolean option two: `--x` and `--no-x`."""
-    spelled, field, (text, panel, is_main) = flag(name), declared(name), own or _help_of(name)
+    spelled, field, (text, panel) = flag(name), declared(name), own or _help_of(name)
     shown: dict[str, Any] = {
         "help": escape(text),  # rich would read text in brackets as a style
         "rich_help_panel": panel,
         "show_default": False,
     }
     if field.annotation is not bool:
-        option = typer.Option(spelled, hidden=not is_main, **shown)
+        option = typer.Option(spelled, **shown)
         return [_keyword(name, Annotated[_plain_type(field.annotation) | None, option])]
-    on = typer.Option(spelled, hidden=not is_main, metavar="", **shown)
-    off = typer.Option(f"--no-{spelled.removeprefix('--')}", hidden=True, metavar="", **shown)
+    on = typer.Option(spelled, hidden=field.default is True, metavar="", **shown)
+    off = typer.Option(f"--no-{spelled.removeprefix('--')}", hidden=field.default is False, metavar="", **shown)
     return [_keyword(name, Annotated[bool | None, on]), _keyword(NO + name, Annotated[bool, off], default=False)]
 
 

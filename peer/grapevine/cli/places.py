@@ -44,7 +44,6 @@ Hostfile = Annotated[
         metavar="FILE",
         help="Like --hosts, with one line for each host, as in DeepSpeed and MPI: HOST slots=4",
         rich_help_panel=MACHINES,
-        hidden=True,
     ),
 ]
 Python = Annotated[
@@ -54,7 +53,6 @@ Python = Annotated[
         metavar="PATH",
         help="The Python on the hosts; if repeated, each takes the first that has Grapevine (default: the same as here, or their python3)",
         rich_help_panel=MACHINES,
-        hidden=True,
     ),
 ]
 Install = Annotated[
@@ -81,7 +79,6 @@ Copy = Annotated[
         metavar="PATH",
         help=f"Copy this file or folder to the hosts too, even if git ignores it or it exceeds {MAX_MEGABYTES} MB; may be repeated",
         rich_help_panel=MACHINES,
-        hidden=True,
     ),
 ]
 Env = Annotated[
@@ -91,18 +88,17 @@ Env = Annotated[
         metavar="NAME[=VALUE]",
         help="Set an environment variable on the hosts, by default to its value here; may be repeated",
         rich_help_panel=MACHINES,
-        hidden=True,
     ),
 ]
 Port = Annotated[
     int | None,
     typer.Option(
         "--port",
+        metavar="N",
         min=1,
         max=65535,
         help=f"With --hosts or Slurm, the port on which the machines listen (default: {PORT}, or one from the number of the job)",
         rich_help_panel=MACHINES,
-        hidden=True,
     ),
 ]
 
@@ -180,7 +176,9 @@ def run_on_hosts(context: typer.Context, options: ScriptOptions, words: list[str
 def passed_on(given: Mapping[str, object]) -> Iterator[str]:
     """Yield the words for `grapevine run` on each host. given: the options of the command line and of the config file."""
     for name, value in given.items():
-        if name not in OF_LAUNCHER and value is not False:
+        if name == "mix_gradients" and not value:  # every other switch is off by default
+            yield "--no-mix-gradients"
+        elif name not in OF_LAUNCHER and value is not False:
             yield flag(name) if value is True else f"{flag(name)}={value}"
 
 

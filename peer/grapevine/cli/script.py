@@ -15,6 +15,7 @@ import typer
 
 from grapevine.cli import places
 from grapevine.cli.options import switch, with_typed_options
+from grapevine.cli.run_file import launcher_options
 from grapevine.cli.script_help import GOSSIP, HELP, MACHINES, SHARING
 from grapevine.launch import slurm
 from grapevine.launch.addresses import check_address, check_page_ports, free_address
@@ -24,6 +25,7 @@ from grapevine.launch.local.resuming import with_checkpoints
 from grapevine.options.config import OPTIONS, flag
 from grapevine.options.request import MIN_BATCH_NORM, SLOTS
 from grapevine.options.scripts import SCRIPT_OPTIONS, ScriptOptions, read_options, why_not
+from grapevine.options.sources import OF_LAUNCHERS, ONLY_OF_SCRIPTS
 from grapevine.security.keyring import find_keyring
 from grapevine.system.event_loop import run_loop
 from grapevine.system.exit_codes import ConfigError
@@ -32,6 +34,7 @@ Local = Annotated[
     int | None,
     typer.Option(
         "--local",
+        metavar="N",
         min=1,
         help="Number of processes on this machine, or on each host (default: 1, but one for each GPU with --hosts or Slurm)",
         rich_help_panel=MACHINES,
@@ -52,7 +55,6 @@ LogDir = Annotated[
         "--log-dir",
         help="With --local, --hosts or Slurm, write what each process or host prints to a file in this folder",
         rich_help_panel=MACHINES,
-        hidden=True,
     ),
 ]
 Split = Annotated[
@@ -71,14 +73,11 @@ MinBatchNorm = Annotated[
         "--min-batch-norm",
         help=f"A model with BatchNorm gets at least so many samples on each machine (default: {MIN_BATCH_NORM})",
         rich_help_panel=SHARING,
-        hidden=True,
     ),
 ]
 FullPrecision = Annotated[
     bool | None,
-    switch(
-        "--full-precision", "Never send values with 8 bits, even on slow links", rich_help_panel=SHARING, hidden=True
-    ),
+    switch("--full-precision", "Never send values with 8 bits, even on slow links", rich_help_panel=SHARING),
 ]
 ResumeChanged = Annotated[
     bool | None,
@@ -86,7 +85,6 @@ ResumeChanged = Annotated[
         "--resume-changed",
         "Continue from a checkpoint although the script or its arguments have changed",
         rich_help_panel=SHARING,
-        hidden=True,
     ),
 ]
 SiteSteps = Annotated[
@@ -95,7 +93,6 @@ SiteSteps = Annotated[
         "--site-steps",
         help="With --partition own, how many steps the script makes at this site (default: from its framework, schedule or epoch)",
         rich_help_panel=GOSSIP,
-        hidden=True,
     ),
 ]
 KeepTraining = Annotated[
@@ -104,7 +101,6 @@ KeepTraining = Annotated[
         "--keep-training",
         "With --partition own, train on after another site has ended. The model can forget the data of that site",
         rich_help_panel=GOSSIP,
-        hidden=True,
     ),
 ]
 MixGradients = Annotated[
@@ -114,7 +110,6 @@ MixGradients = Annotated[
         "With dpsgd and matcha, neighbours also average their gradients, which doubles the traffic "
         "(default: depends on optimizer, data and link)",
         rich_help_panel=GOSSIP,
-        hidden=True,
     ),
 ]
 Torchrun = Annotated[
@@ -156,19 +151,21 @@ def run(
     mix_gradients: MixGradients = None,
 ) -> None:
     """Run an unmodified PyTorch script, which trains its model together with the same script on other machines."""
-    has_hosts, words = hosts is not None or hostfile is not None, [script, *(arguments or [])]
+    if file is not None:
+        context.params |= launcher_options(context, file)
+    _run(context, typed, file, [script, *(arguments or [])])
+
+
+def _run(context: typer.Context, typed: dict[str, Any], file: Path | None, words: list[str]) -> None:
+    given, script = context.params, words[0]
+    hosts, join, local, module = (given[name] for name in ("hosts", "join", "local", "module"))
+    has_hosts = hosts is not None or given["hostfile"] is not None
+    log_dir = given["log_dir"] and Path(given["log_dir"])
     _check_words(words, typed, hosts, is_module=module)
     step = None if has_hosts or join else slurm.find_step(os.environ)
     has_tasks = step is not None and step.num_tasks > 1
-    typed |= {
-        "split": split,
-        "min_batch_norm": min_batch_norm,
-        "site_steps": site_steps,
-        "keep_training": keep_training,
-        "mix_gradients": mix_gradients,
-    }
-    typed |= {"full_precision": full_precision, "resume_changed": resume_changed, "torchrun": torchrun}
-    options = read_options(typed, file, counts_peers=not join)
+    typed |= {name: given[name] for name in ONLY_OF_SCRIPTS}
+    options = read_options(typed, file, counts_peers=not join, others=OF_LAUNCHERS)
     places.check_place({**context.params, **options.given}, has_hosts=has_hosts, has_tasks=has_tasks)
     slurm.hide_ranks()
     if step is not None:

@@ -19,21 +19,9 @@ from grapevine.options.scripts import (
 
 MACHINES, SHARING, GOSSIP = "Machines", "Work and results", "Gossip"
 _GOSSIP_ALGORITHMS: Final = [name for name in METHODS if name not in (SHARED_BATCH, *REFUSED)]
-#: The options that `--help` shows.
-_MAIN: Final = (
-    "algorithm",
-    "peers",
-    "topology",
-    "partition",
-    "local_steps",
-    "checkpoint",
-    "min_peers",
-    "secret_file",
-    "compress",
-)
 _PANELS: Final = {
     **dict.fromkeys((*OF_GOSSIP, "algorithm", "partition"), GOSSIP),
-    **dict.fromkeys(("compress", "compress_ratio", "whole_batches", "checkpoint", "checkpoint_every"), SHARING),
+    **dict.fromkeys(("run", "compress", "compress_ratio", "whole_batches", "checkpoint", "checkpoint_every"), SHARING),
 }
 #: The options that have another meaning or default than for a task.
 _TEXTS: Final = {
@@ -42,6 +30,8 @@ _TEXTS: Final = {
     "--topology, or with options of rounds such as --closing)",
     "peers": "With --join, the number of processes on all machines (default: all that --local, --hosts or Slurm start; else "
     f"--min-peers, or up to {SLOTS} for {joined(OPEN_SIZE)})",
+    "run": "Name of the run, on its page and in its metrics. A machine with this option joins no other run (default: the name of the "
+    "script and a number)",
     "seed": "Seed of random graphs and of the choice of neighbours (default: 0)",
     "topology": f"{described('topology')} (default: complete for noloco, star for sync-sgd, else ring)",
     "closing": "When a round ends. first: when the first peer has made its steps; barrier: when all peers have; quorum: when a share of "
@@ -73,7 +63,7 @@ _TEXTS: Final = {
 def _help(name: str) -> Help:
     default = default_of(name)
     text = _TEXTS.get(name) or described(name, REFUSED) + (f" (default: {default})" if default else "")
-    return Help(text, _PANELS.get(name, MACHINES), name in _MAIN)
+    return Help(text, _PANELS.get(name, MACHINES))
 
 
 HELP: Final = {name: _help(name) for name in sorted(SCRIPT_OPTIONS, key=lambda name: name != "algorithm")}

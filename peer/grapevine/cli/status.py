@@ -24,6 +24,7 @@ from grapevine.monitoring.terminal.table import (
     what_trains,
 )
 from grapevine.options.config import SCRIPT
+from grapevine.options.run_names import name_of
 from grapevine.security.keyring import Keyring
 from grapevine.transport.client import connect
 from grapevine.transport.records import decode_script, state_name
@@ -44,7 +45,7 @@ async def show_status(
 
 def to_json(reply: StatusReply) -> str:
     figures = MessageToDict(reply, preserving_proto_field_name=True, always_print_fields_with_no_presence=True)
-    return json.dumps(figures.pop("further") | figures, indent=2)
+    return json.dumps(figures.pop("further") | figures | {"run": name_of(reply.run)}, indent=2)
 
 
 def tables(reply: StatusReply) -> tuple[Table, Table]:
@@ -59,7 +60,7 @@ def _facts(reply: StatusReply) -> Table:
     num_peers = len(reply.neighbors) + 1 if reply.task == SCRIPT and shared else reply.num_peers
     script = decode_script(reply)
     state = state_name(reply.state) if script is None else script_state(script)
-    table.add_row("peer", f"{reply.peer} of {num_peers}, run {reply.run!r}, {state}")
+    table.add_row("peer", f"{reply.peer} of {num_peers}, run {name_of(reply.run)!r}, {state}")
     how = "the peers share each batch" if shared else f"{reply.algorithm} on {reply.topology}"
     if script is None:
         table.add_row("training", f"{how}, {what_trains(reply)}, model {reply.fingerprint[:12]}")

@@ -28,6 +28,7 @@ from grapevine.monitoring.terminal.table import (
     what_trains,
 )
 from grapevine.options.config import MAX_PEERS, SCRIPT
+from grapevine.options.run_names import name_of
 from grapevine.security.keyring import Keyring
 from grapevine.system.event_loop import Interrupted, add_signal_handler, unless_stopped
 
@@ -93,7 +94,9 @@ def _print(crawl: Crawl, console: Console, span: str = RECENT) -> None:
 def _header(crawl: Crawl) -> Text:
     """Return a line with the options of the run, a line with its totals, and those about its scripts."""
     first = crawl.first
-    run, algorithm, topology, what = map(printable, (first.run, first.algorithm, first.topology, what_trains(first)))
+    run, algorithm, topology, what = map(
+        printable, (name_of(first.run), first.algorithm, first.topology, what_trains(first))
+    )
     how = " share each batch" if shares_batches(first) else f", {algorithm} {on_topology(topology)}"
     if first.task == SCRIPT:
         num_hosts = len({script.host for row in crawl.rows.values() if (script := row.script) is not None})

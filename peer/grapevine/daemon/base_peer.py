@@ -29,6 +29,7 @@ from grapevine.monitoring.report.figures import Measured, PeerSummary, with_furt
 from grapevine.monitoring.report.totals import Exchanges, Totals
 from grapevine.monitoring.web.cluster_monitor import ClusterMonitor, PeerEnd
 from grapevine.options.config import SCRIPT, Config, options_of_run
+from grapevine.options.run_names import name_of
 from grapevine.protocols.gossip.broadcast import Broadcast
 from grapevine.protocols.gossip.coordination import Status
 from grapevine.system.event_loop import Interrupted, unless_stopped
@@ -108,7 +109,7 @@ class BasePeer(ABC):
         self._background: list[asyncio.Task[None]] = []
         self._trainer_kind = "process" if parts is None else parts.trainer_kind
         self.transport = make_transport(self)
-        self.metrics = PeerMetrics(config.run, peer, identity.settings)
+        self.metrics = PeerMetrics(name_of(config.run), peer, identity.settings)
         self.monitor = ClusterMonitor(peer, config, schedule, self._digest, self.links)
         self.control = ControlLinks(
             config, identity, schedule, parts, self.transport, self.metrics, self.monitor, spans, self._rival_seen.set

@@ -17,7 +17,7 @@ from torch import Tensor
 from grapevine.checkpoints.checkpoints import CheckpointFolder, check_any_usable, files_of, find_checkpoints
 from grapevine.checkpoints.snapshot import Snapshot, read
 from grapevine.members.records import MAX_CHECKPOINTS, Checkpoint
-from grapevine.options.config import Config
+from grapevine.options.config import SCRIPT, Config
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.logs import event
 
@@ -140,7 +140,8 @@ def _source(config: Config) -> tuple[Path | None, str | None]:
     if config.resume == "never":
         return None, None
     if config.resume == "auto":
-        return config.checkpoint, config.run
+        # The name of a script's run depends on the machine that begins it, so only the folder counts.
+        return config.checkpoint, None if config.task == SCRIPT else config.run
     path = Path(config.resume)
     if not path.is_file() and not any(files_of(path, peer) for peer in range(config.peers)):
         raise ConfigError(

@@ -8,6 +8,7 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
 from grapevine.options.config import Config
+from grapevine.options.run_names import name_of
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.version import __version__
 
@@ -44,8 +45,8 @@ def open_tracing(config: Config, peer: int) -> PeerSpans | None:
 
     resource: dict[str, str | int] = {
         "service.version": __version__,
-        "service.instance.id": f"{config.run}/{peer}",
-        "grapevine.run": config.run,
+        "service.instance.id": f"{name_of(config.run)}/{peer}",
+        "grapevine.run": name_of(config.run),
         "grapevine.peer": peer,
     }
     if "OTEL_SERVICE_NAME" not in os.environ:

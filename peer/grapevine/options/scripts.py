@@ -7,7 +7,7 @@ environment: there, GRAPEVINE_PEERS, RANK and so on are meant for tasks and for 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
@@ -34,7 +34,7 @@ from grapevine.options.request import (
     SLOTS,
     ClusterRequest,
 )
-from grapevine.options.sources import from_file, without_removed
+from grapevine.options.sources import ONLY_OF_SCRIPTS, from_file, without_removed
 from grapevine.security.keyring import is_loopback
 from grapevine.system.exit_codes import ConfigError
 from grapevine_topology import VARYING, TopologyError, build, build_varying
@@ -42,7 +42,7 @@ from grapevine_topology.suggestion import suggest
 
 #: The options of `Config` that a script has with every algorithm.
 OF_ALL: Final = (
-    *("algorithm", "partition", "whole_batches", "min_peers", "checkpoint", "checkpoint_every"),
+    *("run", "algorithm", "partition", "whole_batches", "min_peers", "checkpoint", "checkpoint_every"),
     *("listen", "secret_file", "certificates", "metrics_port", "preset", "compress", "compress_ratio"),
     *OF_LOGS,
 )
@@ -54,17 +54,7 @@ OF_GOSSIP: Final = (
     *(name for name, option in CHOICE_OPTIONS.items() if option.choice in ("topology", "closing")),
 )
 SCRIPT_OPTIONS: Final = tuple(name for name in OPTIONS if name in (*OF_ALL, *OF_GOSSIP))
-#: The options that no task has.
 _OF_SITES: Final = ("site_steps", "keep_training")
-ONLY_OF_SCRIPTS: Final = (
-    "split",
-    "min_batch_norm",
-    "full_precision",
-    "resume_changed",
-    "torchrun",
-    "mix_gradients",
-    *_OF_SITES,
-)
 
 _OWN_STEP: Final = "needs the gradients and makes the step itself, but a script has its own optimizer; use dpsgd"
 #: The algorithms that can't work with the optimizer of a script, and why.
@@ -146,6 +136,7 @@ class ScriptOptions:
             options,
             num_loops=num_loops,
             listen=given.get("listen"),
+            run=given.get("run"),
             split=given.get("split"),
             whole_batches=given.get("whole_batches", False),
             min_batch_norm=given.get("min_batch_norm", MIN_BATCH_NORM),
@@ -176,20 +167,22 @@ class ScriptOptions:
         raise ConfigError(f"--peers: {who} needs the number of all processes; add --peers N")
 
 
-def read_options(typed: Mapping[str, Any], file: Path | None = None, *, counts_peers: bool = False) -> ScriptOptions:
+def read_options(
+    typed: Mapping[str, Any], file: Path | None = None, *, counts_peers: bool = False, others: Collection[str] = ()
+) -> ScriptOptions:
     """Return the options of a script. Raise ConfigError if one is invalid, or would have no effect.
 
-    typed: those of the command or call, where None means not set. counts_peers: whether a launcher knows the number of all processes."""
+    typed: those of the command or call, where None means not set. counts_peers: whether a launcher knows the number of all processes.
+    others: the keys of the file that the caller reads itself."""
     typed = {name: value for name, value in typed.items() if value is not None}
-    in_file = {
-        name: value for name, value in (from_file(file, ONLY_OF_SCRIPTS) if file else {}).items() if name not in typed
-    }
+    values = from_file(file, (*ONLY_OF_SCRIPTS, *others)) if file else {}
+    in_file = {name: value for name, value in values.items() if name not in (*typed, *others)}
     given = without_removed({**in_file, **typed})
     # `grapevine init` writes these values, so they are no error where they have no effect.
     unchanged = {name for name in in_file if name in OPTIONS and _is_default(name, in_file[name])}
     for name in unchanged:
         is_idle = name == "checkpoint_every" and "checkpoint" not in given
-        if name not in SCRIPT_OPTIONS or name == "listen" or is_idle or (name == "peers" and counts_peers):
+        if name not in SCRIPT_OPTIONS or name in ("listen", "run") or is_idle or (name == "peers" and counts_peers):
             del given[name]
     try:
         return _checked(given, unchanged)
@@ -214,9 +207,11 @@ def _checked(given: dict[str, Any], unchanged: set[str]) -> ScriptOptions:
     if not is_gossip and values.get("checkpoint_every") == 0:  # shared calls can save after every step
         del values["checkpoint_every"]
     config = validated(values)
-    own = validated({name: given[name] for name in ("whole_batches", "listen") if name in given})
+    own = validated({name: given[name] for name in ("whole_batches", "listen", "run") if name in given})
     parsed = config.model_dump(mode="json") | own.model_dump(mode="json", exclude_unset=True)
-    given = {name: parsed[name] if name in (*values, "whole_batches") else value for name, value in given.items()}
+    given = {
+        name: parsed[name] if name in (*values, "whole_batches", "run") else value for name, value in given.items()
+    }
     if "checkpoint" in given:
         given["checkpoint"] = os.path.abspath(given["checkpoint"])
     # `--topology ring --budget 0.5` is an error, because dpsgd has no budget. Every algorithm accepts --local-steps 1.
@@ -341,7 +336,9 @@ def _check_graph(config: Config) -> None:
 
 def _of_config(given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the options that the config of a peer gets. With gossip, it would refuse --whole-batches."""
-    return {name: value for name, value in given.items() if name not in (*ONLY_OF_SCRIPTS, "whole_batches", "listen")}
+    return {
+        name: value for name, value in given.items() if name not in (*ONLY_OF_SCRIPTS, "whole_batches", "listen", "run")
+    }
 
 
 def _is_default(name: str, value: object) -> bool:

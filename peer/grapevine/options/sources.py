@@ -26,6 +26,15 @@ ENV_ALIASES = {"peer": "RANK", "peers": "WORLD_SIZE"}
 #: pod. They look like options of Grapevine, but must be ignored.
 KUBERNETES_NAME = re.compile(r"_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)$")
 KUBERNETES_URL = re.compile(r"(tcp|udp|sctp)://\S+:\d+$")
+#: The options of `grapevine run` that no task has: those that `grapevine.join` has too, and those that start processes.
+ONLY_OF_SCRIPTS = (
+    *("split", "min_batch_norm", "full_precision", "resume_changed"),
+    *("torchrun", "mix_gradients", "site_steps", "keep_training"),
+)
+OF_LAUNCHERS = (
+    *("local", "port", "join", "module", "log_dir"),
+    *("hosts", "hostfile", "python", "copy", "env", "install", "requirements"),
+)
 log = logging.getLogger("grapevine.run")
 
 
@@ -82,6 +91,8 @@ def from_file(path: Path, further: Collection[str] = ()) -> dict[str, object]:
             raise ConfigError(f"{path}: the options must not be in a table; delete the line with [{name}]")
         if name in OPTIONS or name in REMOVED_OPTIONS or name in further:
             continue
+        if name in (*ONLY_OF_SCRIPTS, *OF_LAUNCHERS):
+            raise ConfigError(f"{path}: {name!r} is an option of `grapevine run`; use that command, or leave it out")
         if name in Scenario.model_fields:
             raise ConfigError(f"{path}: {name!r} belongs in the file of a scenario; set scenario to its path")
         raise ConfigError(f"{path}: unknown option {name!r}; {suggest(name, (*OPTIONS, *further))}")

@@ -101,7 +101,7 @@ def join(
     if not any(p.requires_grad for one in optimizers for group in one.param_groups for p in group["params"]):
         raise ClusterError("the optimizer has no parameter that requires a gradient, so there is nothing to train")
     daemon = subprocess.Popen(
-        command("grapevine.launch.sessions.loop_daemon", json.dumps(arguments, default=str)),
+        command("grapevine.launch.sessions.loop_daemon", json.dumps(arguments, default=str), *sys.argv[:1]),
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL if sys.stderr is None else None,  # None: it was closed at the start

@@ -31,6 +31,7 @@ if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
     signal.signal(signal.SIGINT, signal.SIG_DFL)
 
 from grapevine.system.exit_codes import ExitCode, UntestedTorch
+from grapevine.system.passed_signals import Receipts
 from grapevine.system.quick_imports import quick_imports
 
 try:
@@ -224,6 +225,7 @@ def main() -> NoReturn:
     with ExitStack() as stack:
         try:
             daemon = None if unused else connect(variable, int(number) + FOR_LIFE)
+            receipts = None if unused else Receipts(folder, int(number))
             watched = daemon, os.getppid(), None if unused or int(number) else folder, report
             threading.Thread(target=_watch, args=watched, name="watch", daemon=True).start()
             cluster = Cluster(variable, int(number), ClusterRequest.from_json(request), folder=folder)
@@ -242,7 +244,7 @@ def main() -> NoReturn:
                 stack.enter_context(common_folders(started_at))
             children = Children(cluster, [number, request], own, folder)
             stack.enter_context(children.watched())
-            stack.enter_context(stop_signals.noticed_signals())
+            stack.enter_context(stop_signals.noticed_signals(receipts))
             cluster.activate()
             run(words, is_module=kind == "module")
             code = 0

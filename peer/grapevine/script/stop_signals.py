@@ -3,6 +3,7 @@ command would take for the end of the training."""
 
 from __future__ import annotations
 
+import os
 import signal
 from contextlib import AbstractContextManager
 from functools import wraps
@@ -10,6 +11,7 @@ from types import FrameType
 from typing import Any, Final
 
 from grapevine.script.patching import Method, patched
+from grapevine.system.passed_signals import FOR_SCRIPT, Receipts
 
 STOPPING: Final = {getattr(signal, name) for name in ("SIGINT", "SIGTERM", "SIGHUP") if hasattr(signal, name)}
 
@@ -17,18 +19,23 @@ STOPPING: Final = {getattr(signal, name) for name in ("SIGINT", "SIGTERM", "SIGH
 received: Final[set[signal.Signals]] = set()
 
 
-def noticed_signals() -> AbstractContextManager[None]:
-    """Record the signals of all handlers that are set inside a `with` block."""
+def noticed_signals(receipts: Receipts | None) -> AbstractContextManager[None]:
+    """Record the signals of all handlers that are set inside a `with` block. receipts: None in the child of a script."""
+    pid, noticed = os.getpid(), {*STOPPING, *FOR_SCRIPT}
 
     def replace(set_handler: Method) -> Method:
         @wraps(set_handler)
         def new(signalnum: int, handler: Any) -> Any:
             def handle(number: int, frame: FrameType | None) -> Any:
-                received.add(signal.Signals(number))
+                # Workers inherit this handler, and a later handler may call it.
+                if receipts is not None and os.getpid() == pid and signal.getsignal(signalnum) is handle:
+                    receipts.record(signalnum)
+                if signalnum in STOPPING:
+                    received.add(signal.Signals(signalnum))
                 return handler(number, frame)
 
             is_new = callable(handler) and getattr(handler, "__code__", None) is not handle.__code__
-            return set_handler(signalnum, handle if signalnum in STOPPING and is_new else handler)
+            return set_handler(signalnum, handle if signalnum in noticed and is_new else handler)
 
         return new
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import signal
 import threading
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import Future
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from queue import SimpleQueue
 from typing import Any, ClassVar, Final, TypeVar
@@ -80,6 +81,16 @@ class Signals:
         else:
             self._was_interrupted |= sign is signal.SIGINT
             self._request_stop(sign.name)
+
+
+@contextmanager
+def handling(signs: Sequence[signal.Signals], handle: Callable[[signal.Signals], object]) -> Iterator[None]:
+    """Call a function with each of these signals that arrives inside a `with` block."""
+    with ExitStack() as stack:
+        for sign in signs:
+            add_signal_handler(sign, handle, sign)
+            stack.callback(remove_signal_handler, sign)
+        yield
 
 
 class Interrupted(Exception):

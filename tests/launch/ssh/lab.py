@@ -171,6 +171,7 @@ class Lab:
             f"ClusterName=lab\nSlurmctldHost=laptop({self.address('laptop')})\nSlurmUser=root\nAuthType=auth/none\nCredType=cred/none\n"
             f"StateSaveLocation={state}\nSlurmdSpoolDir={state}/%n\nSlurmctldPidFile={state}/pid\nSlurmdPidFile={state}/%n.pid\n"
             "ProctrackType=proctrack/linuxproc\nSlurmdParameters=config_overrides\nMailProg=/bin/true\n"
+            "LaunchParameters=use_interactive_step\n"
             f"{nodes}PartitionName=all Nodes=ALL Default=YES\n"
         )
         (state / "cgroup.conf").write_text(

@@ -267,6 +267,55 @@ def test_a_batch_job_with_several_tasks_on_a_node(lab: Lab, expected: Expected) 
 
 
 @needs_slurm
+@pytest.mark.parametrize("shell", ["salloc -N3", "srun -N3 --pty sh"])
+def test_only_srun_in_an_interactive_shell_makes_a_cluster(shell: str, lab: Lab, expected: Expected) -> None:
+    lab.start_slurm()
+    (lab.project.parent / "typed").write_text(
+        'test "$SLURM_PTY_PORT" && grapevine run --split loader train.py 2>../alone && '
+        "srun --overlap -N3 grapevine run train.py --epochs 3 >../out 2>../err </dev/null; exit\n"
+    )
+    terminal = f"python -c 'import pty, sys; pty.spawn(sys.argv[1:])' {shell} <../typed >../screen"
+    done = lab.start(f"SHELL=/bin/sh {terminal}; cat ../out || cat ../screen; cat ../err >&2").finish()
+    expected.check(done, lab.project)
+    assert "3 machines" in done.err
+    assert "waiting" not in (lab.project.parent / "alone").read_text()
+
+
+@pytest.mark.parametrize("place", [pytest.param("slurm", marks=needs_slurm), "ssh"])
+def test_a_warning_reaches_each_script_once(place: str, lab: Lab, expected: Expected) -> None:
+    def counts(text: str) -> list[int]:
+        return [log.read_text().count(text) for log in (lab.project.parent / "logs").rglob("*.log")]
+
+    (lab.start_slurm if place == "slurm" else lab.start_sshd)()
+    (lab.project / "run.toml").write_text('hosts = ["alice", "bob"]\nlog_dir = "../logs"\nrun = "warned"')
+    command = f"grapevine run -c run.toml train.py --epochs 3 --warned --until {lab.folder}/go"
+    run = lab.start(f"exec {'srun -N2' * (place == 'slurm')} {command}")
+    wait_until(lambda: counts("step 9 ") == [1, 1], lambda: run.err)
+    for name in ("USR1", "USR2"):
+        lab.start(f"scancel --signal {name} 1" if place == "slurm" else f"kill -{name} {run.process.pid}").finish()
+    wait_until(lambda: sum(counts("got SIG")) >= 4, lambda: run.err)
+    lab.start(f"sleep 1; touch {lab.folder}/go {lab.folder}/go.2")
+    run.finish()
+    assert counts("got SIGUSR1") == counts("got SIGUSR2") == [1, 1]
+    expected.check_files(lab.project)
+
+
+@needs_slurm
+def test_a_batch_job_with_no_kill_survives_a_node(lab: Lab, expected: Expected) -> None:
+    lab.start_slurm()
+    step = f"srun --no-kill grapevine run train.py --epochs 3 --until {lab.folder}/go"
+    (lab.project / "job").write_text(f"#!/bin/sh\n#SBATCH --no-kill\n{step}")
+    output = lab.start("touch ../out; sbatch -N3 -o ../out job; exec tail -f ../out")
+    output.wait_for("step 9 ")
+    lab.kill("carol")
+    lab.start("scontrol update NodeName=node3 State=DOWN Reason=test").finish()
+    lab.start(f"touch {lab.folder}/go {lab.folder}/go.2")
+    output.wait_for("step 29 ")
+    wait_until(lambda: not any(lab.processes(name, "bin/grapevine") for name in NAMES), lambda: output.out)
+    expected.check_files(lab.project)
+
+
+@needs_slurm
 def test_a_script_that_fails_at_once_frees_its_nodes(lab: Lab) -> None:
     lab.start_slurm()
     done = lab.start("srun --nodes 2 grapevine run train.py --needs rare").finish(1)

@@ -16,6 +16,7 @@ parser.add_argument("--until", type=Path, help="step 10 waits for this file, and
 parser.add_argument("--needs", help="a module")
 parser.add_argument("--fails", action="store_true")
 parser.add_argument("--polite", action="store_true", help="end with exit code 0 after SIGTERM or SIGUSR1")
+parser.add_argument("--warned", action="store_true", help="save and go on after SIGUSR1 or SIGUSR2")
 parser.add_argument("words", nargs="*")
 options = parser.parse_args()
 if options.polite:
@@ -31,6 +32,15 @@ x, y = torch.randn(64, 8), torch.randn(64, 1)
 model = torch.nn.Sequential(torch.nn.Linear(8, 16), torch.nn.Tanh(), torch.nn.Linear(16, 1))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
 Path("out").mkdir(exist_ok=True)
+
+
+def save(number: int, frame: object) -> None:
+    torch.save(model.state_dict(), "warned.pt")
+    os.write(2, f"got {signal.Signals(number).name}\n".encode())
+
+
+for each in (signal.SIGUSR1, signal.SIGUSR2) if options.warned else ():
+    signal.signal(each, save)
 for step in range(10 * options.epochs):
     while options.until and step in (10, 20) and not options.until.with_suffix(".2" * (step == 20)).exists():
         time.sleep(0.05)

@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, nullcontext, suppress
+from contextlib import ExitStack, closing, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import IO, Final
@@ -27,9 +27,10 @@ from grapevine.launch.local.terminals import hidden_terminal
 from grapevine.launch.local.torchrun import torchrun_variables
 from grapevine.launch.sessions.listener import ScriptListener
 from grapevine.options.request import ClusterRequest
-from grapevine.system.event_loop import Signals
+from grapevine.system.event_loop import Signals, handling
 from grapevine.system.exit_codes import ConfigError, ExitCode
 from grapevine.system.own_process import LAUNCHED, LAUNCHED_AT, command, own_variables, print_notice
+from grapevine.system.passed_signals import FOR_SCRIPT, Receipts
 from grapevine.system.quick_imports import quick_imports
 
 #: This text in the arguments of the script is replaced by the number of the process.
@@ -38,7 +39,7 @@ NUMBER: Final = "{peer}"
 LEAVE_SECONDS: Final = 10.0
 #: Further copies are stopped so many seconds after the first one has ended. They may wait for a file that is not in their private copy.
 LINGER_SECONDS: Final = 30.0
-#: The terminal sends ctrl-C to all processes. If only this one gets the signal, it passes the signal on after so many seconds.
+#: A terminal or Slurm signals all processes. If only this one gets ctrl-C or a warning, it passes the signal on after so many seconds.
 SIGNAL_SECONDS: Final = 0.5
 #: How much of the output of a failed process is shown: the number of lines, and of bytes.
 LAST_LINES, LAST_BYTES = 20, 1 << 16
@@ -120,10 +121,14 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
             variables |= {PRIVATE: str(place.folder)} if place else {}
             folder = place.cwd if place else None
             first, is_shown = copies[0] if copies else None, log_dir is None and not number
-            copies.append(ScriptCopy(number, command, variables, log, first, folder, is_shown=is_shown))
+            receipts = stack.enter_context(closing(Receipts(Path(files), number)))
+            copies.append(
+                ScriptCopy(number, command, variables, log, first, folder, is_shown=is_shown, receipts=receipts)
+            )
             stack.callback(copies[-1].kill)
             if log_dir is None:
                 copies[-1].on_output = partial(warnings.see, number)
+        stack.enter_context(handling(FOR_SCRIPT, partial(_pass_on, copies)))
         ended = [events.run_in_executor(threads, copy.wait) for copy in copies]
         # Only the first copy writes results, so without it the others would train for nothing.
         ended[0].add_done_callback(
@@ -131,7 +136,7 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
         )
         if request.num_loops == 1:
             threads.submit(_print_gpus_of_single_copy)
-        connections = _start_daemon(request, listener, ended, stopped)
+        connections = _start_daemon(request._replace(script=words[0]), listener, ended, stopped)
         code, *others = await asyncio.gather(*ended)
         if request.is_gossip and ExitCode.ABSENT in others and not (code or Reached.load(Path(files)).steps):
             code = ExitCode.ABSENT  # the others could not train without the first copy
@@ -144,6 +149,11 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
         if request.has_own_data and any(copy.has_failed for copy in copies):  # no other site has its data
             code = code or ExitCode.INCOMPLETE
     return code if code >= 0 else 128 - code
+
+
+def _pass_on(copies: Sequence[ScriptCopy], sign: signal.Signals) -> None:
+    for copy in copies:
+        asyncio.get_running_loop().call_later(SIGNAL_SECONDS, copy.pass_on, sign)
 
 
 def _start_daemon(
@@ -261,11 +271,13 @@ class ScriptCopy:
         folder: Path | None = None,
         *,
         is_shown: bool,
+        receipts: Receipts,
     ) -> None:
         self.on_output: Callable[[bytes], object] = lambda data: None
         self._first = first
         self._number = number
         self._log = log
+        self._receipts = receipts
         self._last = b""
         self._was_stopped = False
         hidden = {*RANKS, CLUSTER, FIRST, *own_variables}
@@ -319,7 +331,12 @@ class ScriptCopy:
             if os.name == "nt":
                 self._process.terminate()
             else:
-                self._process.send_signal(sign)
+                self.pass_on(sign)
+
+    def pass_on(self, sign: signal.Signals) -> None:
+        """Send a signal that this process has got, unless the script has got it too."""
+        if self._process.poll() is None and self._receipts.claim(sign):
+            self._process.send_signal(sign)
 
     def kill(self) -> None:
         self._process.kill()

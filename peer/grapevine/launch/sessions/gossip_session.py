@@ -22,6 +22,7 @@ from grapevine.channel.gossip import Model
 from grapevine.channel.messages import Joined, Left
 from grapevine.channel.shared_memory import take_vector
 from grapevine.checkpoints.phases import folder_of, next_run, phase_of
+from grapevine.checkpoints.script_checkpoints import seed_for
 from grapevine.daemon.gossip.gossip_peer import GossipPeer
 from grapevine.daemon.gossip.script_connection import ScriptConnection
 from grapevine.daemon.gossip.script_requests import REQUESTS, Absent, SendPhase, as_reply
@@ -56,8 +57,9 @@ class _Loop:
 
 class GossipSession(Session):
     def __init__(self, request: ClusterRequest, stopped: asyncio.Event | None = None) -> None:
-        # A run continues only from checkpoints with its own name.
-        super().__init__(request if request.checkpoint is None else request._replace(run_seed=0), stopped)
+        if request.checkpoint is not None:  # a run keeps its name when it continues
+            request = request._replace(run_seed=seed_for(Path(request.checkpoint)))
+        super().__init__(request, stopped)
         self._has_slot = [asyncio.Event() for _ in range(request.num_loops)]
         self._absences, self._have_stepped = Absences(request), set[int]()
         self._finals: dict[SendPhase, ModelFile] = {}

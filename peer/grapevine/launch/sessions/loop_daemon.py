@@ -22,6 +22,7 @@ from grapevine.options.request import ClusterRequest
 from grapevine.options.scripts import read_options
 from grapevine.system.event_loop import run_loop
 from grapevine.system.exit_codes import ConfigError
+from grapevine.system.passed_signals import FOR_SCRIPT
 
 
 def make_session(request: ClusterRequest, stopped: asyncio.Event | None = None) -> Session:
@@ -50,9 +51,10 @@ def request_of_join(addresses: list[str], file: str | None, typed: Mapping[str, 
 
 async def main() -> None:
     """Connect one loop, which has started this process, to its cluster."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # ctrl-C interrupts only the loop, which ends this process
+    for sign in (signal.SIGINT, *FOR_SCRIPT):  # they are meant for the loop, which ends this process
+        signal.signal(sign, signal.SIG_IGN)
     try:
-        request = request_of_join(*json.loads(sys.argv[1]))
+        request = request_of_join(*json.loads(sys.argv[1]))._replace(script="".join(sys.argv[2:]))
     except ConfigError as error:
         print(json.dumps({"error": str(error)}))  # noqa: T201
         return

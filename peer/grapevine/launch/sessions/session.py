@@ -25,8 +25,9 @@ from grapevine.launch.sessions.listener import ScriptListener
 from grapevine.launch.slots import known_peers
 from grapevine.launch.slots.process import open_sharing_peer
 from grapevine.launch.slots.start import Slot, SlotSearch
-from grapevine.options.config import SCRIPT, Config
+from grapevine.options.config import SCRIPT
 from grapevine.options.request import OF_LOGS, SHARED_BATCH, SLOTS, ClusterRequest
+from grapevine.options.run_names import run_id, seed_of
 from grapevine.protocols.shared_batches.steps import Steps
 from grapevine.protocols.shared_calls.leader import Options
 from grapevine.protocols.shared_calls.log import Log
@@ -68,8 +69,10 @@ class Session:
         )
         chosen = find_keyring(certificates, secret_file, os.environ)
         seed = next(each for each in (request.run_seed, request.seed, secrets.randbits(32)) if each is not None)
-        new_run = {**NEW_RUN, "run": f"script-{seed:08x}"}
-        return SlotSearch(request.addresses, chosen, print_notice, new_run=new_run, listen=request.listen)
+        new_run = {**NEW_RUN, "run": run_id(request.run, request.script, seed)}
+        return SlotSearch(
+            request.addresses, chosen, print_notice, new_run=new_run, listen=request.listen, name=request.run
+        )
 
     @cached_property
     def _sharing(self) -> Sharing:
@@ -161,7 +164,9 @@ class Session:
         self._arrived[number].set()
         port = host.bound.metrics_port
         page = page_address(slot.config.listen, port, slot.keyring) if port > 0 else ""
-        return Joined(_seed_of(slot.config), slot.number, host.num_ready() - 1, slot.address(host.bound.address), page)
+        return Joined(
+            seed_of(slot.config.run), slot.number, host.num_ready() - 1, slot.address(host.bound.address), page
+        )
 
     async def _wait_for_other_loops(self, number: int) -> None:
         """Keep the first loop in the cluster until the others of this machine have joined. Otherwise they would begin a new one."""
@@ -267,13 +272,8 @@ class Sharing:
             PlanEvents(host.peer, host.control.spans),
         )
         if has_checkpoints and not number:
-            calling.use_checkpoints(CallCheckpoints(self._request, _seed_of(host.config)))
+            calling.use_checkpoints(CallCheckpoints(self._request, seed_of(host.config.run)))
         return calling
-
-
-def _seed_of(config: Config) -> int:
-    """Return the number that all machines of a run have in its name."""
-    return int(config.run.rpartition("-")[2], 16)
 
 
 def _report_others(host: BasePeer, loop: LoopLink, before: int) -> None:

@@ -28,6 +28,7 @@ from grapevine.launch.slots.former_slots import former_slots
 from grapevine.launch.slots.known_peers import recall
 from grapevine.members.records import SLOT_KEPT_SECONDS
 from grapevine.options.config import SCRIPT, Config, flag, is_alike, options_of_run, validated
+from grapevine.options.run_names import has_name, name_of
 from grapevine.security.certificates import names_in, peer_name
 from grapevine.security.keyring import Keyring, find_keyring, keyring_for, keyrings_for
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal, SlotTaken
@@ -115,7 +116,7 @@ class SlotSearch:
 
     new_run: only for scripts, the options of a new run. A script also asks the peers that it has known before a restart. If none answers,
     it begins a new run if the first address belongs to this machine, and otherwise waits. So only one machine can begin a run.
-    listen: where the connections to the first address arrive, if a router passes them on."""
+    listen: where the connections to the first address arrive, if a router passes them on. name: the one that the run must have."""
 
     addresses: Sequence[str]
     chosen: Keyring | None
@@ -123,6 +124,7 @@ class SlotSearch:
     on_taken: Callable[[int], None] = lambda slot: None
     new_run: Mapping[str, object] | None = None
     listen: str | None = None
+    name: str | None = None
     _tried: set[int] = field(default_factory=set)
     _hints: dict[str, str] = field(default_factory=dict)  # address -> the run that a peer had there; "": any run
     _finding: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -241,6 +243,9 @@ class SlotSearch:
             self._hints |= dict.fromkeys(sorted(new)[: max(MAX_HINTS - len(self._hints), 0)], status.run)
             patience = WAIT_SECONDS if invitation.is_joining or new else 0.0
             return _NotFound(f"the peer at {address} is about to join or to leave its run", patience)
+        if self.name is not None and not has_name(status.run, self.name):
+            what = f"has the name {name_of(status.run)!r}, not {self.name!r}"
+            raise Fatal(ExitCode.REFUSED, f"the run at {address} {what}; leave out --run, or choose another port")
         return _Found(address, answer)
 
 

@@ -169,8 +169,8 @@ class Agent:
                 self._receiver.add(message, data, self._path(name))
             case Start():
                 self._start(message)
-            case Stop(number) if self._process is not None:
-                self._process.send_signal(number)
+            case Stop(name) if self._process is not None:
+                self._process.send_signal(signal.Signals[name])
             case Listing():
                 changed = {name: now for name, now in self._scan().items() if now != self._copied.get(name)}
                 for name in changed:  # else a file that the script puts back would look deleted

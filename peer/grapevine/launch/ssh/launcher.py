@@ -16,8 +16,9 @@ from grapevine.launch.ssh.messages import DropCheckpoints, Keep, Stop
 from grapevine.launch.ssh.results import Results
 from grapevine.launch.ssh.supervisor import Supervisor
 from grapevine.launch.ssh.terminal import Terminal
-from grapevine.system.event_loop import Interrupted, Signals, first_of, unless_stopped
+from grapevine.system.event_loop import Interrupted, Signals, first_of, handling, unless_stopped
 from grapevine.system.exit_codes import ConfigError, ExitCode
+from grapevine.system.passed_signals import FOR_SCRIPT
 
 #: New files are fetched after a pause of so many seconds, or of so many times the duration of the last fetch.
 FETCH_SECONDS, FETCH_FACTOR = 5.0, 4
@@ -33,7 +34,7 @@ async def launch_on_hosts(job: Job) -> int:
         raise ConfigError("--hosts: this machine has no program ssh; install the client of OpenSSH")
     with closing(Terminal([host.name for host in job.hosts], job.log_dir)) as terminal:
         launcher, at_once = Launcher(job, terminal), asyncio.Event()
-        with Signals(launcher.stop, at_once.set), suppress(Interrupted):
+        with Signals(launcher.stop, at_once.set), handling(FOR_SCRIPT, launcher.pass_on), suppress(Interrupted):
             await unless_stopped(at_once, first_of(launcher.hosts.run(), launcher.run()))
             return launcher.code
         return ExitCode.INTERRUPTED
@@ -49,11 +50,14 @@ class Launcher:
         self._signal: signal.Signals | None = None
 
     def stop(self, name: str) -> None:
-        """Pass a signal on to all scripts."""
+        """End the run with a signal to all scripts."""
         self._signal, self.hosts.is_ending = signal.Signals[name], True
-        for attempt in self.hosts.running:
-            attempt.connection.post(Stop(self._signal))
+        self.pass_on(self._signal)
         self.hosts.changed.set()
+
+    def pass_on(self, sign: signal.Signals) -> None:
+        for attempt in self.hosts.running:
+            attempt.connection.post(Stop(sign.name))
 
     async def run(self) -> None:
         hosts, fetch_at = self.hosts, time.monotonic() + FETCH_SECONDS
@@ -79,7 +83,7 @@ class Launcher:
                 await self._wait_for_change()
         else:
             for attempt in () if self._signal else hosts.running:
-                attempt.connection.post(Stop(signal.SIGTERM))
+                attempt.connection.post(Stop("SIGTERM"))
             await self._wait_for_scripts()
             if not await self._bring_all() and self._signal is None:
                 self._terminal.notify("no host can run the script")

@@ -72,7 +72,9 @@ class Output(NamedTuple):
 
 
 class Stop(NamedTuple):
-    signal: int
+    """signal: the name of a signal for the scripts. Its number differs between systems."""
+
+    signal: str
 
 
 class Ended(NamedTuple):

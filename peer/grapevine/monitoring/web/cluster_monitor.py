@@ -22,6 +22,7 @@ from grapevine.members.script_status import ScriptStatus, representative, rows_c
 from grapevine.monitoring.report.event_log import Event, EventLog
 from grapevine.monitoring.report.recent_rounds import LossCurve, RecentRounds, loss_point, mean_loss
 from grapevine.options.config import SCRIPT, Config
+from grapevine.options.run_names import name_of
 from grapevine.protocols.gossip.coordination import Coordination, Status
 from grapevine.protocols.gossip.round import RoundReport
 from grapevine.wire.gossip_pb2 import Neighbor
@@ -79,9 +80,9 @@ class ClusterMonitor:
         self.every = publish_every(config.peers)
         options = in_effect(config)
         self.about: Mapping[str, str] = {
+            "run": name_of(config.run),
             **{
-                name: str(getattr(options, name))
-                for name in ("run", "algorithm", "topology", "closing", "task", "wire_dtype")
+                name: str(getattr(options, name)) for name in ("algorithm", "topology", "closing", "task", "wire_dtype")
             },
             "model": "" if config.save is None else str(config.save.absolute()),
         }

@@ -1,0 +1,46 @@
+"""Passes a signal from `grapevine run` on to a script exactly once.
+
+`kill` reaches only the command, but a terminal or Slurm also reaches its scripts. The command can't see the difference. So each script
+records its signals, and the command sends only those that are missing after a moment. If the handler of the script has not run by then,
+Python merges the two signals."""
+
+from __future__ import annotations
+
+import mmap
+import signal
+import time
+from pathlib import Path
+from typing import Final
+
+#: Schedulers warn a job with these signals. They mean nothing to Grapevine.
+FOR_SCRIPT: Final[tuple[signal.Signals, ...]] = tuple(
+    getattr(signal, name) for name in ("SIGUSR1", "SIGUSR2", "SIGURG", "SIGXCPU") if hasattr(signal, name)
+)
+#: A signal that the script got more than so many seconds before the command is another one.
+SAME_SECONDS: Final = 5.0
+_NONE, _PASSED = 0.0, -1.0
+
+
+class Receipts:
+    """When a script has got each signal directly. The record is shared memory, because the file functions of a script are patched.
+
+    folder: the temporary one of the command. number: that of the script."""
+
+    def __init__(self, folder: Path, number: int) -> None:
+        with (folder / f"signals-{number}").open("a+b") as file:
+            file.write(bytes(8 * signal.NSIG - file.tell()))
+            file.flush()
+            self._times = memoryview(mmap.mmap(file.fileno(), 0)).cast("d")
+
+    def record(self, sign: int) -> None:
+        """Record that the handler of the script begins."""
+        self._times[sign] = _NONE if self._times[sign] == _PASSED else time.time()
+
+    def claim(self, sign: int) -> bool:
+        """Return whether the command must pass on a signal that it has got."""
+        is_missing = self._times[sign] < time.time() - SAME_SECONDS
+        self._times[sign] = _PASSED if is_missing else _NONE
+        return is_missing
+
+    def close(self) -> None:
+        self._times.release()
