@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 
 import uvloop
 
@@ -21,7 +22,7 @@ def test_a_message_that_exceeds_the_buffers_of_the_socket_is_not_the_end_of_the_
     async def daemon() -> None:
         listener, ended = ScriptListener(), asyncio.Event()
         sending = asyncio.create_task(asyncio.to_thread(script, listener.variable))
-        socket = ScriptSocket(await listener.loop(0))
+        socket = ScriptSocket(connection := await listener.loop(0))
         listener.close()
 
         def end() -> None:
@@ -29,7 +30,9 @@ def test_a_message_that_exceeds_the_buffers_of_the_socket_is_not_the_end_of_the_
             ended.set()
 
         socket.listen(len, sizes.append, end)
+        blocks = os.get_blocking(connection.fileno())
         await asyncio.gather(sending, ended.wait())
+        assert blocks, "the message has only arrived because the script was faster than the daemon"
 
     uvloop.run(daemon())
     assert sizes == [size]

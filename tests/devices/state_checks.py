@@ -68,6 +68,12 @@ def check_many_tensors_travel_in_their_own_types_with_one_synchronisation() -> N
     assert torch.equal(torch.cat([each.cpu().float().flatten() for each in tensors]), 2 * expected)
 
 
+def check_an_expanded_buffer_gets_its_part_of_a_vector() -> None:
+    tensors = [torch.zeros(2, device=DEVICE).expand(2, 2), torch.zeros(1, device=DEVICE)]
+    transfers.copy_from_host(transfers.pairs_of(torch.tensor([1.0, 2, 1, 2, 3]), tensors))
+    assert [each.cpu().tolist() for each in tensors] == [[[1, 2], [1, 2]], [3]]
+
+
 if __name__ == "__main__":
     for name, check in [*globals().items()]:
         if name.startswith("check_"):
