@@ -9,8 +9,7 @@ import pytest
 import torch
 from pydantic import ValidationError
 
-from grapevine.launch.local import gpus
-from grapevine.launch.local import processes as copies
+from grapevine.launch.local import gpus, processes
 from grapevine.launch.local.gpus import Gpus, find_gpus, torch_build
 from grapevine.options.config import Config
 from grapevine.options.request import ClusterRequest
@@ -79,7 +78,7 @@ def test_the_build_of_torch_is_found_without_importing_it(
 
 
 @pytest.mark.parametrize(
-    ("num_gpus", "num_copies", "start"),
+    ("num_gpus", "num_workers", "start"),
     [
         (2, 3, "3 processes share 2 GPUs; if the script trains there, --local 2"),
         (1, 2, "2 processes share the only GPU"),
@@ -89,8 +88,8 @@ def test_the_build_of_torch_is_found_without_importing_it(
         (0, 2, ""),
     ],
 )
-def test_a_line_explains_what_the_number_of_gpus_means(num_gpus: int, num_copies: int, start: str) -> None:
-    notice = Gpus(CUDA, (*map(str, range(num_gpus)),)).notice(num_copies)
+def test_a_line_explains_what_the_number_of_gpus_means(num_gpus: int, num_workers: int, start: str) -> None:
+    notice = Gpus(CUDA, (*map(str, range(num_gpus)),)).notice(num_workers)
     assert notice.startswith(start)
     assert bool(notice) == bool(start)
 
@@ -99,10 +98,10 @@ async def test_the_processes_get_their_gpus_and_the_terminal_gets_the_line(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     program = [sys.executable, "-I", "-S", "-c", f"import os; print(os.environ['{HIP}'])"]
-    monkeypatch.setattr(copies, "_command", lambda *_: program)
-    monkeypatch.setattr(copies, "find_gpus", lambda: Gpus(HIP, ("4", "7")))
+    monkeypatch.setattr(processes, "_command", lambda *_: program)
+    monkeypatch.setattr(processes, "find_gpus", lambda: Gpus(HIP, ("4", "7")))
     request = ClusterRequest([free_address()], {"metrics_port": -1}, num_loops=2)
-    assert await copies.launch(request, [], is_module=False, log_dir=tmp_path) == 0
+    assert await processes.launch(request, [], is_module=False, log_dir=tmp_path) == 0
     assert [(tmp_path / f"peer-{number}.log").read_text() for number in range(2)] == ["4\n", "7\n"]
     assert "each process sees one of the 2 GPUs" in capsys.readouterr().err
 

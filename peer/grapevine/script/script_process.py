@@ -1,4 +1,4 @@
-"""Runs an unmodified PyTorch script as a part of a cluster. `grapevine run` starts this module as a process for each copy of the script:
+"""Runs an unmodified PyTorch script as a part of a cluster. `grapevine run` starts this module in each worker process:
 
     python -P -m grapevine.script.script_process NUMBER REQUEST path|module SCRIPT ARGS...
 

@@ -1,4 +1,4 @@
-"""Decides where each copy of a script runs: in the user's folder, or in a private copy of it."""
+"""Decides where each worker of a script runs: in the user's folder, or in a private copy of it."""
 
 from __future__ import annotations
 

@@ -34,19 +34,19 @@ class Gpus(NamedTuple):
     variable: str = ""
     names: tuple[str, ...] = ()
 
-    def of(self, number: int, num_copies: int) -> Mapping[str, str]:
+    def of(self, number: int, num_workers: int) -> Mapping[str, str]:
         """Return the environment of one process. A single one may use all GPUs, for instance for a model that needs several."""
-        return {self.variable: self.names[number % len(self.names)]} if self.names and num_copies > 1 else {}
+        return {self.variable: self.names[number % len(self.names)]} if self.names and num_workers > 1 else {}
 
-    def notice(self, num_copies: int) -> str:
+    def notice(self, num_workers: int) -> str:
         """Return what the user may not expect with so many processes. Empty if there is nothing."""
         count = len(self.names)
-        if num_copies > count > 0:
+        if num_workers > count > 0:
             gpus = "the only GPU" if count == 1 else f"{count} GPUs"
-            return f"{num_copies} processes share {gpus}; if the script trains there, --local {count} is faster and needs less memory"
+            return f"{num_workers} processes share {gpus}; if the script trains there, --local {count} is faster and needs less memory"
         if count < 2:
             return ""
-        if num_copies > 1:
+        if num_workers > 1:
             return (
                 f"each process sees one of the {count} GPUs, so the script has the batch size and the result of one GPU; with "
                 f"plain python, Trainer and Lightning use {count} times that batch"

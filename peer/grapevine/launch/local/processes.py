@@ -1,6 +1,6 @@
-"""`grapevine run`: start one or more copies of a script on this machine, and connect them to a cluster.
+"""`grapevine run`: start a script in one or more worker processes on this machine, and connect them to a cluster.
 
-This process is the daemon of all copies (launch/sessions/loop_daemon.py), and waits until they have ended.
+This process is the daemon of all workers (launch/sessions/loop_daemon.py), and waits until they have ended.
 """
 
 from __future__ import annotations
@@ -37,13 +37,13 @@ from grapevine.system.quick_imports import quick_imports
 NUMBER: Final = "{peer}"
 #: How long the peers have to leave the cluster after the scripts have ended.
 LEAVE_SECONDS: Final = 10.0
-#: Further copies are stopped so many seconds after the first one has ended. They may wait for a file that is not in their private copy.
+#: Further workers are stopped so many seconds after the first one has ended. They may wait for a file that is not in their private copy.
 LINGER_SECONDS: Final = 30.0
 #: A terminal or Slurm signals all processes. If only this one gets ctrl-C or a warning, it passes the signal on after so many seconds.
 SIGNAL_SECONDS: Final = 0.5
 #: How much of the output of a failed process is shown: the number of lines, and of bytes.
 LAST_LINES, LAST_BYTES = 20, 1 << 16
-#: If the first copy fails within so many seconds too, the cause is probably the same.
+#: If the first worker fails within so many seconds too, the cause is probably the same.
 SAME_ERROR_SECONDS: Final = 2.0
 #: The exit codes of a process that ctrl-C has ended.
 INTERRUPTED: Final = (-signal.SIGINT, 128 + signal.SIGINT)
@@ -64,21 +64,21 @@ RANKS: Final = (
 )
 #: A warning of Grapevine or of Python, and its text.
 WARNING: Final = re.compile(r"^(?:grapevine: warning|\S.*:\d+: \w*Warning): (.+)$", re.MULTILINE)
-#: A warning of a further copy is shown after so many seconds, unless the first copy has had it too.
+#: A warning of a further worker is shown after so many seconds, unless the first worker has had it too.
 SAME_WARNING_SECONDS: Final = 1.0
 
 
 async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bool, log_dir: Path | None) -> int:
-    """Run the copies of a script until all have ended. Return the exit code of the first one, which has the results. Raise ConfigError.
+    """Run the workers of a script until all have ended. Return the exit code of the first one, which has the results. Raise ConfigError.
 
-    With private data, the failure of any other copy gives `ExitCode.INCOMPLETE`.
-    request: the cluster, and the number of copies. words: the script and its arguments. log_dir: the folder for the output of the copies.
-    If it is None, the terminal shows the output of the first copy, and the last lines of each one that has failed."""
-    events, copies, stopped = asyncio.get_running_loop(), list[ScriptCopy](), asyncio.Event()
+    With private data, the failure of any other worker gives `ExitCode.INCOMPLETE`.
+    request: the cluster, and the number of workers. words: the script and its arguments. log_dir: the folder for the output of the workers.
+    If it is None, the terminal shows the output of the first worker, and the last lines of each one that has failed."""
+    events, workers, stopped = asyncio.get_running_loop(), list[Worker](), asyncio.Event()
 
     def stop(name: str) -> None:
-        for copy in copies:
-            events.call_later(SIGNAL_SECONDS if name == "SIGINT" else 0.0, copy.stop, signal.Signals[name])
+        for worker in workers:
+            events.call_later(SIGNAL_SECONDS if name == "SIGINT" else 0.0, worker.stop, signal.Signals[name])
 
     def interrupt(name: str = "SIGINT") -> None:
         stopped.set()
@@ -88,7 +88,7 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
         logs = [stack.enter_context(log) if log else None for log in _open_logs(log_dir, request.num_loops)]
         listener = ScriptListener()
         stack.callback(listener.close)
-        # This process deletes the files, because a copy can't do so after SIGTERM.
+        # This process deletes the files, because a worker can't do so after SIGTERM.
         files = stack.enter_context(temporary_folder())
         shared = {
             # else the words in a set have another order in each process, and scripts number their classes in this order
@@ -97,10 +97,10 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
             FILES: files,
         }
         threads = stack.enter_context(ThreadPoolExecutor(request.num_loops + 1, "output"))
-        # The copies get the default handlers of these signals, also if a shell has started this process with SIGINT ignored.
+        # The workers get the default handlers of these signals, also if a shell has started this process with SIGINT ignored.
         stack.enter_context(Signals(interrupt, interrupt))
         warnings = Warnings(Path(files, "warnings"))
-        # Counting the GPUs can need torch. A single copy gets all of them, so it does not wait for that.
+        # Counting the GPUs can need torch. A single worker gets all of them, so it does not wait for that.
         gpus = find_gpus() if request.num_loops > 1 else Gpus()
         _print_notices(request, gpus.notice(request.num_loops))
         places, started_at = Workplaces(request, words, Path(files), stopped.is_set), time.time()
@@ -120,46 +120,44 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
             variables[LAUNCHED] = str(LAUNCHED_AT)
             variables |= {PRIVATE: str(place.folder)} if place else {}
             folder = place.cwd if place else None
-            first, is_shown = copies[0] if copies else None, log_dir is None and not number
+            first, is_shown = workers[0] if workers else None, log_dir is None and not number
             receipts = stack.enter_context(closing(Receipts(Path(files), number)))
-            copies.append(
-                ScriptCopy(number, command, variables, log, first, folder, is_shown=is_shown, receipts=receipts)
-            )
-            stack.callback(copies[-1].kill)
+            workers.append(Worker(number, command, variables, log, first, folder, is_shown=is_shown, receipts=receipts))
+            stack.callback(workers[-1].kill)
             if log_dir is None:
-                copies[-1].on_output = partial(warnings.see, number)
-        stack.enter_context(handling(FOR_SCRIPT, partial(_pass_on, copies)))
-        ended = [events.run_in_executor(threads, copy.wait) for copy in copies]
-        # Only the first copy writes results, so without it the others would train for nothing.
+                workers[-1].on_output = partial(warnings.see, number)
+        stack.enter_context(handling(FOR_SCRIPT, partial(_pass_on, workers)))
+        ended = [events.run_in_executor(threads, worker.wait) for worker in workers]
+        # Only the first worker writes results, so without it the others would train for nothing.
         ended[0].add_done_callback(
             lambda first: events.call_later(0 if first.result() else LINGER_SECONDS, stop, "SIGTERM")
         )
         if request.num_loops == 1:
-            threads.submit(_print_gpus_of_single_copy)
+            threads.submit(_print_gpus_of_single_worker)
         connections = _start_daemon(request._replace(script=words[0]), listener, ended, stopped)
         code, *others = await asyncio.gather(*ended)
         if request.is_gossip and ExitCode.ABSENT in others and not (code or Reached.load(Path(files)).steps):
-            code = ExitCode.ABSENT  # the others could not train without the first copy
+            code = ExitCode.ABSENT  # the others could not train without the first worker
         await asyncio.to_thread(warnings.finish)
         _, unfinished = await asyncio.wait(connections, timeout=LEAVE_SECONDS)
         for connection in unfinished:
             connection.cancel()
         if not await asyncio.to_thread(places.finish, has_succeeded=not code):
             code = code or 1
-        if request.has_own_data and any(copy.has_failed for copy in copies):  # no other site has its data
+        if request.has_own_data and any(worker.has_failed for worker in workers):  # no other site has its data
             code = code or ExitCode.INCOMPLETE
     return code if code >= 0 else 128 - code
 
 
-def _pass_on(copies: Sequence[ScriptCopy], sign: signal.Signals) -> None:
-    for copy in copies:
-        asyncio.get_running_loop().call_later(SIGNAL_SECONDS, copy.pass_on, sign)
+def _pass_on(workers: Sequence[Worker], sign: signal.Signals) -> None:
+    for worker in workers:
+        asyncio.get_running_loop().call_later(SIGNAL_SECONDS, worker.pass_on, sign)
 
 
 def _start_daemon(
     request: ClusterRequest, listener: ScriptListener, ended: Sequence[asyncio.Future[int]], stopped: asyncio.Event
 ) -> list[asyncio.Task[None]]:
-    """Return a task for each running copy, which connects it to the cluster. ended: their exit codes."""
+    """Return a task for each running worker, which connects it to the cluster. ended: their exit codes."""
     # The scripts load torch at the same time as this process.
     with quick_imports():
         from grapevine.launch.sessions.loop_daemon import make_session
@@ -180,7 +178,7 @@ def _start_daemon(
 
 
 def number_in_cluster(number: int) -> int:
-    """Return the value of `{peer}` for a copy."""
+    """Return the value of `{peer}` for a worker."""
     first, _, distance = os.environ.get(FIRST, "0").partition(":")
     return int(first) + number * int(distance or 1)
 
@@ -194,13 +192,13 @@ def _print_notices(request: ClusterRequest, of_gpus: str | None) -> None:
         print_notice(of_gpus)
 
 
-def _print_gpus_of_single_copy() -> None:
+def _print_gpus_of_single_worker() -> None:
     if notice := find_gpus().notice(1):
         print_notice(notice)
 
 
 def _open_logs(folder: Path | None, number: int) -> Sequence[IO[bytes] | None]:
-    """Return an open file for the output of each copy. Raise ConfigError."""
+    """Return an open file for the output of each worker. Raise ConfigError."""
     if folder is None:
         return [None] * number
     try:
@@ -214,23 +212,23 @@ def _command(number: int, request: ClusterRequest, words: Sequence[str]) -> Sequ
     return command("grapevine.script.script_process", str(number), request.to_json(), *words)
 
 
-def _resources(number: int, num_copies: int) -> Mapping[str, str]:
-    """Return environment variables that give this copy its part of the cores. A single copy may use all.
+def _resources(number: int, num_workers: int) -> Mapping[str, str]:
+    """Return environment variables that give this worker its part of the cores. A single worker may use all.
 
     A number of threads that the user has set stays."""
-    if num_copies == 1:
+    if num_workers == 1:
         return {}
     found: dict[str, str] = {}
     if "OMP_NUM_THREADS" not in os.environ:
         cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-        found |= {"OMP_NUM_THREADS": str(max(cores // num_copies, 1)), CORES: str(cores)}
-    if number:  # a tracker then shows one run, and not one for each copy
+        found |= {"OMP_NUM_THREADS": str(max(cores // num_workers, 1)), CORES: str(cores)}
+    if number:  # a tracker then shows one run, and not one for each worker
         found["WANDB_MODE"] = "disabled"
     return found
 
 
 class Warnings:
-    """Shows the warnings that only a further copy has, each once. path: the file with those of the first copy."""
+    """Shows the warnings that only a further worker has, each once. path: the file with those of the first worker."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -249,16 +247,16 @@ class Warnings:
             print_notice(f"process {number} warns: {text}")
 
     def finish(self) -> None:
-        """Show the remaining warnings at once, because the first copy has ended."""
+        """Show the remaining warnings at once, because the first worker has ended."""
         self._has_ended.set()
         for timer in list(self._timers.values()):
             timer.join()
 
 
-class ScriptCopy:
-    """One copy of the script. Its output goes to the terminal, or is read here.
+class Worker:
+    """One process that runs the script. Its output goes to the terminal, or is read here.
 
-    words: the command. log: a file for the output. first: the first copy, if this is another one. folder: its current folder, if
+    words: the command. log: a file for the output. first: the first worker, if this is another one. folder: its current folder, if
     that is not the usual one. is_shown: whether the process uses the terminal."""
 
     def __init__(
@@ -267,7 +265,7 @@ class ScriptCopy:
         words: Sequence[str],
         variables: Mapping[str, str],
         log: IO[bytes] | None,
-        first: ScriptCopy | None = None,
+        first: Worker | None = None,
         folder: Path | None = None,
         *,
         is_shown: bool,
@@ -319,7 +317,7 @@ class ScriptCopy:
         return self._process.returncode not in (None, 0, *INTERRUPTED) and not self._was_stopped
 
     def _is_repeated(self) -> bool:
-        """Return whether the first copy has failed too. It has already shown the error then."""
+        """Return whether the first worker has failed too. It has already shown the error then."""
         with suppress(subprocess.TimeoutExpired):
             return self._first is not None and self._first._process.wait(SAME_ERROR_SECONDS) != 0
         return False

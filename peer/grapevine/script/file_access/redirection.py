@@ -55,7 +55,7 @@ POLLS, MAX_MISSED = 3, 10_000
 
 class OwnFiles:
     """Redirects the files that this process writes. folder: an empty folder for them. has_begun: returns whether the training has begun.
-    since: when the copies were started."""
+    since: when the workers were started."""
 
     def __init__(self, folder: Path, has_begun: Callable[[], bool], since: float) -> None:
         self._since = since
@@ -174,7 +174,7 @@ class OwnFiles:
         return new
 
     def change(self, old: Method) -> Method:
-        """Return a new version of a function that moves or deletes a file or folder. The first copy of the script does this with the common
+        """Return a new version of a function that moves or deletes a file or folder. The first worker does this with the common
         ones."""
         is_deleting = old.__name__ not in ("rename", "replace")
 
@@ -237,7 +237,7 @@ class OwnFiles:
         self._exclusive.discard(path)
         if is_exclusive or self._has_begun():
             return is_exclusive
-        # Scripts often begin by deleting old results. The first copy may have done so already, and created new ones.
+        # Scripts often begin by deleting old results. The first worker may have done so already, and created new ones.
         with suppress(OSError):
             return not is_deleting or os.lstat(path).st_mtime < self._since
         return True
@@ -383,7 +383,7 @@ def redirected(files: OwnFiles) -> Iterator[None]:
 
 @contextmanager
 def common_folders(since: float) -> Iterator[None]:
-    """Inside a `with` block, accept that another copy of the script has already created a folder. since: when the copies were started."""
+    """Inside a `with` block, accept that another worker has already created a folder. since: when the workers were started."""
 
     def make(old: Method) -> Method:
         @wraps(old)

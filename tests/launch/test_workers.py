@@ -1,4 +1,4 @@
-"""Tests the processes that `grapevine run` starts for the copies of a script. Here they run short programs without torch."""
+"""Tests the worker processes that `grapevine run` starts for a script. Here they run short programs without torch."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from grapevine.launch.local.processes import LAST_BYTES, ScriptCopy, _open_logs
+from grapevine.launch.local.processes import LAST_BYTES, Worker, _open_logs
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.passed_signals import Receipts
 
@@ -25,24 +25,24 @@ class FullDisk(io.BytesIO):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
-def start(program: str, log: io.BytesIO | None = None) -> ScriptCopy:
+def start(program: str, log: io.BytesIO | None = None) -> Worker:
     with TemporaryDirectory() as folder:
         receipts = Receipts(Path(folder), 1)
-    return ScriptCopy(1, [sys.executable, "-I", "-S", "-c", program], {}, log, is_shown=False, receipts=receipts)
+    return Worker(1, [sys.executable, "-I", "-S", "-c", program], {}, log, is_shown=False, receipts=receipts)
 
 
-def test_only_the_last_output_of_a_copy_is_kept(capsys: pytest.CaptureFixture[str]) -> None:
-    copy = start("for i in range(400): print(i, 'x' * 10_000)\nraise SystemExit(3)")
-    assert copy.wait() == 3
-    assert len(copy._last) == LAST_BYTES
+def test_only_the_last_output_of_a_worker_is_kept(capsys: pytest.CaptureFixture[str]) -> None:
+    worker = start("for i in range(400): print(i, 'x' * 10_000)\nraise SystemExit(3)")
+    assert worker.wait() == 3
+    assert len(worker._last) == LAST_BYTES
     first, *lines = capsys.readouterr().err.splitlines()
     assert first == "grapevine: process 1 ended with exit code 3:"
     assert [line.split(" ")[0] for line in lines[1:]] == [str(i) for i in range(394, 400)]
 
 
-def test_a_copy_continues_if_the_disk_for_its_log_is_full(capsys: pytest.CaptureFixture[str]) -> None:
-    copy = start("print('a', flush=True); print('b' * 100_000)", FullDisk())
-    assert copy.wait() == 0
+def test_a_worker_continues_if_the_disk_for_its_log_is_full(capsys: pytest.CaptureFixture[str]) -> None:
+    worker = start("print('a', flush=True); print('b' * 100_000)", FullDisk())
+    assert worker.wait() == 0
     sentence = "grapevine: can't write peer-1.log: No space left on device; the rest of this output is lost\n"
     assert capsys.readouterr().err == sentence
 
@@ -53,16 +53,16 @@ def test_the_log_contains_the_whole_output() -> None:
     assert log.getvalue() == b"a" * 100_000 + b"\nend\n"
 
 
-def test_a_stopped_copy_prints_no_error(capsys: pytest.CaptureFixture[str]) -> None:
-    copy = start("import time\nprint('started', flush=True)\ntime.sleep(60)", log := io.BytesIO())
+def test_a_stopped_worker_prints_no_error(capsys: pytest.CaptureFixture[str]) -> None:
+    worker = start("import time\nprint('started', flush=True)\ntime.sleep(60)", log := io.BytesIO())
     codes: list[int] = []
-    waiting = threading.Thread(target=lambda: codes.append(copy.wait()))
+    waiting = threading.Thread(target=lambda: codes.append(worker.wait()))
     waiting.start()
     while not log.getvalue() and waiting.is_alive():
         waiting.join(0.005)
-    copy.stop(signal.SIGTERM)
+    worker.stop(signal.SIGTERM)
     waiting.join(10)
-    copy.stop(signal.SIGTERM)
+    worker.stop(signal.SIGTERM)
     assert codes == [-signal.SIGTERM]
     assert capsys.readouterr().err == ""
 
@@ -73,7 +73,7 @@ def test_a_folder_for_logs_that_can_not_be_made_is_an_error(tmp_path: Path) -> N
         _open_logs(tmp_path / "file", 2)
 
 
-def test_a_copy_has_a_terminal_of_the_same_size_without_input(
+def test_a_worker_has_a_terminal_of_the_same_size_without_input(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(os, "isatty", lambda number: True)
