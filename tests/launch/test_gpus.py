@@ -101,7 +101,7 @@ async def test_the_processes_get_their_gpus_and_the_terminal_gets_the_line(
     monkeypatch.setattr(processes, "_command", lambda *_: program)
     monkeypatch.setattr(processes, "find_gpus", lambda: Gpus(HIP, ("4", "7")))
     request = ClusterRequest([free_address()], {"metrics_port": -1}, num_loops=2)
-    assert await processes.launch(request, [], is_module=False, log_dir=tmp_path) == 0
+    assert await processes.launch(request, ["train.py"], is_module=False, log_dir=tmp_path) == 0
     assert [(tmp_path / f"peer-{number}.log").read_text() for number in range(2)] == ["4\n", "7\n"]
     assert "each process sees one of the 2 GPUs" in capsys.readouterr().err
 

@@ -32,15 +32,15 @@ print(os.environ.get("OPENBLAS_NUM_THREADS"))
 """
 
 
-@pytest.mark.parametrize(("num_copies", "threads"), [("1", None), ("2", "3")])
+@pytest.mark.parametrize(("num_workers", "threads"), [("1", None), ("2", "3")])
 def test_a_script_begins_before_the_daemon_loads_and_keeps_the_threads_of_numpy(
-    tmp_path: Path, num_copies: str, threads: str | None
+    tmp_path: Path, num_workers: str, threads: str | None
 ) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)
     (temporary := tmp_path / ".temporary").mkdir()
     variables = {**os.environ, "TMPDIR": str(temporary), "OPENBLAS_NUM_THREADS": threads}
     done = subprocess.run(
-        [sys.executable, "-c", COMMAND, "run", "--local", num_copies, "train.py"],
+        [sys.executable, "-c", COMMAND, "run", "--local", num_workers, "train.py"],
         cwd=tmp_path,
         env={name: value for name, value in variables.items() if value is not None},
         capture_output=True,
