@@ -14,12 +14,12 @@ import networkx
 import torch
 from torch import Tensor
 
-from grapevine.balancing.planning import RETRY_COST
 from grapevine.daemon.peer import BoundPorts, Peer
 from grapevine.monitoring.report.figures import PeerSummary
 from grapevine.protocols.gossip.algorithms import ALGORITHMS
 from grapevine.protocols.gossip.ring import RingAlgorithm
 from grapevine.protocols.gossip.round import RoundReport
+from grapevine.protocols.shared_batches.leading.team import RETRY_COST
 from grapevine.transport.message_stream import MessageStream, SlowNetwork, SlowStream
 from tests.transport.faulty import FaultyStream, FaultyWiring
 from tests.transport.memory import MemoryNetwork, MemoryStream, MemoryTransport

@@ -15,7 +15,7 @@ WireName: TypeAlias = Literal["fp32", "bf16", "int8", "factors"]
 
 
 class Close(NamedTuple):
-    """The decision of the lead that these gradients count in a step with a large model. The machines now send them to each other.
+    """The decision of the leader that these gradients count in a step with a large model. The machines now send them to each other.
 
     attempt: greater than before if the step has to be repeated, because a machine was lost. weights: the weight of each gradient, by the
     number of its machine. receivers: machines that only get the result. size: the number of elements of the gradient, and how many of them,

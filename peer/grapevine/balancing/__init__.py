@@ -1,1 +1,1 @@
-"""Load balancing for all engines: the speeds of machines and links, the sizes of shards, and the gain over one machine."""
+"""Load balancing for all engines: the sizes of shards, slow links, silent machines, and the gain over one machine."""

@@ -58,13 +58,16 @@ class TaskSteps:
         self._runner = runner
         self._snapshots = snapshots
         self._steps = Steps(
-            control.peer, stragglers="redo" if has_common_data else "drop", can_rest=has_common_data, ratio=ratio
+            control.peer,
+            stragglers="redo" if has_common_data else "drop",
+            can_rest=has_common_data,
+            ratio=ratio,
+            min_samples=min_samples,
         )
         self._shapes = shapes if ratio else ()
         self._stepping = control.stepping = StepDriver(self._steps, transport, self, {}, control.state_changed.set)
         if is_local:
             self._stepping.small_bytes = LOCAL_BYTES
-        self._steps.min_samples = min_samples
         self._done: Done | More | None = None  # the answer for which the round waits
         self._memory: Tensor | None = None  # for the state of another peer
         self._state: Tensor | None = None  # this state, if this peer must continue with it
@@ -79,7 +82,7 @@ class TaskSteps:
         """Wait until the steps begin, or until this peer has copied the state of another one.
 
         num_machines: how many peers begin together. is_late: whether the others train already."""
-        self._steps.min_machines = num_machines
+        self._steps.start_with(num_machines)
         self._stepping.begin("", None if is_late else START)
         while not self._has_begun:
             await self._wait()

@@ -11,15 +11,27 @@ import math
 import random
 from collections import deque
 from collections.abc import Callable, Sequence
+from typing import Any
 
 import torch
 from torch import Tensor
 
 from grapevine.allreduce.contribution import Contribution
 from grapevine.allreduce.decision import Close, weighted_mean
-from grapevine.protocols.shared_batches.events import Begin, Copy, Donate, Ended, Failed, Load, More, Result, Transfer
-from grapevine.protocols.shared_batches.leader import Stragglers
+from grapevine.protocols.shared_batches.events import (
+    Begin,
+    Copy,
+    Donate,
+    Ended,
+    Failed,
+    Load,
+    More,
+    Result,
+    StepEvent,
+    Transfer,
+)
 from grapevine.protocols.shared_batches.messages import Done, Gradient, Message, Origin, decode, encode
+from grapevine.protocols.shared_batches.rules import Stragglers
 from grapevine.protocols.shared_batches.steps import Steps
 
 #: The size of the whole batch, in samples.
@@ -38,7 +50,7 @@ class Machine:
     def __init__(self, cluster: Cluster, slot: int, seconds: float, num_steps: int, min_machines: int) -> None:
         self.slot = slot
         self.seconds = seconds
-        self.steps = Steps(slot, min_machines, stragglers=cluster.stragglers)
+        self.steps = Steps(slot, min_machines, stragglers=cluster.stragglers, **cluster.rules)
         self.x = torch.full((3,), 0.0 if cluster.stragglers == "redo" else float(slot))
         self.step = 0
         self.vector = self.x  # its last gradient
@@ -65,7 +77,7 @@ class Machine:
                 self._cluster.at(self.paused_until, self._catch_up)
                 return
             self._backlog.popleft()(self._cluster.now)
-            assert (self.steps.lead == self.slot) == (self.steps.leading is not None)
+            assert (self.steps._roles.leader == self.slot) == (self.steps._roles.leading is not None)
             self._handle()
 
     def begin(self) -> None:
@@ -74,34 +86,32 @@ class Machine:
         self.call(lambda now: self.steps.begin(now, "", None, BATCH * self.seconds if size else 0.0, size))
 
     def _handle(self) -> None:
-        messages, self.steps.outbox = self.steps.outbox, []
-        for to, message in messages:
-            self._cluster.send(self.slot, to, message)
-        events, self.steps.events = self.steps.events, []
-        for event in events:
-            match event:
-                case Begin(donates_to):
-                    self._donate(donates_to)
-                    self._compute()
-                case Result(done):
-                    self._make_step(done)
-                    self._donate(done.donates_to)
-                    self._compute()
-                case More(keeps):
-                    self._compute(self._rows if keeps else [])
-                case Copy(donor, origin):
-                    self._cluster.wait_for_state(self, donor, origin)
-                case Load():
-                    self._load()
-                case Donate(to):
-                    self._donate((to,))
-                case Ended():
-                    self.has_ended = True
-                case Failed():
-                    self.has_ended = self.has_failed = True
-                case Transfer(close):
-                    self._cluster.add_up(self, close)
+        self.steps.drain(lambda to, message: self._cluster.send(self.slot, to, message), self._carry_out)
         self._schedule_tick()
+
+    def _carry_out(self, event: StepEvent) -> None:
+        match event:
+            case Begin(donates_to):
+                self._donate(donates_to)
+                self._compute()
+            case Result(done):
+                self._make_step(done)
+                self._donate(done.donates_to)
+                self._compute()
+            case More(keeps):
+                self._compute(self._rows if keeps else [])
+            case Copy(donor, origin):
+                self._cluster.wait_for_state(self, donor, origin)
+            case Load():
+                self._load()
+            case Donate(to):
+                self._donate((to,))
+            case Ended():
+                self.has_ended = True
+            case Failed():
+                self.has_ended = self.has_failed = True
+            case Transfer(close):
+                self._cluster.add_up(self, close)
 
     def _schedule_tick(self) -> None:
         when = self.steps.next_at()
@@ -185,7 +195,9 @@ class Cluster:
         exchange_seconds: float = 0.0,
         num_elements: int = 0,
         stragglers: Stragglers = "drop",
+        **rules: Any,
     ) -> None:
+        self.rules = rules  # further arguments of `Steps`
         self.stragglers = stragglers
         self.num_elements, self.rates, self.num_sums = num_elements, dict[int, float](), 0
         self.exchange_seconds = exchange_seconds

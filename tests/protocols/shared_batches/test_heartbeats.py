@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from grapevine.protocols.shared_batches.leader import NO_HEARTBEAT_SECONDS
+from grapevine.protocols.shared_batches.leading.deadlines import NO_HEARTBEAT_SECONDS
 from grapevine.protocols.shared_batches.steps import Steps
 from tests.protocols.shared_batches.cluster import BATCH, Cluster
 

@@ -10,8 +10,8 @@ from statistics import median
 
 import pytest
 
-from grapevine.balancing.planning import IMBALANCE, STEPS_OF_SPEED, imbalance
 from grapevine.balancing.shards import ROUNDING_COST, Divisions, Part, _useful_counts, divide
+from grapevine.protocols.shared_batches.leading.speeds import IMBALANCE, STEPS_OF_SPEED, imbalance
 from grapevine.protocols.shared_calls.messages import Cost, Plan, Status
 from grapevine.protocols.shared_calls.planning import History, Network, divide_rows, make_plan
 

@@ -7,9 +7,11 @@ import random
 import pytest
 import torch
 
-from grapevine.balancing.planning import NUM_PROBES
-from grapevine.protocols.shared_batches.leader import MAX_HOLD_SECONDS, Lead
+from grapevine.protocols.shared_batches.leader import Leader
+from grapevine.protocols.shared_batches.leading.holds import MAX_HOLD_SECONDS
 from grapevine.protocols.shared_batches.messages import Join, Origin, Probe
+from grapevine.protocols.shared_batches.probing import NUM_PROBES
+from grapevine.protocols.shared_batches.rules import Rules
 from tests.protocols.shared_batches.cluster import BATCH, Cluster
 from tests.protocols.shared_batches.test_steps import gradient_of
 
@@ -60,19 +62,19 @@ def test_a_much_faster_machine_behind_a_slow_link_takes_over() -> None:
 
 @pytest.mark.parametrize(("rate", "wire"), [(RATE, "int8"), (10 * RATE, "fp32")])
 def test_the_first_exchange_on_a_slow_link_has_8_bits(rate: float, wire: str) -> None:
-    lead, useless = Lead(0, 1, Origin(), 0.0, 2), torch.zeros(1000)
+    leader, useless = Leader(0, 1, Origin(), 0.0, 2), torch.zeros(1000)
     for number in range(NUM_PROBES):
-        lead.probe(1, Probe(NUM_PROBES - 1 - number, useless), number * useless.nbytes / rate)
+        leader.probe(1, Probe(NUM_PROBES - 1 - number, useless), number * useless.nbytes / rate)
     for slot in (0, 1):
-        lead.join(slot, Join(Origin(), whole_seconds=30.0, num_elements=SIZE), 1.0)
-    assert lead.machines.keys() == {0, 1}
-    assert lead.wire.format(SIZE) == wire
+        leader.join(slot, Join(Origin(), whole_seconds=30.0, num_elements=SIZE), 1.0)
+    assert leader.roster.machines.keys() == {0, 1}
+    assert leader.planner.wire.format(SIZE) == wire
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(15))
 def test_after_random_faults_all_machines_end_with_the_same_model(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("grapevine.protocols.shared_batches.steps.PROBE_ELEMENTS", 1 << 10)
+    monkeypatch.setattr("grapevine.protocols.shared_batches.probing.PROBE_ELEMENTS", 1 << 10)
     draw = random.Random(seed)
     count = draw.choice((2, 3, 4))
     speeds = [SECONDS * draw.choice((0.2, 1, 1, 2)) for _ in range(count)]
@@ -128,9 +130,9 @@ def test_a_machine_that_is_sent_away_does_not_change_the_format_of_the_others() 
     cluster.rates[2] = RATE
     cluster.add(2, SECONDS)
     cluster.run(until=10)
-    lead = cluster.machines[0].steps.leading
-    assert lead is not None
-    assert (list(lead.resting.too_far), lead.wire.format(SIZE)) == ([2], "fp32")
+    leader = cluster.machines[0].steps._roles.leading
+    assert leader is not None
+    assert (list(leader.roster.resting.too_far), leader.planner.wire.format(SIZE)) == ([2], "fp32")
 
 
 def test_the_others_go_on_if_the_machine_that_should_take_over_is_lost() -> None:
@@ -147,13 +149,13 @@ def test_the_others_go_on_if_the_machine_that_should_take_over_is_lost() -> None
 
 def test_a_machine_can_not_stop_the_steps_for_long_with_the_size_that_it_names() -> None:
     origin = Origin(5, 1, 0)
-    lead = Lead(0, 1, origin, 0.0, can_rest=False)
-    lead.join(0, Join(origin), 0.0)
+    leader = Leader(0, 1, origin, 0.0, rules=Rules(can_rest=False))
+    leader.join(0, Join(origin), 0.0)
     for number in range(NUM_PROBES):
-        lead.probe(1, Probe(NUM_PROBES - 1 - number, None), float(number))
-    lead.join(1, Join(None, waits=True, num_elements=1 << 50), 20.0)
+        leader.probe(1, Probe(NUM_PROBES - 1 - number, None), float(number))
+    leader.join(1, Join(None, waits=True, num_elements=1 << 50), 20.0)
     for step in (5, 6):
-        lead.add(0, gradient_of(step), 20.0)
-    assert lead.origin.step == 6
-    lead.tick(20.0 + MAX_HOLD_SECONDS)
-    assert lead.origin.step == 7
+        leader.add(0, gradient_of(step), 20.0)
+    assert leader.origin.step == 6
+    leader.tick(20.0 + MAX_HOLD_SECONDS)
+    assert leader.origin.step == 7

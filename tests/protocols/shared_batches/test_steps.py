@@ -10,8 +10,10 @@ import torch
 from grapevine.allreduce.contribution import Contribution, Sum
 from grapevine.allreduce.decision import Close
 from grapevine.balancing.shards import divide
+from grapevine.balancing.silence import SILENT_SECONDS
 from grapevine.protocols.shared_batches.events import Copy, Donate, Ended, Load, Result, Transfer
-from grapevine.protocols.shared_batches.leader import HAVE_SECONDS, Lead, Stragglers
+from grapevine.protocols.shared_batches.leader import Leader
+from grapevine.protocols.shared_batches.leading.open_step import HAVE_SECONDS
 from grapevine.protocols.shared_batches.messages import (
     Complete,
     Done,
@@ -27,7 +29,8 @@ from grapevine.protocols.shared_batches.messages import (
     Wake,
     Welcome,
 )
-from grapevine.protocols.shared_batches.steps import SILENT_SECONDS, Steps
+from grapevine.protocols.shared_batches.rules import Rules, Stragglers
+from grapevine.protocols.shared_batches.steps import Steps
 from tests.protocols.shared_batches.cluster import BATCH, Cluster
 
 SECONDS = 0.002
@@ -82,9 +85,7 @@ def test_machines_whose_best_part_is_one_sample_do_not_rest() -> None:
 
 @pytest.mark.parametrize("min_samples", [1, 2])
 def test_a_machine_with_a_slow_first_step_soon_gets_its_part(min_samples: int) -> None:
-    cluster = Cluster([0.02] * 4, num_steps=30)
-    for machine in cluster.machines.values():
-        machine.steps.min_samples = min_samples
+    cluster = Cluster([0.02] * 4, num_steps=30, min_samples=min_samples)
     cluster.machines[3].seconds *= 30
     cluster.run(until=0.02)
     cluster.machines[3].seconds /= 30
@@ -94,44 +95,44 @@ def test_a_machine_with_a_slow_first_step_soon_gets_its_part(min_samples: int) -
 
 
 @pytest.mark.parametrize(("samples", "seconds"), [(1e303, 0.0), (1.0, 1e308)])
-def test_the_lead_divides_batches_whatever_speed_a_machine_reports(samples: float, seconds: float) -> None:
-    lead = Lead(0, 1, Origin(), 0.0, 2)
+def test_the_leader_divides_batches_whatever_speed_a_machine_reports(samples: float, seconds: float) -> None:
+    leader = Leader(0, 1, Origin(), 0.0, 2)
     for slot in (0, 1):
-        lead.join(slot, Join(Origin()), 0.0)
+        leader.join(slot, Join(Origin()), 0.0)
     gradient = gradient_of(0)._replace(about=Contribution("model", 1.0, 1, True, "", batch_size=BATCH))
-    lead.add(0, gradient, 0.1)
-    lead.add(1, gradient._replace(samples=samples, seconds=seconds), 0.1)
-    assert lead.plan is not None
-    assert sorted(part.size * BATCH for part in lead.plan.parts.values()) == [1, BATCH - 1]
+    leader.add(0, gradient, 0.1)
+    leader.add(1, gradient._replace(samples=samples, seconds=seconds), 0.1)
+    assert leader.planner.plan is not None
+    assert sorted(part.size * BATCH for part in leader.planner.plan.parts.values()) == [1, BATCH - 1]
 
 
 def test_a_step_has_the_learning_rate_of_the_script_that_has_missed_the_fewest_steps() -> None:
     origin = Origin(50, 1, 0)
-    lead = Lead(0, 1, origin, 0.0)
+    leader = Leader(0, 1, origin, 0.0)
     for slot in range(3):
-        lead.join(slot, Join(origin), 0.0)
+        leader.join(slot, Join(origin), 0.0)
     for slot, num_made in enumerate((3, 50, 20)):
         about = Contribution("model", 1.0, 1, True, f"rate {num_made}", num_made=num_made)
-        lead.add(slot, gradient_of(50)._replace(about=about), 0.1)
-    assert lead.last is not None
-    assert lead.last.sum.settings == "rate 50"
+        leader.add(slot, gradient_of(50)._replace(about=about), 0.1)
+    assert leader.history.last is not None
+    assert leader.history.last.sum.settings == "rate 50"
 
 
 def test_a_machine_that_was_too_slow_for_a_single_sample_is_measured_again() -> None:
     origin = Origin(0, 1, 0)
-    lead = Lead(0, 1, origin, 0.0, 2, can_rest=False)
+    leader = Leader(0, 1, origin, 0.0, 2, rules=Rules(can_rest=False))
     for slot in (0, 1):
-        lead.join(slot, Join(origin), 0.0)
+        leader.join(slot, Join(origin), 0.0)
     sizes = []
     for step in range(250):
-        assert lead.plan is not None
-        part = lead.plan.parts[1].of(BATCH)
+        assert leader.planner.plan is not None
+        part = leader.planner.plan.parts[1].of(BATCH)
         sizes.append(part.stop - part.start)
         seconds = 10.0 if step < 20 else 0.001  # for a sample of machine 1
         for slot, samples in ((0, BATCH - sizes[-1]), (1, sizes[-1])):
             about = Contribution("model", samples, 1, True, "", batch_size=BATCH)
             took = samples * (seconds if slot else 0.001)
-            lead.add(slot, Gradient(step, about, took, samples, 0, 3, torch.ones(3)), 0.1 * step)
+            leader.add(slot, Gradient(step, about, took, samples, 0, 3, torch.ones(3)), 0.1 * step)
     assert sizes[1:150] == [1] + 148 * [0]
     assert sizes[-1] == BATCH // 2
 
@@ -180,7 +181,7 @@ def test_a_paused_machine_costs_the_others_little_and_makes_the_same_steps(pause
     assert cluster.now < 400 * BATCH * SECONDS / 4 + 5 / 4 + 0.8
 
 
-def test_the_lead_is_not_lost_while_its_messages_wait_behind_a_large_vector() -> None:
+def test_the_leader_is_not_lost_while_its_messages_wait_behind_a_large_vector() -> None:
     cluster = Cluster([0.5] * 4, num_steps=10, exchange_seconds=3.0)
     cluster.run(until=200)
     cluster.check()
@@ -188,11 +189,11 @@ def test_the_lead_is_not_lost_while_its_messages_wait_behind_a_large_vector() ->
     assert cluster.now < 10 * (BATCH * 0.5 / 4 + 3.1)
 
 
-def test_only_machines_that_begin_with_another_state_copy_that_of_the_lead() -> None:
-    lead = Lead(0, 1, Origin(0, 111), 0.0, 3)
+def test_only_machines_that_begin_with_another_state_copy_that_of_the_leader() -> None:
+    leader = Leader(0, 1, Origin(0, 111), 0.0, 3)
     for slot, digest in enumerate((111, 111, 222)):
-        lead.join(slot, Join(Origin(0, digest)), 0.0)
-    assert {slot: message.donor for slot, message in lead.outbox if isinstance(message, Welcome)} == {
+        leader.join(slot, Join(Origin(0, digest)), 0.0)
+    assert {slot: message.donor for slot, message in leader.outbox if isinstance(message, Welcome)} == {
         0: None,
         1: None,
         2: 0,
@@ -247,27 +248,27 @@ def test_random_faults(seed: int, stragglers: Stragglers) -> None:
     cluster.check()
 
 
-def test_a_machine_that_joins_while_the_loop_of_the_lead_trains_alone_copies_its_model() -> None:
+def test_a_machine_that_joins_while_the_loop_of_the_leader_trains_alone_copies_its_model() -> None:
     """The loop of machine 0 makes nine steps alone. Machine 1 joins meanwhile, and must get the model after the next step."""
-    lead = Steps(0)
-    lead.begin(0.0)
-    lead.add(gradient_of(0), 0.1)
-    assert lead.may_train_alone()
-    lead.outbox.clear()
-    lead.link_up(1, 0.2)
-    lead.receive(1, Join(lead.origin), 0.2)
-    lead.receive(1, gradient_of(1), 0.3)
-    assert [type(message) for _, message in lead.outbox] == [Hello]
-    lead.add(gradient_of(10), 0.4)
-    assert lead.outbox[-1] == (1, Welcome(Origin(11, 1, 0), 0, lead.plan))
-    assert not lead.may_train_alone()
+    leader = Steps(0)
+    leader.begin(0.0)
+    leader.add(gradient_of(0), 0.1)
+    assert leader.may_train_alone()
+    leader.outbox.clear()
+    leader.link_up(1, 0.2)
+    leader.receive(1, Join(leader.origin), 0.2)
+    leader.receive(1, gradient_of(1), 0.3)
+    assert [type(message) for _, message in leader.outbox] == [Hello]
+    leader.add(gradient_of(10), 0.4)
+    assert leader.outbox[-1] == (1, Welcome(Origin(11, 1, 0), 0, leader.plan))
+    assert not leader.may_train_alone()
 
 
-def test_a_restarted_lead_sends_its_model_to_a_machine_with_one_from_before_the_restart() -> None:
+def test_a_restarted_leader_sends_its_model_to_a_machine_with_one_from_before_the_restart() -> None:
     before, restarted = Steps(0), Steps(0)
-    for lead, now in ((before, 0.0), (restarted, 5.0)):
-        lead.begin(now)
-        lead.add(gradient_of(0), now + 0.1)
+    for leader, now in ((before, 0.0), (restarted, 5.0)):
+        leader.begin(now)
+        leader.add(gradient_of(0), now + 0.1)
     restarted.link_up(1, 5.2)
     restarted.receive(1, Join(before.origin), 5.2)
     restarted.add(gradient_of(1), 5.3)
@@ -275,13 +276,13 @@ def test_a_restarted_lead_sends_its_model_to_a_machine_with_one_from_before_the_
 
 
 def test_a_step_does_not_wait_for_a_member_that_copies_the_state() -> None:
-    lead = Lead(0, 1, Origin(), 0.0, 3)
+    leader = Leader(0, 1, Origin(), 0.0, 3)
     for slot in (0, 1, 2):
-        lead.join(slot, Join(Origin()), 0.0)
-    lead.join(2, Join(Origin(0, -1)), 0.1)
+        leader.join(slot, Join(Origin()), 0.0)
+    leader.join(2, Join(Origin(0, -1)), 0.1)
     for slot in (0, 1):
-        lead.add(slot, gradient_of(0), 0.1)
-    assert lead.outbox[-1] == (2, Welcome(lead.origin, 0, lead.plan))
+        leader.add(slot, gradient_of(0), 0.1)
+    assert leader.outbox[-1] == (2, Welcome(leader.origin, 0, leader.planner.plan))
 
 
 def test_a_machine_that_begins_after_the_end_copies_the_final_model() -> None:
@@ -326,7 +327,7 @@ def test_the_training_ends_while_a_machine_copies_the_model() -> None:
 
 
 def follower() -> Steps:
-    """Return machine 1 before its first step. Machine 0 is its lead."""
+    """Return machine 1 before its first step. Machine 0 is its leader."""
     machine = Steps(1, min_machines=2)
     machine.link_up(0, 0.0)
     machine.receive(0, Hello(1, 0, 0), 0.0)
@@ -336,19 +337,19 @@ def follower() -> Steps:
     return machine
 
 
-def test_a_machine_waits_longer_for_a_lead_that_was_only_slow() -> None:
+def test_a_machine_waits_longer_for_a_leader_that_was_only_slow() -> None:
     machine = follower()
     machine.add(gradient_of(0), 0.0)
     assert machine.next_at() == SILENT_SECONDS
     machine.tick(SILENT_SECONDS)
-    assert machine.lead == 1
+    assert machine._roles.leader == 1
     machine.receive(0, Hello(3, 0, 5, is_answer=True), 1.0)
     machine.receive(0, Welcome(machine.origin or Origin(), None, None), 1.0)
     machine.add(gradient_of(1), 1.0)
     assert machine.next_at() == pytest.approx(1.0 + 2 * SILENT_SECONDS, abs=0.01)
 
 
-def test_a_new_lead_does_not_wait_for_the_one_that_was_lost_in_the_first_step() -> None:
+def test_a_new_leader_does_not_wait_for_the_one_that_was_lost_in_the_first_step() -> None:
     machine = follower()
     machine.add(gradient_of(0), 0.1)
     machine.link_down(0, 0.2)
@@ -375,41 +376,41 @@ def test_a_machine_that_ends_first_stays_for_those_that_need_its_model() -> None
 
 
 def test_a_step_ends_without_a_machine_that_is_paused_after_it_has_sent_its_vector() -> None:
-    lead = Lead(0, 1, Origin(), 0.0, 2)
+    leader = Leader(0, 1, Origin(), 0.0, 2)
     for slot in (0, 1):
-        lead.join(slot, Join(Origin()), 0.0)
+        leader.join(slot, Join(Origin()), 0.0)
     for slot in (0, 1):
-        lead.add(slot, gradient_of(0)._replace(vector=None), 0.1)
-    close = lead.outbox[-1][1]
+        leader.add(slot, gradient_of(0)._replace(vector=None), 0.1)
+    close = leader.outbox[-1][1]
     assert isinstance(close, Close)
-    lead.have(0, Have(0, close.attempt, None), 0.2)
-    assert lead.origin.step == 0
-    lead.tick(0.2 + HAVE_SECONDS)
-    assert lead.origin.step == 1
+    leader.have(0, Have(0, close.attempt, None), 0.2)
+    assert leader.origin.step == 0
+    leader.tick(0.2 + HAVE_SECONDS)
+    assert leader.origin.step == 1
 
 
 def test_a_step_without_samples_waits_for_a_late_machine() -> None:
-    lead = Lead(0, 1, Origin(), 0.0, 2)
+    leader = Leader(0, 1, Origin(), 0.0, 2)
     for slot in (0, 1):
-        lead.join(slot, Join(Origin()), 0.0)
-    lead.machines[1].is_awaited = False
+        leader.join(slot, Join(Origin()), 0.0)
+    leader.roster.machines[1].is_awaited = False
     empty = gradient_of(0)
-    lead.add(0, empty._replace(about=empty.about._replace(weight=0.0), samples=0.0), 0.1)
-    lead.add(1, gradient_of(0), 0.2)
-    assert lead.last is not None
-    assert (lead.origin.step, lead.last.sum.weight) == (1, 1.0)
+    leader.add(0, empty._replace(about=empty.about._replace(weight=0.0), samples=0.0), 0.1)
+    leader.add(1, gradient_of(0), 0.2)
+    assert leader.history.last is not None
+    assert (leader.origin.step, leader.history.last.sum.weight) == (1, 1.0)
 
 
-def test_the_machines_exchange_their_vectors_if_only_some_have_sent_them_to_the_lead() -> None:
-    lead = Lead(0, 1, Origin(), 0.0, 2)
+def test_the_machines_exchange_their_vectors_if_only_some_have_sent_them_to_the_leader() -> None:
+    leader = Leader(0, 1, Origin(), 0.0, 2)
     for slot in (0, 1):
-        lead.join(slot, Join(Origin()), 0.0)
-    lead.add(0, gradient_of(0), 0.1)
-    lead.add(1, gradient_of(0)._replace(vector=None), 0.1)
-    assert isinstance(lead.outbox[-1][1], Close)
+        leader.join(slot, Join(Origin()), 0.0)
+    leader.add(0, gradient_of(0), 0.1)
+    leader.add(1, gradient_of(0)._replace(vector=None), 0.1)
+    assert isinstance(leader.outbox[-1][1], Close)
 
 
-def test_a_machine_keeps_the_final_model_if_the_lead_leaves_during_its_evaluation() -> None:
+def test_a_machine_keeps_the_final_model_if_the_leader_leaves_during_its_evaluation() -> None:
     machine, origin = Steps(1), Origin(5, 1, 0)
     machine.link_up(0, 0.0)
     machine.receive(0, Hello(1, 0, 5), 0.0)
@@ -426,13 +427,13 @@ def test_if_two_loops_train_different_parameters_the_one_that_has_missed_steps_c
     order: tuple[int, int],
 ) -> None:
     origin = Origin(50, 1, 0)
-    lead = Lead(0, 1, origin, 0.0)
+    leader = Leader(0, 1, origin, 0.0)
     for slot in order:
-        lead.join(slot, Join(origin), 0.0)
+        leader.join(slot, Join(origin), 0.0)
     for slot in order:
         about = Contribution(f"0-{slot}", 1.0, 1, True, "", num_made=(50, 3)[slot])
-        lead.add(slot, gradient_of(50)._replace(about=about), 0.1)
-    assert (list(lead.machines), lead.origin.step) == ([0], 51)
+        leader.add(slot, gradient_of(50)._replace(about=about), 0.1)
+    assert (list(leader.roster.machines), leader.origin.step) == ([0], 51)
 
 
 def test_a_machine_whose_copy_fails_at_the_end_asks_for_the_final_model() -> None:
@@ -460,9 +461,8 @@ def test_a_late_loop_that_trains_other_parameters_gets_a_state_and_not_the_sum()
 
 
 def test_the_others_wait_once_for_a_machine_whose_small_batches_are_too_slow_to_catch_up() -> None:
-    cluster = Cluster([SECONDS], num_steps=100)
+    cluster = Cluster([SECONDS], num_steps=100, can_rest=False)
     cluster.min_samples, cluster.copy_seconds = BATCH, 0.4
-    cluster.machines[0].steps._can_rest = False
     cluster.run(until=1)
     late = cluster.add(1, SECONDS)
     cluster.run(until=60)
@@ -495,14 +495,14 @@ def short_join(seconds: float, *, is_copy: bool, size: int = 3) -> Join:
 @pytest.mark.parametrize(("seconds", "size", "rests"), [(0.002, 3, True), (0.01, 3, False), (0.002, 0, False)])
 def test_further_processes_rest_from_the_start_if_the_steps_are_short(seconds: float, size: int, rests: bool) -> None:
     """The first step waits for them all the same, because until they join, they may move or read the results of the first process."""
-    lead = Lead(0, 1, Origin(), 0.0, 2, short_seconds=0.005)
-    lead.join(0, short_join(0.02, is_copy=False, size=size), 0.0)
-    lead.resting.add({1})
-    lead.tick(0.1)
-    assert not lead.machines
-    lead.join(1, short_join(seconds, is_copy=True, size=size), 0.2)
-    assert list(lead.machines) == ([0] if rests else [0, 1])
-    assert isinstance(dict(lead.outbox)[1], Rest if rests else Welcome)
+    leader = Leader(0, 1, Origin(), 0.0, 2, rules=Rules(short_seconds=0.005))
+    leader.join(0, short_join(0.02, is_copy=False, size=size), 0.0)
+    leader.roster.resting.add({1})
+    leader.tick(0.1)
+    assert not leader.roster.machines
+    leader.join(1, short_join(seconds, is_copy=True, size=size), 0.2)
+    assert list(leader.roster.machines) == ([0] if rests else [0, 1])
+    assert isinstance(dict(leader.outbox)[1], Rest if rests else Welcome)
 
 
 @pytest.mark.slow
@@ -517,20 +517,20 @@ def test_a_machine_that_is_too_slow_for_one_sample_does_not_stop_the_others_agai
 
 
 def test_a_process_that_rests_because_of_short_steps_takes_part_when_they_are_longer() -> None:
-    lead, now = Lead(0, 1, Origin(), 0.0, short_seconds=0.005), 0.0
-    lead.join(0, short_join(0.002, is_copy=False), now)
-    lead.join(1, short_join(0.002, is_copy=True), now)
+    leader, now = Leader(0, 1, Origin(), 0.0, rules=Rules(short_seconds=0.005)), 0.0
+    leader.join(0, short_join(0.002, is_copy=False), now)
+    leader.join(1, short_join(0.002, is_copy=True), now)
     for seconds, until, takes_part in ((0.001, 20.0, False), (0.1, 24.0, True)):
         num_woken = 0
-        while now < until and 1 not in lead.machines:
+        while now < until and 1 not in leader.roster.machines:
             now += 0.3  # the loop reports its steps alone together
-            lead.come_back(round(0.3 / seconds) - 1)
-            lead.outbox.clear()
-            lead.add(0, gradient_of(lead.origin.step)._replace(seconds=seconds), now)
-            if any(isinstance(message, Wake) for _, message in lead.outbox):
+            leader.come_back(round(0.3 / seconds) - 1)
+            leader.outbox.clear()
+            leader.add(0, gradient_of(leader.origin.step)._replace(seconds=seconds), now)
+            if any(isinstance(message, Wake) for _, message in leader.outbox):
                 num_woken += 1
-                lead.join(1, short_join(0.002, is_copy=True), now)
-        assert (num_woken, 1 in lead.machines) == (1, takes_part)
+                leader.join(1, short_join(0.002, is_copy=True), now)
+        assert (num_woken, 1 in leader.roster.machines) == (1, takes_part)
 
 
 @pytest.mark.parametrize("factor", [2, 4, 10])

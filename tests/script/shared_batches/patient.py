@@ -3,12 +3,12 @@ does both at random times. tests/protocols/shared_batches tests these decisions 
 
 import runpy
 
-from grapevine.protocols.shared_batches import leader as lead
-from grapevine.protocols.shared_batches.resting import RestingMachines
+from grapevine.protocols.shared_batches.leading import deadlines, roster
+from grapevine.protocols.shared_batches.leading.resting import RestingMachines
 
 if __name__ == "__main__":
-    vars(lead).update(
-        NO_HEARTBEAT_SECONDS=30.0,
+    vars(deadlines).update(NO_HEARTBEAT_SECONDS=30.0)
+    vars(roster).update(
         RestingMachines=lambda *args, **options: RestingMachines(*args, **{**options, "can_rest": False}),
     )
     runpy.run_module("grapevine", run_name="__main__")

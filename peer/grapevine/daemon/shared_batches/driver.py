@@ -20,7 +20,8 @@ from grapevine.allreduce.low_rank import compressed_bytes
 from grapevine.allreduce.vector_sum import VectorSum, time_limit, wait_for
 from grapevine.balancing.pace import Pace, cure_for
 from grapevine.protocols.shared_batches.events import Begin, Copy, Donate, Failed, Result, StepEvent, Transfer
-from grapevine.protocols.shared_batches.leader import OTHER_MODEL, SMALL_BYTES
+from grapevine.protocols.shared_batches.leader import SMALL_BYTES
+from grapevine.protocols.shared_batches.leading.roster import OTHER_MODEL
 from grapevine.protocols.shared_batches.messages import Done, Gradient, Message, Offer, Origin, decode, encode
 from grapevine.protocols.shared_batches.steps import Steps
 from grapevine.transport.base import ExchangeKey, Transport
@@ -51,7 +52,7 @@ class StepDriver:
     """The steps of one peer with the other machines. All methods run on the event loop.
 
     loop: the training loop. neighbors: other peers of the same run in this process, which need no network. on_change: called after each
-    step. pace: the measured speed of the steps. small_bytes: gradients up to this size travel to the lead.
+    step. pace: the measured speed of the steps. small_bytes: gradients up to this size travel to the leader.
     project: as in `FactorSum`."""
 
     def __init__(
@@ -128,9 +129,7 @@ class StepDriver:
 
     def expect(self, num_machines: int) -> None:
         """Begin the first step with so many machines."""
-        self.steps.min_machines = num_machines
-        if self.steps.leading is not None:
-            self.steps.leading.min_machines = num_machines
+        self.steps.start_with(num_machines)
         self._tick()
 
     def saved(self, state: Tensor) -> None:
@@ -297,7 +296,7 @@ class StepDriver:
     # large vectors
 
     async def _sum(self, close: Close) -> None:
-        """Add up the gradients of a large model with the other machines, and report the result to the lead."""
+        """Add up the gradients of a large model with the other machines, and report the result to the leader."""
         async with self._summing:
             machines = {*close.weights, *close.receivers}
             if close.shapes and self.steps.ratio and len(machines) > 1:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import NamedTuple, TypeAlias
 
 from grapevine.allreduce.decision import Close
-from grapevine.protocols.shared_batches.messages import Done, Origin
+from grapevine.protocols.shared_batches.messages import Done, Message, Origin
 
 
 class Begin(NamedTuple):
@@ -76,3 +77,33 @@ class Failed(NamedTuple):
 
 
 StepEvent: TypeAlias = Begin | Result | More | Transfer | Copy | Load | Rested | Donate | Ended | Failed
+
+
+class Host:
+    """What the parts of `Steps` know of their host. links: the connected machines. outbox: the messages to send, each with its
+    receiver. events: what the host must do."""
+
+    def __init__(self, slot: int) -> None:
+        self.slot = slot
+        self.links: set[int] = set()
+        self.outbox: list[tuple[int, Message]] = []
+        self.events: list[StepEvent] = []
+
+    def send(self, peer: int, message: Message) -> None:
+        self.outbox.append((peer, message))
+
+    def broadcast(self, message: Message) -> None:
+        self.outbox += [(peer, message) for peer in self.links]
+
+    def emit(self, event: StepEvent) -> None:
+        self.events.append(event)
+
+    def drain(self, send: Callable[[int, Message], object], carry_out: Callable[[StepEvent], object]) -> None:
+        """Pass on the messages and the events, also those that arise meanwhile."""
+        while self.outbox or self.events:
+            messages, self.outbox[:] = self.outbox[:], []
+            for peer, message in messages:
+                send(peer, message)
+            events, self.events[:] = self.events[:], []
+            for event in events:
+                carry_out(event)

@@ -31,16 +31,16 @@ Rows: TypeAlias = tuple[tuple[Number, Number], ...]
 class Origin(NamedTuple):
     """Identifies a state of the model. Two machines with the same origin have the same model.
 
-    step: the number of the next step. lead, term: the lead that made the last step (`lead_id`), and its term. Before the first step,
+    step: the number of the next step. leader, term: the leader that made the last step (`leader_id`), and its term. Before the first step,
     `term` can be a digest of the state. So machines that begin with the same state do not copy it."""
 
     step: Number = 0
     term: Number = 0
-    lead: Number = -1
+    leader: Number = -1
 
 
-def lead_id(slot: int, now: float) -> int:
-    """Return the id of a machine that takes over the lead at this time. After a restart, it can have the same term as before, but makes
+def leader_id(slot: int, now: float) -> int:
+    """Return the id of a machine that takes over as leader at this time. After a restart, it can have the same term as before, but makes
     other steps."""
     return round(1000 * now) << 12 | slot
 
@@ -71,19 +71,19 @@ class Plan(NamedTuple):
 
 
 class Hello(NamedTuple):
-    """Sent over each new link, and by a lead to all machines when this changes: who leads the sender's cluster, and how far it is.
+    """Sent over each new link, and by a leader to all machines when this changes: who leads the sender's cluster, and how far it is.
 
-    lead: -1 if the sender does not train yet. is_answer: the sender and the receiver both lead machines, and the sender makes no further
+    leader: -1 if the sender does not train yet. is_answer: the sender and the receiver both lead machines, and the sender makes no further
     step before one of them gives up."""
 
     term: Number
-    lead: Number
+    leader: Number
     step: Number
     is_answer: bool = False
 
 
 class Join(NamedTuple):
-    """The request of a machine to its lead to take part from now on. origin: the state of its model; None if it has to copy one.
+    """The request of a machine to its leader to take part from now on. origin: the state of its model; None if it has to copy one.
 
     after: the kind of the last gradient of this machine. The steps of several optimizers alternate, so it can only join after a step of
     the same optimizer.
@@ -107,15 +107,15 @@ class Join(NamedTuple):
 
 
 class Probe(NamedTuple):
-    """Useless bytes, with which the lead measures the link to a machine. Several come before a `Join`. num_left: how many more follow."""
+    """Useless bytes, with which the leader measures the link to a machine. Several come before a `Join`. num_left: how many more follow."""
 
     num_left: Number
     vector: Vector
 
 
 class Welcome(NamedTuple):
-    """The reply of the lead to `Join`: this machine takes part. origin: the state with which it continues. donor: the machine that sends it
-    this state; None if it has it already. donates_to: the machines to which the receiver must send its state."""
+    """The reply of the leader to `Join`: this machine takes part. origin: the state with which it continues. donor: the machine that
+    sends it this state; None if it has it already. donates_to: the machines to which the receiver must send its state."""
 
     origin: Origin
     donor: Number | None
@@ -151,7 +151,7 @@ class Redo(NamedTuple):
 
 
 class Have(NamedTuple):
-    """The report of a machine to the lead that it has the sum of a large model. lost: the machine with which the exchange failed, or
+    """The report of a machine to the leader that it has the sum of a large model. lost: the machine with which the exchange failed, or
     None."""
 
     step: Number
@@ -182,18 +182,18 @@ class Offer(NamedTuple):
 
 
 class Rest(NamedTuple):
-    """The reply of the lead to `Join` if the steps are faster without a machine. plan: the machine in it takes over the lead, if the lead
-    itself rests too."""
+    """The reply of the leader to `Join` if the steps are faster without a machine. plan: the machine in it takes over as leader,
+    if the leader itself rests too."""
 
     plan: Plan
 
 
 class Wake(NamedTuple):
-    """The request of the lead to a resting machine to take part again."""
+    """The request of the leader to a resting machine to take part again."""
 
 
 class Refused(NamedTuple):
-    """The reply of the lead to a machine that can't join. sentence: the reason."""
+    """The reply of the leader to a machine that can't join. sentence: the reason."""
 
     sentence: str
 
@@ -203,11 +203,11 @@ class Beat(NamedTuple):
 
 
 class Dropped(NamedTuple):
-    """The message of the lead that a machine was absent for too long, and gets no more results. It has to join again."""
+    """The message of the leader that a machine was absent for too long, and gets no more results. It has to join again."""
 
 
 class Lost(NamedTuple):
-    """The report of a machine to all others that it has lost the lead with this term. step: how far its own state is."""
+    """The report of a machine to all others that it has lost the leader with this term. step: how far its own state is."""
 
     term: Number
     step: Number
@@ -217,11 +217,11 @@ class End(NamedTuple):
     """From a machine to the leader: its loop has ended. From the leader to all: the training is complete.
 
     donor: a machine that has the final model.
-    lead: the lead of this machine. Those with another one have trained apart from it, and have another model. step: the
+    leader: the leader of this machine. Those with another one have trained apart from it, and have another model. step: the
     number of its steps. A machine that has missed some and counts its own may have made more."""
 
     donor: Number
-    lead: Number | None
+    leader: Number | None
     step: Number
 
 

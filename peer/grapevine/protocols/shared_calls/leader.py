@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
 from grapevine.allreduce.decision import Close
-from grapevine.balancing.planning import MIN_PROBED, MIN_ROUNDED
+from grapevine.balancing.links import MIN_PROBED, MIN_ROUNDED, is_bottleneck
 from grapevine.protocols.shared_calls.agreement import Agreement
 from grapevine.protocols.shared_calls.exchange import GRACE, Exchange
 from grapevine.protocols.shared_calls.messages import (
@@ -39,8 +39,6 @@ FIRST_SECONDS: Final = 10.0
 JOIN_SECONDS: Final = 2.0
 #: A machine that was late gets no rows for the first time. The pause doubles up to the limit, unless it is then on time for as long.
 MIN_PAUSE_SECONDS, MAX_PAUSE_SECONDS = 0.25, 30.0
-#: Gradients travel with 8 bits on a slow link if they would otherwise take this fraction of the time of their computation.
-SENDING: Final = 0.1
 ROUNDED: Final = "a link is slow, so gradients travel with 8 bits for each value; --full-precision forbids this"
 #: The first calls are tried and measured. So no process rests before so many training calls, or before a few that take so many seconds.
 FIRST_CALLS, FEW_CALLS, FEW_SECONDS = 8, 4, 2.0
@@ -242,7 +240,7 @@ class Leader:
         wanting = (slot for slot, each in statuses.items() if (each.is_exact or each.is_copying) and not each.has_ended)
         used = [exchange.received[machine] for machine in entry.sources.values()]
         first, rate = used[0], self._probing.rate(statuses)
-        is_slow = first.size >= MIN_ROUNDED and 4 * first.size / rate > SENDING * exchange.seconds
+        is_slow = first.size >= MIN_ROUNDED and is_bottleneck(4 * first.size / rate, exchange.seconds)
         rounds = is_slow and self.options.may_round and all(each.may_round and each.is_finite for each in used)
         if rounds and not first.are_factors:
             self._announce(ROUNDED, statuses)

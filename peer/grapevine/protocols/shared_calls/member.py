@@ -45,7 +45,7 @@ from grapevine.protocols.shared_calls.messages import (
 from grapevine.protocols.shared_calls.peers import Peers
 from grapevine.protocols.shared_calls.probing import NUM_PARTS, PROBE_BYTES
 from grapevine.protocols.shared_calls.replica import Replica, before
-from grapevine.protocols.shared_calls.request import Request
+from grapevine.protocols.shared_calls.request import Request, Wait
 from grapevine.protocols.shared_calls.statuses import Publisher
 
 #: A script without the right weights waits so long for a machine that has them. One that has ended waits so long for those that need it.
@@ -423,38 +423,56 @@ class Member:
 
     # the reply
 
+    def _wait(self, others: dict[int, Status]) -> Wait:
+        """Return the state of the open request."""
+        request, goal = self._request, self._request.goal
+        if not request.role and request.shards is not None and request.ask.position in self._reducing:
+            return Wait.SUM
+        if request.role or self._stop(others):
+            return Wait.NOTHING
+        is_held = self._copying.donor is not None or self.is_resting
+        return Wait.HOLD if is_held and goal not in (Wait.FACT, Wait.RELEASE) else goal
+
     def _is_answered(self, others: dict[int, Status], now: float) -> bool:
         """Return whether the script may go on."""
-        request, replica, ask = self._request, self._replica, self._request.ask
-        if request.role:
-            return True
-        if request.shards is not None and ask.position in self._reducing:
-            return False  # the all-reduce reads the vector of the script
-        if self._stop(others):
-            return True
-        if request.fact is not None:
-            return request.fact.is_decided
-        if ask.until == "end":
-            return bool(self._askers) or not self._is_awaited(others, now)
-        if self._copying.donor is not None or self.is_resting:
-            return False
-        if request.needs_in_team is not None:
-            return now > request.at + TEAM_SECONDS or any(
-                request.needs_in_team in each for each in self.plan.teams.values()
-            )
-        if request.shards is not None:
-            return request.compute is not None or replica.has(ask.position)
+        match wait := self._wait(others):
+            case Wait.FACT:
+                return self._has_fact()
+            case Wait.RELEASE:
+                return self._is_released(others, now)
+            case Wait.TEAM:
+                return self._has_team(now)
+            case Wait.RESULT:
+                return self._has_result()
+            case Wait.PROGRESS:
+                return self._has_progress(others, now)
+            case Wait.NOTHING | Wait.SUM | Wait.HOLD:
+                return wait is Wait.NOTHING
+
+    def _has_fact(self) -> bool:
+        return self._request.fact is not None and self._request.fact.is_decided
+
+    def _is_released(self, others: dict[int, Status], now: float) -> bool:
+        """Return whether a script that has ended must save its state, or no other machine needs it any more."""
+        waiting = [each for each in others.values() if not each.is_copy and self.slot not in each.released]
+        is_overdue = now > self._request.at + DONOR_SECONDS and not any(each.is_copying for each in waiting)
+        is_awaited = bool(waiting) and not is_overdue and (self._is_needed or not self.status.is_copy)
+        return bool(self._askers) or not is_awaited
+
+    def _has_team(self, now: float) -> bool:
+        has_rows = any(self._request.needs_in_team in team for team in self.plan.teams.values())
+        return has_rows or now > self._request.at + TEAM_SECONDS
+
+    def _has_result(self) -> bool:
+        return self._request.compute is not None or self._replica.has(self._request.ask.position)
+
+    def _has_progress(self, others: dict[int, Status], now: float) -> bool:
+        replica, ask = self._replica, self._request.ask
         if ask.until == "entry" and not replica.has(ask.position) and replica.head(others) >= ask.position:
             return False  # the entry is on its way
         if ask.is_exact or self._copying.file or self._has_reached(ask, others):
             return True
         return self._has_no_donor(others, now)
-
-    def _is_awaited(self, others: dict[int, Status], now: float) -> bool:
-        """Return whether another machine may still need this one, whose script has ended."""
-        waiting = [each for each in others.values() if not each.is_copy and self.slot not in each.released]
-        is_overdue = now > self._request.at + DONOR_SECONDS and not any(each.is_copying for each in waiting)
-        return bool(waiting) and not is_overdue and (self._is_needed or not self.status.is_copy)
 
     def _has_no_donor(self, others: dict[int, Status], now: float) -> bool:
         """Return whether a fast-forward must give up, because no machine has the right weights."""

@@ -5,11 +5,10 @@ from __future__ import annotations
 import math
 from typing import Final
 
+from grapevine.balancing.silence import SILENT_SECONDS, SilenceLimit
 from grapevine.protocols.shared_calls.messages import Position, Status
 
-#: A machine is silent if nothing has arrived from it for so many seconds. Each time that it was only slow, its limit doubles. Each message
-#: multiplies the limit by the last number, so that it slowly returns.
-SILENT_SECONDS: Final = 0.6
+#: The `SilenceLimit` of each machine. It shrinks with each message.
 MAX_SILENT_SECONDS: Final = 20.0
 SILENT_DECAY: Final = 0.998
 
@@ -31,17 +30,19 @@ class Peers:
         self.delay = self.waited = 0.0
         self._slot = slot
         self._heard_at: dict[int, float] = {}
-        self._limits: dict[int, float] = {}
+        self._limits: dict[int, SilenceLimit] = {}
         self._ran_at, self._ended_at = math.inf, -math.inf
 
     def hear(self, peer: int, now: float) -> bool:
         """Record a sign of life of a machine, and of those for which it vouches. Return whether it was unknown or silent before."""
         self.run(now)
-        limit, is_new = self._limits.get(peer, SILENT_SECONDS), not self._is_live(peer, now)
-        was_silent = is_new and peer in self._heard_at
-        self._limits[peer] = (
-            min(2 * limit, MAX_SILENT_SECONDS) if was_silent else max(SILENT_DECAY * limit, SILENT_SECONDS)
-        )
+        is_new = not self._is_live(peer, now)
+        if peer not in self._limits:
+            self._limits[peer] = SilenceLimit(MAX_SILENT_SECONDS, SILENT_DECAY)
+        elif is_new:
+            self._limits[peer].double()
+        else:
+            self._limits[peer].shrink()
         self._heard_at[peer] = now
         if (status := self.statuses.get(peer)) is not None and self._slot in status.steady:
             self._heard_at.update((each, now) for each in status.steady if each in self._heard_at)
@@ -74,7 +75,7 @@ class Peers:
             table.pop(peer, None)
 
     def _is_live(self, peer: int, now: float) -> bool:
-        return peer in self._heard_at and now < self._heard_at[peer] + self._limits[peer] + self.delay
+        return peer in self._heard_at and now < self._heard_at[peer] + self._limits[peer].seconds + self.delay
 
     def live(self, now: float) -> dict[int, Status]:
         """Return the statuses of the other machines that are not silent."""

@@ -2,7 +2,22 @@
 
 from __future__ import annotations
 
+from enum import Enum, auto
+
 from grapevine.protocols.shared_calls.messages import Ask, Compute, Entry, Fact, Heal, Position, Role, Shards, Whole
+
+
+class Wait(Enum):
+    """The state of an open request: what its reply waits for."""
+
+    NOTHING = auto()  # the script has a role in a sum, or must leave the cluster
+    SUM = auto()  # the end of an all-reduce, which reads the vector of the script
+    HOLD = auto()  # the end of a download or of a rest
+    FACT = auto()  # the leader's decision about a fact
+    RELEASE = auto()  # after the end of the script: that no other machine needs it
+    TEAM = auto()  # a plan with rows for the machine that gets the saved state
+    RESULT = auto()  # the leader's answer to the shards
+    PROGRESS = auto()  # the entry or step that the script has asked for
 
 
 class Request:
@@ -23,6 +38,17 @@ class Request:
         self.role: Role = ""
         self.has_rested = False
         self.needs_in_team: int | None = None
+
+    @property
+    def goal(self) -> Wait:
+        """What the request waits for, unless the state of the machine overrides it."""
+        if self.fact is not None:
+            return Wait.FACT
+        if self.ask.until == "end":
+            return Wait.RELEASE
+        if self.needs_in_team is not None:
+            return Wait.TEAM
+        return Wait.PROGRESS if self.shards is None else Wait.RESULT
 
     def waits_for(self, position: Position) -> bool:
         """Return whether the script has sent shards for this position, and has not gone on."""

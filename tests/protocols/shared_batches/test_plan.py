@@ -8,8 +8,9 @@ from collections.abc import Callable
 
 import pytest
 
-from grapevine.balancing.planning import Team, Wire
 from grapevine.balancing.shards import divide
+from grapevine.protocols.shared_batches.leading.team import Team
+from grapevine.protocols.shared_batches.leading.wire_format import Wire
 
 
 @pytest.mark.parametrize("seed", range(30))

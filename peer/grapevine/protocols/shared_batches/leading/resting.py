@@ -1,8 +1,7 @@
-"""Decides for the leader (leader.py) which machines rest, because the steps are faster without them.
+"""Decides for the leader which machines rest, because the steps are faster without them.
 
 A machine is sent away when it joins, if its link is too slow or the steps are too short. It rests later if it is always a straggler, or if
-the measured times show that one machine alone is faster (`Team` in balancing/planning.py). From time to time, all machines are measured
-again.
+the measured times show that one machine alone is faster (team.py). From time to time, all machines are measured again.
 """
 
 from __future__ import annotations
@@ -11,9 +10,10 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from statistics import median
 from typing import Final, NamedTuple
 
-from grapevine.balancing.planning import USEFUL, Links, Team, fastest_of
 from grapevine.balancing.shards import WHOLE
+from grapevine.protocols.shared_batches.leading.team import USEFUL, Team, fastest_of
 from grapevine.protocols.shared_batches.messages import Gradient, Join, Message, Plan, Rest, Wake
+from grapevine.protocols.shared_batches.probing import Links
 
 #: The first steps can take much longer than later ones. So many of them say little about the machines.
 FIRST_STEPS: Final = 5
@@ -27,7 +27,7 @@ SLOW: Final = 0.5
 
 
 class EndedStep(NamedTuple):
-    """A step that has just ended. number: how many the lead has made before. speeds: of the machines that get the next parts.
+    """A step that has just ended. number: how many the leader has made before. speeds: of the machines that get the next parts.
     seconds: its duration. repeats: for how many such steps it stands. exchanging: how long the next exchange of a large vector takes; 0:
     unknown."""
 
@@ -40,9 +40,9 @@ class EndedStep(NamedTuple):
 
 
 class RestingMachines:
-    """The machines that rest, from the view of the lead on the machine `slot`.
+    """The machines that rest, from the view of the leader on the machine `slot`.
 
-    working: the machines that take part; the lead changes them. send: sends a message to a machine.
+    working: the machines that take part; the leader changes them. send: sends a message to a machine.
     can_rest: whether machines rest at all. short_seconds: if a step alone is shorter, further processes of a machine rest without an
     attempt. too_far: as in `Plan`. copies: machines that are further processes, whose output nobody sees."""
 
@@ -120,7 +120,7 @@ class RestingMachines:
     def is_useless(self, slot: int, join: Join, durations: Sequence[float], num_steps: int) -> bool:
         """Return whether a machine that joins late would make the steps slower. One that is faster alone than the others is welcome.
 
-        durations: of the last steps. num_steps: how many the lead has made."""
+        durations: of the last steps. num_steps: how many the leader has made."""
         if not (self._can_rest and self._working) or slot in self._working:
             return False
         seconds, alone = self.link_seconds(slot, join), self._team.alone_seconds

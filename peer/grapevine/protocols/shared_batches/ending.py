@@ -1,0 +1,103 @@
+"""The end of the training on one machine: it gets the final model, or stays until the others have it.
+
+A task that reaches its limit ends the training of all machines. A script that ends only leaves, unless it is the last one
+that makes steps. Then the resting machines copy its model.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from grapevine.protocols.shared_batches.events import (
+    Copy,
+    Donate,
+    Ended,
+    Failed,
+    Host,
+)
+from grapevine.protocols.shared_batches.messages import (
+    Complete,
+    End,
+    Gone,
+    NeedModel,
+)
+from grapevine.protocols.shared_batches.replica import Replica
+
+NO_FINAL_MODEL: Final = "the other machines have ended the training, and this one could not copy the model"
+
+
+class Ending:
+    """end: the announcement that the training is complete. complete: machines that need this one no more, or that leave."""
+
+    def __init__(self, host: Host, replica: Replica, *, is_copy: bool) -> None:
+        self.end: End | None = None
+        self.complete: set[int] = set()
+        self._host = host
+        self._replica = replica
+        self._is_copy = is_copy
+        self._donor: int | None = None  # a machine with the final model
+        self._served: set[int] = set()  # machines that have asked for the final model over their present link
+
+    @property
+    def has_ended(self) -> bool:
+        return self.end is not None
+
+    @property
+    def is_donor(self) -> bool:
+        return self._donor == self._host.slot
+
+    def offer(self) -> None:
+        """Handle that the loop of this machine has ended first."""
+        self._donor = self._host.slot
+
+    def link_up(self, peer: int) -> None:
+        if self.end is None:
+            self.complete.discard(peer)  # a new process has its number
+        else:
+            self._host.send(peer, self.end)
+
+    def link_down(self, peer: int) -> None:
+        self._served.discard(peer)
+
+    def receive(self, peer: int, message: NeedModel | Complete | Gone) -> None:
+        match message:
+            case NeedModel() if self.is_donor and peer not in self._served:
+                self._served.add(peer)
+                self._host.emit(Donate(peer))
+            case Complete():
+                self.complete.add(peer)
+            case Gone(machine):
+                self.complete.add(machine)
+                self._donor = None if machine == self._host.slot else self._donor
+
+    def accept(self, end: End, leader: int | None) -> None:
+        """Handle that the training is complete. leader: that of this machine."""
+        replica, is_complete = self._replica, self.is_donor
+        self.end, self._donor = end, end.donor
+        if end.leader != leader or replica.step > end.step:
+            replica.lag_behind()
+        if is_complete or (replica.is_member and not replica.is_behind):
+            self.release_donor()  # a machine that has not begun yet may still need the model
+        self.finish_if_due()
+
+    def release_donor(self) -> None:
+        if self._donor is not None and not self.is_donor:
+            self._host.send(self._donor, Complete())
+
+    def finish_if_due(self) -> None:
+        if self.has_ended and self._replica.loop.is_blocked and not self._replica.is_behind:
+            self.finish()
+
+    def finish(self) -> None:
+        """Let the loop end. If it does not have the final state, it copies this state first, unless nobody sees its output."""
+        replica = self._replica
+        if replica.is_member or self._is_copy:
+            self.release_donor()
+            replica.loop.resume(Ended(replica.is_member))
+        elif replica.is_final or self._donor is None or self._donor not in self._host.links:
+            replica.loop.resume(Failed(NO_FINAL_MODEL))
+        else:
+            copy = Copy(self._donor, None)
+            replica.begin_copy(copy)
+            self._host.send(self._donor, NeedModel())
+            self._host.emit(copy)

@@ -1,0 +1,55 @@
+"""The timers of a follower: when it sends a heartbeat, and when its leader counts as silent."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from grapevine.balancing.silence import SilenceLimit
+from grapevine.protocols.shared_batches.loop import LoopState
+from grapevine.protocols.shared_batches.replica import CopyState, Replica
+from grapevine.protocols.shared_batches.rules import Rules
+
+#: The `SilenceLimit` for the leader. It shrinks with each step.
+MAX_SILENT_SECONDS: Final = 4.8
+SILENT_DECAY: Final = 0.999
+#: The machine of a script sends a heartbeat to the leader after so many seconds without a gradient.
+HEARTBEAT_SECONDS: Final = 0.2
+
+
+class Heartbeats:
+    """suspected: a leader that was lost because it was silent. It may only have been slow."""
+
+    def __init__(self, rules: Rules, replica: Replica) -> None:
+        self.limit = SilenceLimit(MAX_SILENT_SECONDS, SILENT_DECAY)
+        self.suspected: int | None = None
+        self._rules = rules
+        self._replica = replica
+        self._heard_at = self._beat_at = 0.0
+
+    @property
+    def beat_at(self) -> float | None:
+        return self._beat_at if self._rules.stragglers == "wait" and self._replica.is_member else None
+
+    @property
+    def silent_at(self) -> float | None:
+        """None if this machine expects no heartbeats. On a slow link, they wait for seconds behind the bytes of a large vector. So
+        during a transfer, only the end of the link or the deadline of the transfer shows that the leader is lost."""
+        replica = self._replica
+        if replica.sums.running or replica.copy is CopyState.FETCHING:
+            return None
+        is_waiting = replica.is_member and replica.loop.state is LoopState.WAITING
+        return self._heard_at + self.limit.seconds if is_waiting else None
+
+    def restart(self, now: float) -> None:
+        """Count the silence of the leader from now on."""
+        self._heard_at = now
+
+    def sent(self, now: float) -> None:
+        self._beat_at = now + HEARTBEAT_SECONDS
+
+    def suspect(self, leader: int) -> None:
+        self.suspected = leader
+
+    def clear_suspicion(self) -> None:
+        self.suspected = None
+        self.limit.double()

@@ -1,0 +1,1 @@
+"""The parts of the leader (../leader.py): its machines, the open step, the deadlines and the plan."""

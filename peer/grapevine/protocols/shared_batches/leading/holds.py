@@ -1,0 +1,53 @@
+"""Holds a step open for a machine that copies the state, if that machine could not catch up after its last copy."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from grapevine.protocols.shared_batches.leading.team import RETRY_COST
+from grapevine.protocols.shared_batches.messages import (
+    Join,
+)
+
+#: How long a step waits for a machine that copies the state, if that machine could not follow before. On a slow link, it
+#: also waits as long as so many gradients with 8 bits need: weights and two moments of float32, and a reserve.
+HOLD_SECONDS: Final = 60.0
+HOLD_GRADIENTS: Final = 24
+#: The limit of this time, because the machine itself names the size of its gradient.
+MAX_HOLD_SECONDS: Final = 600.0
+
+
+class Holds:
+    """until: the machines for which the step waits, each with its deadline."""
+
+    def __init__(self) -> None:
+        self.until: dict[int, float] = {}
+        self._was_held: set[int] = set()  # machines for which steps have waited since their last gradient
+        self._next_at: dict[int, float] = {}  # from when on steps may wait for a machine again
+
+    def is_too_soon(self, slot: int, now: float) -> bool:
+        """Return whether a machine needs a hold again so soon that it can't follow the steps."""
+        return now < self._next_at.get(slot, now)
+
+    def begin(self, slot: int, join: Join, link_seconds: float, now: float) -> None:
+        if join.waits and slot not in self._was_held:
+            seconds = HOLD_SECONDS + HOLD_GRADIENTS * join.shrinkage * link_seconds
+            self.until[slot] = now + min(seconds, MAX_HOLD_SECONDS)
+            self._was_held.add(slot)
+
+    def arrived(self, slot: int, opened_at: float, now: float) -> None:
+        """Handle a gradient that is in time. opened_at: of the step."""
+        self._end(slot, opened_at, now)
+        self._was_held.discard(slot)
+
+    def end_all(self, opened_at: float, now: float) -> None:
+        for slot in list(self.until):
+            self._end(slot, opened_at, now)
+
+    def forget(self, slot: int) -> None:
+        self.until.pop(slot, None)
+        self._next_at.pop(slot, None)
+
+    def _end(self, slot: int, opened_at: float, now: float) -> None:
+        if self.until.pop(slot, None) is not None:
+            self._next_at[slot] = now + RETRY_COST * (now - opened_at)

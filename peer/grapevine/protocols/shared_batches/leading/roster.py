@@ -1,0 +1,140 @@
+"""The leader's list of machines: those that take part, those that wait for a state, and those that rest."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from typing import Final
+
+from grapevine.allreduce.contribution import optimizer_of
+from grapevine.protocols.shared_batches.leading.holds import Holds
+from grapevine.protocols.shared_batches.leading.resting import RestingMachines
+from grapevine.protocols.shared_batches.leading.speeds import Speeds
+from grapevine.protocols.shared_batches.messages import (
+    Dropped,
+    Join,
+    Message,
+    Refused,
+)
+from grapevine.protocols.shared_batches.rules import MAX_MISSED, Rules
+
+#: A machine is refused if it could not join after so many steps, because it has another optimizer.
+MAX_UNMATCHED: Final = 100
+OTHER_MODEL: Final = "the other machines train a different model; run the same script on all machines"
+
+
+class Machine:
+    """What the leader knows about one machine. is_awaited: whether a step waits for its gradient. missed: how many steps it is
+    behind. is_in_step: its next gradient is that of a further optimizer, and needs no computation. was_late: its last gradient with
+    samples came too late. samples: how many its part had in the first step that it has missed.
+    heard_at: when its last message arrived."""
+
+    def __init__(self, *, is_awaited: bool) -> None:
+        self.is_awaited = is_awaited
+        self.missed = 0
+        self.samples = self.heard_at = 0.0
+        self.is_in_step = self.was_late = False
+
+
+class Roster:
+    """machines: those that take part. pending: those that need the state.
+    expected: those that have made the last step with the former leader, and have not joined this one yet."""
+
+    def __init__(self, slot: int, rules: Rules, send: Callable[[int, Message], object]) -> None:
+        self.machines: dict[int, Machine] = {}
+        self.pending: dict[int, Join] = {}
+        self.expected: set[int] = set()
+        self.resting = RestingMachines(
+            slot, self.machines, send, can_rest=rules.can_rest, short_seconds=rules.short_seconds
+        )
+        self.speeds = Speeds()
+        self.holds = Holds()
+        self._send = send
+        self._unmatched: Counter[int] = Counter()  # after how many steps a machine could not join
+
+    @property
+    def awaited(self) -> list[int]:
+        return [slot for slot, machine in self.machines.items() if machine.is_awaited]
+
+    @property
+    def lacks_state(self) -> bool:
+        """Whether all machines need the present state, so that none can send it."""
+        return bool(self.pending) and self.machines.keys() <= self.pending.keys()
+
+    def goes_on_without(self, slot: int) -> bool:
+        """Return whether the training continues after the script of this machine has ended.
+
+        The further processes of a machine neither end the training nor keep it running, because nobody sees their results."""
+        copies = self.resting.copies
+        return slot in copies or bool((self.machines.keys() | self.expected) - copies - {slot})
+
+    def heard(self, slot: int, now: float) -> None:
+        """Record that any message of a machine has arrived."""
+        if slot in self.machines:
+            self.machines[slot].heard_at = now
+
+    def join(self, slot: int, join: Join) -> None:
+        """Record the request of a machine to take part. It replaces an earlier one."""
+        self.pending.pop(slot, None)
+        self.expected.discard(slot)
+        self.resting.join(slot, join)
+
+    def add(self, slot: int, *, is_awaited: bool) -> None:
+        if slot not in self.machines:
+            if self.resting.admit(slot):
+                self.speeds.limit(slot, self.machines)
+            self.machines[slot] = Machine(is_awaited=is_awaited)
+
+    def stop_awaiting(self, slot: int) -> None:
+        if slot in self.machines:
+            self.machines[slot].is_awaited = False
+
+    def drop(self, slot: int) -> None:
+        """Send no more results to a machine, until it joins again."""
+        self.machines.pop(slot, None)
+        self._send(slot, Dropped())
+
+    def rest(self, slot: int) -> None:
+        del self.machines[slot]
+        self.resting.add({slot})
+
+    def leave(self, slot: int) -> None:
+        self.pending.pop(slot, None)
+        self.expected.discard(slot)
+        self.holds.forget(slot)
+        self.resting.forget(slot)
+        self.speeds.leave(slot)
+        if self.machines.pop(slot, None) is not None:
+            self.resting.measure_anew()
+
+    def miss(self, slot: int, samples: float, seconds: float) -> None:
+        """Handle that a step ends without a machine. samples: of its shard. seconds: the duration of the last steps together."""
+        machine = self.machines[slot]
+        machine.is_awaited, machine.missed = False, machine.missed + 1
+        if machine.missed == 1:
+            machine.samples = samples
+        if machine.missed > MAX_MISSED:
+            self.drop(slot)
+            self.resting.measure_anew()
+            if machine.samples:
+                self.speeds.add_unfinished(slot, machine.samples, seconds)
+
+    def take_first_team(self) -> dict[int, Join]:
+        """Return the machines that begin the training, and send the other waiting ones away."""
+        joins, self.pending = self.pending, {}
+        return self.resting.first_team(joins)
+
+    def take_joining(self, kind: str) -> dict[int, Join]:
+        """Return the machines that can join after a step of this kind, and remove them from those that wait."""
+        joining = {
+            slot: join for slot, join in self.pending.items() if optimizer_of(join.after) in ("", optimizer_of(kind))
+        }
+        for slot in self.pending.keys() - joining.keys():
+            self._unmatched[slot] += 1
+            if self._unmatched[slot] > MAX_UNMATCHED:
+                del self.pending[slot], self._unmatched[slot]
+                self._send(slot, Refused(OTHER_MODEL))
+        for slot in joining:
+            del self.pending[slot]
+            self._unmatched.pop(slot, None)
+        return joining

@@ -1,0 +1,133 @@
+"""Decides how many machines make the next steps together.
+
+An all-reduce takes time, so with short steps one machine alone can be faster. `Team` compares the measured duration
+of the common steps with the time that the fastest machine needs for a whole batch.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping
+from typing import Final
+
+from grapevine.balancing.medians import median, median_low
+from grapevine.protocols.shared_batches.leading.speeds import STEPS_OF_SPEED
+
+#: A team of machines is measured for at least so many steps and seconds. A few steps are enough if they take longer than the last number.
+TEAM_STEPS: Final = 20
+TEAM_SECONDS: Final = 0.5
+FEW_STEPS: Final = 3
+FEW_SECONDS: Final = 5.0
+#: So many steps are enough if each of them is slower than a step of one machine alone.
+CLEAR_STEPS: Final = 5
+#: The first steps of a team do not count, because a new size of batches is slower at first.
+TEAM_WARM_UP: Final = 3
+#: One machine continues alone if a single exchange takes so many times as long as its whole step alone, and so many seconds at least.
+HOPELESS: Final = 2.0
+HOPELESS_SECONDS: Final = 2.0
+#: A machine behind a slow link is useful if its step alone takes at most this fraction of a step of the others.
+USEFUL: Final = 0.7
+#: The machines continue together if they are so many times as fast as the fastest one alone.
+GAIN: Final = 1.1
+#: The resting machines return if a step alone takes so many times as long as their common steps did.
+RETURN_GAIN: Final = 1.25
+#: After so many seconds, all machines take part again, because the conditions may have changed. The pause doubles each time, up to the
+#: limit. The others also get the present state then, unless their links are too slow. The pause is at least so many times as long as
+#: the last attempt has cost.
+RETRY_SECONDS: Final = 15.0
+MAX_RETRY_SECONDS: Final = 60.0
+RETRY_COST: Final = 50.0
+#: If the steps were never measured with them, they return when a step has become so many times as long.
+LONGER: Final = 3.0
+#: A machine alone reports many steps at once. At most so many of them count.
+MAX_COUNT: Final = 1000
+#: To copy the state to one machine that has rested costs about as much as so many exchanges of a large vector.
+COPY_COST: Final = 10.0
+
+
+class Team:
+    """Decides whether all machines make the steps, or the fastest one alone.
+
+    alone_seconds: how long machines have needed for a step alone. at_most: an upper limit of this time, from the speed with which the
+    fastest machine computes its shards. can_shrink: whether one machine may continue alone."""
+
+    def __init__(self) -> None:
+        self.alone_seconds: dict[int, float] = {}
+        self.at_most = math.inf
+        self.can_shrink = True
+        self._steps: list[tuple[float, float]] = []  # the duration of each, and `at_most`
+        self._pause = RETRY_SECONDS
+        self._retry_at: float | None = None  # None: no machine is known to rest
+        self._too_long = math.inf  # with such steps, the resting machines return at once
+
+    def is_hopeless(self, exchanging: float) -> bool:
+        """Return whether an all-reduce of so many seconds can't make the steps shorter, no matter how many machines take part."""
+        return exchanging > max(HOPELESS_SECONDS, HOPELESS * min([self.at_most, *self.alone_seconds.values()]))
+
+    def add(
+        self, size: int, num_all: int, seconds: float, now: float, exchanging: float = 0.0, count: int = 1
+    ) -> int | None:
+        """Record a step of `size` machines. Return 1 or `num_all` if so many machines make the next steps, or None if nothing changes.
+
+        num_all: the number of machines, including those that rest. seconds: the duration of the step. exchanging: how long the all-reduce
+        of a large vector takes. count: for how many such steps this one stands."""
+        if self._retry_at is not None:
+            self._steps.append((seconds, self.at_most))
+            return num_all if self._must_return(size, now >= self._retry_at) else None
+        self._steps += [(seconds, self.at_most)] * min(count, MAX_COUNT)
+        may_shrink = size > 1 and self.can_shrink
+        is_hopeless = may_shrink and self.is_hopeless(exchanging)
+        counted = self._steps[-1:] if is_hopeless else self._steps[TEAM_WARM_UP:]
+        if not counted:
+            return None
+        durations, limits = zip(*counted, strict=True)
+        duration, alone = median_low(durations), min([median(limits), *self.alone_seconds.values()])
+        num_enough, enough = (FEW_STEPS, FEW_SECONDS) if len(counted) < TEAM_STEPS else (TEAM_STEPS, TEAM_SECONDS)
+        is_clear = is_hopeless or (may_shrink and len(counted) >= CLEAR_STEPS and min(durations) > alone)
+        if not is_clear and (len(counted) < num_enough or sum(durations) < enough):
+            return None
+        num_steps, self._steps = len(self._steps), []
+        if may_shrink and GAIN * duration > alone:
+            # Only usual steps count, and not an evaluation or a fault during the measurement.
+            cost = num_steps * (duration - alone) + COPY_COST * (num_all - 1) * exchanging
+            self._retry_at, self._too_long = now + max(self._pause, RETRY_COST * cost), RETURN_GAIN * duration
+            return 1
+        if size == 1:
+            self._set_alone(duration)
+        if size < num_all:
+            cost = COPY_COST * (num_all - size) * exchanging
+            self._retry_at, self._too_long = now + max(self._pause, RETRY_COST * cost), LONGER * duration
+        return None
+
+    def _must_return(self, size: int, is_due: bool) -> bool:
+        """Return whether the resting machines must take part again. is_due: whether their pause is over."""
+        del self._steps[:-STEPS_OF_SPEED]
+        durations = [seconds for seconds, _ in self._steps]
+        is_measured = len(durations) == STEPS_OF_SPEED
+        if not (is_due or (is_measured and min(durations) > self._too_long)):
+            return False
+        if size == 1 and is_measured:
+            self._set_alone(median(durations))
+        self._pause = min(2 * self._pause, MAX_RETRY_SECONDS)
+        self.reset()
+        return True
+
+    def _set_alone(self, seconds: float) -> None:
+        """Correct `alone_seconds`, because the fastest machine needs so long now."""
+        fastest = min(self.alone_seconds.values(), default=0.0)
+        self.alone_seconds = {
+            machine: old * max(seconds, 1e-9) / fastest for machine, old in self.alone_seconds.items()
+        }
+
+    def reset(self) -> None:
+        """Measure anew. Call this when a machine has joined or left."""
+        self._steps.clear()
+        self._retry_at = None
+
+
+def fastest_of(speeds: Mapping[int, float], copies: Collection[int] = ()) -> int:
+    """Return the fastest machine. If several have similar speeds, return the one with the lowest number.
+
+    copies: further processes of a machine, whose output nobody sees. They rest first."""
+    fastest = max(speeds.values())
+    return min(speeds, key=lambda machine: (machine in copies, -round(8 * speeds[machine] / fastest), machine))
