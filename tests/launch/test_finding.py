@@ -16,6 +16,7 @@ from grapevine.options.request import ClusterRequest
 from grapevine.security.keyring import Keyring
 from grapevine.security.secret import new_secret
 from grapevine.system.exit_codes import ExitCode, Fatal
+from grapevine.system.version import __version__
 from grapevine.transport.client import NotAdmitted, PeerUnreachable
 from grapevine.wire.gossip_pb2 import Invitation, StatusReply
 from tests.ports import free_address
@@ -117,6 +118,8 @@ async def test_a_wrong_secret_ends_the_search(asked: Asked, monkeypatch: pytest.
 def test_the_first_slot_is_only_free_if_its_peer_is_known_to_be_lost(lost: list[int], slot: int) -> None:
     """Peer 1 answers. At its start, it has no record of peer 0."""
     options, address = json.dumps({"task": SCRIPT, "peers": 3, "algorithm": "dpsgd"}), free_address()
-    invitation = Invitation(options=options, addresses=["", address, ""], empty_slots=[0, 2], lost_slots=lost)
+    invitation = Invitation(
+        release=__version__, options=options, addresses=["", address, ""], empty_slots=[0, 2], lost_slots=lost
+    )
     answer = InvitationAnswer(Keyring((new_secret(),)), StatusReply(task=SCRIPT), invitation)
     assert start.take_slot(address, answer, set(), {}, start.Place(free_address())).number == slot

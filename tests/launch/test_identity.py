@@ -21,6 +21,7 @@ from grapevine.options.config import SCRIPT
 from grapevine.options.request import ClusterRequest
 from grapevine.security.keyring import Keyring, is_loopback, new_keyring
 from grapevine.system.exit_codes import ExitCode, Fatal
+from grapevine.system.version import __version__
 from grapevine.transport.client import NotAdmitted, PeerUnreachable
 from grapevine.wire.gossip_pb2 import STATE_DRAINING, STATE_TRAINING, Invitation, StatusReply
 from tests.launch.test_finding import find
@@ -64,6 +65,7 @@ def listening() -> Iterator[str]:
 
 def answer(*addresses: str, run: str = "script-1", is_joining: bool = False) -> InvitationAnswer:
     invitation = Invitation(
+        release=__version__,
         options=json.dumps({"peers": 32, "algorithm": "shared-batch", "run": run}),
         addresses=[*addresses, *[""] * (32 - len(addresses))],
         machines=[NAME] * len(addresses),

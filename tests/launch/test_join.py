@@ -18,6 +18,7 @@ from grapevine.launch.slots.start import InvitationAnswer, Slot, take_slot
 from grapevine.options.config import SCRIPT, options_of_run, validated
 from grapevine.security.keyring import Keyring, new_keyring
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal, SlotTaken
+from grapevine.system.version import __version__
 from grapevine.wire.gossip_pb2 import Invitation, StatusReply
 from tests.launch.forked_command import ForkedCommand
 from tests.launch.test_up import DONE_WITHIN, wait_for
@@ -62,7 +63,9 @@ def answer(keyring: Keyring, **options: object) -> InvitationAnswer:
     config = validated({"peers": 3, "log_level": "error", **options})
     addresses = ["10.0.0.1:7000", "10.0.0.2:7000", "10.0.0.3:7000"]
     given = config.model_dump(mode="json", exclude_unset=True)
-    invitation = Invitation(options=json.dumps(options_of_run(given)), addresses=addresses, empty_slots=[2])
+    invitation = Invitation(
+        release=__version__, options=json.dumps(options_of_run(given)), addresses=addresses, empty_slots=[2]
+    )
     return InvitationAnswer(keyring, StatusReply(peer=1, num_peers=3, run="demo", task=config.task), invitation)
 
 

@@ -9,6 +9,7 @@ import grpc.aio
 import numpy as np
 
 from grapevine.security.certificates import ANY_MEMBER
+from grapevine.system.version import __version__
 from grapevine.transport import grpc as grpc_transport
 from grapevine.transport.base import ExchangeKey, Identity
 from grapevine.transport.codec import encode_header
@@ -45,6 +46,7 @@ class RawClient:
         me = self.identity
         hello = wire.Hello(
             protocol=PROTOCOL,
+            release=__version__,
             run=me.run,
             peer=me.peer,
             num_peers=me.num_peers,

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from grapevine.system.version import __version__
 from grapevine.transport.base import Identity
 from grapevine.transport.handshake import PROTOCOL, Refusal, check_hello, check_protocol, parse_control
 from grapevine.transport.message_stream import StreamClosed
@@ -63,8 +64,16 @@ def test_the_error_names_the_first_difference(
     assert check_hello(LOCAL, remote, expected) == Refusal(field, sentence)
 
 
+@pytest.mark.parametrize(("sent", "named"), [("7.0", "7.0"), ("", "0.1.0")])
+def test_another_version_of_grapevine_is_named(sent: str, named: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("grapevine.transport.handshake.__version__", "8.0")
+    refusal = check_protocol(wire.Hello(peer=1, protocol=PROTOCOL, release=sent))
+    assert refusal is not None
+    assert refusal.sentence.startswith(f"peer 1 has Grapevine {named} instead of 8.0")
+
+
 def test_another_protocol_version_is_refused() -> None:
-    refusal = check_protocol(wire.Hello(peer=1, protocol=1))
+    refusal = check_protocol(wire.Hello(peer=1, protocol=1, release=__version__))
     assert refusal == Refusal("protocol", f"peer 1 uses protocol version 1, but this peer uses version {PROTOCOL}")
 
 

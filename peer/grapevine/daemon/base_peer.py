@@ -34,6 +34,7 @@ from grapevine.protocols.gossip.broadcast import Broadcast
 from grapevine.protocols.gossip.coordination import Status
 from grapevine.system.event_loop import Interrupted, unless_stopped
 from grapevine.system.exit_codes import ExitCode, Fatal
+from grapevine.system.version import __version__
 from grapevine.training.accumulator import Samples
 from grapevine.transport.base import Identity, Traffic, Transport
 from grapevine.transport.records import encode_script
@@ -275,6 +276,7 @@ class BasePeer(ABC):
             options=json.dumps(options_of_run(self.config.model_dump(mode="json", exclude_unset=True))),
             addresses=[self.control.neighbors.addresses.get(slot, "") for slot in range(self.config.peers)],
             empty_slots=empty,
+            release=__version__,
             machines=[record.machine if record else "" for record in records],
             lost_slots=[record.slot for record in records if record and not coordination.is_alive(record.slot)],
             is_joining=self.state == "starting" and not self._joining.begins,

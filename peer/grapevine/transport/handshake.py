@@ -15,6 +15,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from grapevine.security.certificates import peer_name
+from grapevine.system.version import __version__
 from grapevine.transport.message_stream import Bytes
 from grapevine.wire import gossip_pb2 as wire
 
@@ -71,8 +72,17 @@ class Refusal:
     sentence: str
 
 
+def other_release(release: str) -> str:
+    """Return the end of a sentence about a peer with this version of Grapevine. It is empty if this peer has the same one."""
+    if (release := release or "0.1.0") == __version__:  # 0.1.0 does not send its version
+        return ""
+    return f"has Grapevine {_quote(release)} instead of {__version__}; install the same version on all machines"
+
+
 def check_protocol(hello: wire.Hello) -> Refusal | None:
-    """Return None if the remote peer uses the same version of the protocol. Otherwise return the reason to refuse the connection."""
+    """Return None if the remote peer has the same versions of Grapevine and of the protocol. Otherwise return the reason to refuse it."""
+    if other := other_release(hello.release):
+        return Refusal("protocol", f"peer {hello.peer} {other}")
     if hello.protocol == PROTOCOL:
         return None
     versions = f"uses protocol version {hello.protocol}, but this peer uses version {PROTOCOL}"
@@ -139,7 +149,7 @@ def refusal_in_verdict(peer: int, message: Bytes) -> Refusal | None:
 
 
 def encode_hello(identity: Identity, tag_in: int) -> bytes:
-    hello = wire.Hello(protocol=PROTOCOL, session=tag_in, **asdict(identity))
+    hello = wire.Hello(protocol=PROTOCOL, release=__version__, session=tag_in, **asdict(identity))
     return wire.ControlMessage(hello=hello).SerializeToString()
 
 

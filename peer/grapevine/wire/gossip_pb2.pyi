@@ -135,6 +135,7 @@ class Hello(_message.Message):
     SETTINGS_FIELD_NUMBER: _builtins.int
     SESSION_FIELD_NUMBER: _builtins.int
     PROCESS_FIELD_NUMBER: _builtins.int
+    RELEASE_FIELD_NUMBER: _builtins.int
     protocol: _builtins.int
     """Version of this protocol. Both peers must use the same one."""
     run: _builtins.str
@@ -149,6 +150,8 @@ class Hello(_message.Message):
     """A random number that the sender chose for this link. The receiver must put it as tag into each frame that it sends on the link."""
     process: _builtins.int
     """A number that identifies the process of the sender. It is the same for all links of one process, and changes when the peer restarts."""
+    release: _builtins.str
+    """Version of Grapevine. Both peers must have the same one. Empty for 0.1.0."""
     @_builtins.property
     def settings(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Options that must be equal on all peers, as text, by option name."""
@@ -164,10 +167,11 @@ class Hello(_message.Message):
         settings: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         session: _builtins.int = ...,
         process: _builtins.int = ...,
+        release: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["fingerprint", b"fingerprint", "num_peers", b"num_peers", "peer", b"peer", "process", b"process", "protocol", b"protocol", "run", b"run", "session", b"session", "settings", b"settings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fingerprint", b"fingerprint", "num_peers", b"num_peers", "peer", b"peer", "process", b"process", "protocol", b"protocol", "release", b"release", "run", b"run", "session", b"session", "settings", b"settings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1195,10 +1199,13 @@ class Invitation(_message.Message):
     MACHINES_FIELD_NUMBER: _builtins.int
     LOST_SLOTS_FIELD_NUMBER: _builtins.int
     IS_JOINING_FIELD_NUMBER: _builtins.int
+    RELEASE_FIELD_NUMBER: _builtins.int
     options: _builtins.str
     """The options of the run as a JSON object, without those that concern only one machine."""
     is_joining: _builtins.bool
     """Whether the peer itself still joins the run. Then only the options and the addresses are reliable."""
+    release: _builtins.str
+    """Version of Grapevine, as in Hello."""
     @_builtins.property
     def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """"host:port" of each slot, empty if it is unknown."""
@@ -1224,10 +1231,11 @@ class Invitation(_message.Message):
         machines: _abc.Iterable[_builtins.str] | None = ...,
         lost_slots: _abc.Iterable[_builtins.int] | None = ...,
         is_joining: _builtins.bool = ...,
+        release: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "empty_slots", b"empty_slots", "is_joining", b"is_joining", "lost_slots", b"lost_slots", "machines", b"machines", "options", b"options"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "empty_slots", b"empty_slots", "is_joining", b"is_joining", "lost_slots", b"lost_slots", "machines", b"machines", "options", b"options", "release", b"release"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

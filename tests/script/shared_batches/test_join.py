@@ -14,6 +14,7 @@ from grapevine.launch.slots.start import InvitationAnswer, Place, take_slot
 from grapevine.script.own_loop import _without_wrapper
 from grapevine.security.keyring import new_keyring
 from grapevine.system.exit_codes import ExitCode, Fatal
+from grapevine.system.version import __version__
 from grapevine.wire.gossip_pb2 import Invitation, StatusReply
 from tests.ports import free_address
 from tests.script.machines import Machine, Start
@@ -97,12 +98,20 @@ def test_a_machine_with_another_model_is_refused(start: Start) -> None:
 
 def test_a_script_does_not_join_peers_that_train_a_task() -> None:
     answer = InvitationAnswer(
-        new_keyring(), StatusReply(task="digits", num_peers=32), Invitation(options="{}", empty_slots=[1])
+        new_keyring(),
+        StatusReply(task="digits", num_peers=32),
+        Invitation(release=__version__, options="{}", empty_slots=[1]),
     )
     sentence = "train the task 'digits', not a script; to join them: grapevine join"
     with pytest.raises(Fatal, match=sentence) as refused:
         take_slot("10.0.0.1:7000", answer, set(), {}, Place("10.0.0.1:7000"))
     assert refused.value.code is ExitCode.REFUSED
+
+
+def test_a_script_does_not_join_another_version_of_grapevine() -> None:
+    answer = InvitationAnswer(new_keyring(), StatusReply(), Invitation(release="7.0"))
+    with pytest.raises(Fatal, match=f"the peer at 127.0.0.1:7000 has Grapevine 7.0 instead of {__version__}"):
+        take_slot("127.0.0.1:7000", answer, set(), {}, Place("127.0.0.1:7000"))
 
 
 def test_the_optimizers_of_frameworks_are_unwrapped() -> None:

@@ -33,6 +33,7 @@ from grapevine.security.certificates import names_in, peer_name
 from grapevine.security.keyring import Keyring, find_keyring, keyring_for, keyrings_for
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal, SlotTaken
 from grapevine.transport.client import CONNECT_SECONDS, NotAdmitted, PeerUnreachable, connect
+from grapevine.transport.handshake import other_release
 from grapevine.wire.gossip_pb2 import STATE_DRAINING, Invitation, StatusReply
 
 T = TypeVar("T")
@@ -320,6 +321,8 @@ def take_slot(
     this machine. place: only for a script. It takes the slot and the port of an earlier process of this machine, so of two processes that
     restart together only one gets them. Otherwise it uses the port of the run if that is free, so one firewall rule is enough.
     After a restart of all machines, it takes a slot for which it has checkpoints."""
+    if other := other_release(answer.invitation.release):
+        raise Fatal(ExitCode.REFUSED, f"the peer at {address} {other}")
     is_script = place is not None
     if is_script and answer.status.task != SCRIPT:
         what = f"train the task {answer.status.task!r}, not a script; to join them: grapevine join {address}"
