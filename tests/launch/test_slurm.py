@@ -12,6 +12,7 @@ from grapevine.channel.variables import CLUSTER
 from grapevine.launch import slurm
 from grapevine.launch.local.gpus import Gpus
 from grapevine.launch.local.processes import number_in_cluster
+from grapevine.launch.node_lists import expand
 from grapevine.options.request import ClusterRequest
 from grapevine.system.exit_codes import ConfigError
 from tests.conftest import Grapevine
@@ -34,7 +35,7 @@ def step(**changes: str) -> slurm.Step:
 
 
 def test_compressed_lists_of_nodes_are_expanded() -> None:
-    assert " ".join(slurm.expand("a,gpu[08-10,3],r[1-2]n[7,9]x")) == "a gpu08 gpu09 gpu10 gpu3 r1n7x r1n9x r2n7x r2n9x"
+    assert " ".join(expand("a,gpu[08-10,3],r[1-2]n[7,9]x")) == "a gpu08 gpu09 gpu10 gpu3 r1n7x r1n9x r2n7x r2n9x"
 
 
 def test_only_a_task_of_srun_is_in_a_step() -> None:

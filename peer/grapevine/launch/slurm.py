@@ -13,7 +13,6 @@ import subprocess
 import time
 from collections.abc import Mapping
 from contextlib import ExitStack, suppress
-from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final, NamedTuple
@@ -21,6 +20,7 @@ from typing import Final, NamedTuple
 from grapevine.launch.addresses import address_to_listen_at, own_host
 from grapevine.launch.local.gpus import Gpus
 from grapevine.launch.local.processes import launch
+from grapevine.launch.node_lists import expand
 from grapevine.launch.ssh.attempt import JOINED
 from grapevine.options.request import ClusterRequest
 from grapevine.security.secret import create_secret, state_folder
@@ -122,22 +122,6 @@ def _is_typed(variables: Mapping[str, str]) -> bool:
     except OSError:
         return False
     return True
-
-
-def expand(nodes: str) -> list[str]:
-    """Return the names in a list of nodes such as `gpu[08-10,12],login`. Raise ValueError."""
-    names: list[str] = []
-    for pattern in re.findall(r"(?:[^,\[]|\[[^\]]*\])+", nodes):
-        pieces = [_numbers(piece) if i % 2 else [piece] for i, piece in enumerate(re.split(r"[\[\]]", pattern))]
-        names += map("".join, product(*pieces))
-    if not names:
-        raise ValueError(f"no node in {nodes!r}")
-    return names
-
-
-def _numbers(ranges: str) -> list[str]:
-    bounds = [each.partition("-") for each in ranges.split(",")]
-    return [str(number).zfill(len(low)) for low, _, high in bounds for number in range(int(low), int(high or low) + 1)]
 
 
 def _host(node: str) -> str:

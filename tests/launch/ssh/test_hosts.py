@@ -30,11 +30,36 @@ def test_the_hostfiles_of_deepspeed_and_mpi_are_understood(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize(
+    ("text", "hosts"),
+    [
+        ("a,b, c,", [Host("a"), Host("b"), Host("c")]),
+        ("a\nb\n", [Host("a"), Host("b")]),
+        ("me@n[09-10,3]:2,x", [Host("me@n09", 2), Host("me@n10", 2), Host("me@n3", 2), Host("x")]),
+        ("n[1-2] slots=22", [Host("n1", 22), Host("n2", 22)]),
+        ("ssh://a,ssh://me@b:22 slots=2", [Host("ssh://a"), Host("ssh://me@b:22", 2)]),
+        ("[fd00::2]:4,me@fd00::1:22", [Host("fd00::2", 4), Host("me@fd00::1:22")]),
+    ],
+)
+def test_the_option_and_the_file_have_the_same_forms(text: str, hosts: list[Host], tmp_path: Path) -> None:
+    (path := tmp_path / "hostfile").write_text(text)
+    assert parse_hosts(text) == read_hostfile(path) == hosts
+
+
+@pytest.mark.parametrize(
     ("words", "sentence"),
     [
         ("--hosts ,", "--hosts: there is no host"),
         ("--hosts a:0", "'a:0' is not a host"),
         ("--hosts a,-v", "'-v' is not a host"),
+        ("--hosts a:22", "write ssh://a:22 for the port of ssh"),
+        ("--hosts [::1]:7000", "7000 looks like a port"),
+        *(
+            (f"--hosts {each}", "is not a host")
+            for each in ("a:22:4", "n[1-3", "n[a-c]", "n{1..3}", "a;b", "tcp://a:1")
+        ),
+        ("--hosts n[3-1]", "the range 3-1 is empty"),
+        ("--hosts n[1-9999999999]", "has more than"),
+        ("--hosts /bin/sh", "write --hostfile /bin/sh"),
         ("--hostfile absent", "can't read absent"),
         ("--hosts a --hostfile b", "use either this option or --hosts"),
         ("--hosts a --join 127.0.0.1:1", "the hosts find each other"),

@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
+import ipaddress
+import os
 import re
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from grapevine.launch.node_lists import expand
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.text_file import read_text
 
-#: `alice`, `alice slots=4` (DeepSpeed, Open MPI) or `alice:4` (MPICH). An IPv6 address has several colons.
-ENTRY: Final = re.compile(
-    r"(?P<name>(?!-)(?:[^\s:=]+|\S*:\S*:\S*))(?:(?::|\s+slots\s*=\s*)(?P<slots>[1-9]\d*))?(?:\s+max[_-]slots\s*=\s*\d+)?"
+#: What follows the hosts of an entry in the files of DeepSpeed and Open MPI.
+SLOTS: Final = re.compile(r"(?:\s+slots\s*=\s*([1-9]\d*))?(?:\s+max[_-]slots\s*=\s*\d+)?$")
+#: A destination of ssh. The number after a colon is that of the processes, as in MPICH, except in a URL.
+HOST: Final = re.compile(
+    r"(?P<url>ssh://)?(?!-)(?P<user>[^\s:/]+@)?(?P<name>\w[\w.+%-]*|\[[\w:.%]+\]|(?:\w*:){2,}[\w.%]*)(?::(?P<number>[1-9]\d*))?"
 )
+#: This port and all numbers from the second on are more likely ports than numbers of processes.
+SSH_PORT, LOWEST_PORT = 22, 200
 
 
 class Host(NamedTuple):
@@ -25,7 +32,9 @@ class Host(NamedTuple):
 
 def parse_hosts(text: str) -> list[Host]:
     """Return the hosts of `--hosts`. Raise ConfigError."""
-    return _parse(text.split(","), "--hosts")
+    if os.path.isfile(text) and re.search(r"/|hosts|nodes|file|\.txt$", text):
+        raise ConfigError(f"--hosts: {text} is a file; write --hostfile {text}")
+    return _parse(text.splitlines(), "--hosts")
 
 
 def read_hostfile(path: Path) -> list[Host]:
@@ -37,14 +46,42 @@ def read_hostfile(path: Path) -> list[Host]:
     return _parse((line.partition("#")[0] for line in lines), f"--hostfile {path}")
 
 
-def _parse(entries: Iterable[str], source: str) -> list[Host]:
+def _parse(lines: Iterable[str], source: str) -> list[Host]:
     """As in MPI, a host that is repeated gets a process for each time."""
     hosts: dict[str, int | None] = {}
-    for entry in filter(None, map(str.strip, entries)):
-        if (found := ENTRY.fullmatch(entry)) is None:
-            raise ConfigError(f"{source}: {entry!r} is not a host; write NAME, NAME:PROCESSES or NAME slots=PROCESSES")
-        name, slots = found["name"], int(found["slots"]) if found["slots"] else None
+    try:
+        found = [_host(entry.strip()) for line in lines if line for entry in expand(line) if entry.strip()]
+    except ValueError as error:
+        raise ConfigError(f"{source}: {error}") from None
+    for name, slots in found:
         hosts[name] = (hosts[name] or 1) + (slots or 1) if name in hosts else slots
     if not hosts:
         raise ConfigError(f"{source}: there is no host")
     return [Host(*each) for each in hosts.items()]
+
+
+def _host(entry: str) -> Host:
+    """Raise ValueError."""
+    word, slots, *_ = SLOTS.split(entry)
+    found = HOST.fullmatch(word)
+    if found is None or (re.search(r"[:\[]", found["name"]) and not _is_address(found["name"].strip("[]"))):
+        raise ValueError(
+            f"{entry!r} is not a host; write NAME, NAME:PROCESSES, NAME slots=PROCESSES or node[01-03], with commas between them"
+        )
+    if found["url"]:
+        return Host(word, int(slots) if slots else None)
+    name, number = (found["user"] or "") + found["name"].strip("[]"), int(found["number"] or 0)
+    if number and (slots or number == SSH_PORT or number >= LOWEST_PORT):
+        raise ValueError(
+            f"in {entry!r}, {number} looks like a port, but a number after a colon counts processes; write ssh://{word} for the port of "
+            f"ssh, --port for that of Grapevine, or '{name} slots=N' for N processes"
+        )
+    return Host(name, int(slots or number) or None)
+
+
+def _is_address(name: str) -> bool:
+    try:
+        ipaddress.ip_address(name)
+    except ValueError:
+        return False
+    return True
