@@ -23,5 +23,8 @@ CLUSTER: Final = "GRAPEVINE_CLUSTER"
 FIRST: Final = "GRAPEVINE_FIRST"
 #: A file that always has the number of steps of the first script (launch/ssh/agent.py).
 STEPS: Final = "GRAPEVINE_STEPS"
+#: Until this file exists, a script that has failed before its first step stays in the cluster. The scripts of other hosts begin only when
+#: they have joined it, and would otherwise meet the same error one after the other.
+HOLD: Final = "GRAPEVINE_HOLD"
 #: The file that a child of a script creates if it has not used the cluster (script/children.py).
 UNUSED: Final = "GRAPEVINE_UNUSED"

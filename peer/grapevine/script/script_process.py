@@ -41,7 +41,7 @@ except UntestedTorch as untested:
     sys.exit(untested.code)  # the daemon has the same error, and prints it once for all scripts
 
 from grapevine.channel.messages import FOR_LIFE
-from grapevine.channel.variables import CORES, DAEMON, FILES, PRIVATE, STARTED, STEPS, UNUSED, WARNINGS
+from grapevine.channel.variables import CORES, DAEMON, FILES, HOLD, PRIVATE, STARTED, STEPS, UNUSED, WARNINGS
 from grapevine.options.request import ClusterRequest
 from grapevine.script import stop_signals
 from grapevine.script.children import Children
@@ -68,6 +68,8 @@ FIXED_SIZE: Final = (
     "this error came with the first batch of which this machine got only a part; if the script expects a fixed batch size, use len(batch) "
     "instead, or --whole-batches"
 )
+#: How long a failed script waits at most for other hosts to join.
+HOLD_SECONDS: Final = 20.0
 
 
 def run(words: Sequence[str], *, is_module: bool) -> None:
@@ -196,6 +198,15 @@ def _report_end(error: BaseException, cluster: Cluster | None, hint: Callable[[B
     return 1
 
 
+def _hold(path: str, cluster: Cluster | None) -> None:
+    """After an error before the first step, wait until the launcher creates the file of HOLD."""
+    if cluster is not None and not cluster.has_trained:
+        until = time.monotonic() + HOLD_SECONDS
+        with suppress(KeyboardInterrupt):
+            while time.monotonic() < until and not (os.access(path, os.F_OK) or stop_signals.received):
+                time.sleep(0.05)
+
+
 def main() -> NoReturn:
     """Run the script, and exit like it."""
     number, request, kind, *words = sys.argv[1:]
@@ -203,7 +214,7 @@ def main() -> NoReturn:
     variable = os.environ.pop(DAEMON)
     own = {
         name: os.environ.pop(name)
-        for name in (LAUNCHED, STARTED, FILES, PRIVATE, CORES, WARNINGS, STEPS)
+        for name in (LAUNCHED, STARTED, FILES, PRIVATE, CORES, WARNINGS, STEPS, HOLD)
         if name in os.environ
     }
     started_at, folder, unused = float(own.get(STARTED, 0)), Path(own[FILES]), os.environ.pop(UNUSED, None)
@@ -250,6 +261,8 @@ def main() -> NoReturn:
             code = 0
         except BaseException as error:
             code = _report_end(error, cluster, hint)
+            if code and HOLD in own and not (unused or isinstance(error, ClusterError | KeyboardInterrupt)):
+                _hold(own[HOLD], cluster)
         if children is not None:
             children.take_back()  # accelerate waits without `Popen.wait`
         is_unused = bool(unused and cluster and not cluster.is_used and not (children and children.has_trained))

@@ -185,12 +185,55 @@ def test_an_error_of_the_script_appears_once_and_ends_all(lab: Lab) -> None:
     assert not lab.leftovers()
 
 
-def test_an_error_before_the_hosts_have_met_appears_once_too(lab: Lab) -> None:
+@pytest.mark.parametrize(
+    ("line", "error", "options"),
+    [("open('data/rows.csv')", "FileNotFoundError", ""), ("typo", "NameError", "--algorithm dpsgd")],
+)
+def test_an_error_in_the_first_line_appears_once_and_no_host_starts_again(
+    line: str, error: str, options: str, lab: Lab
+) -> None:
     lab.start_sshd()
-    (lab.project / "train.py").write_text("open('data/rows.csv')\n")
-    done = lab.start("grapevine run --hosts alice,bob train.py").finish(1)
-    assert done.err.count("FileNotFoundError") == 1, done.err
-    assert "only with --copy PATH" in done.err
+    (lab.project / "train.py").write_text(line)
+    done = lab.start(f"{RUN} {options} train.py").finish(1)
+    assert done.err.count(error) == done.err.count("ended with exit code") == 1, done.err
+    assert ("only with --copy PATH" in done.err) == (error == "FileNotFoundError")
+    assert not lab.leftovers()
+
+
+def test_the_loss_of_the_first_host_causes_a_line_and_another_page(lab: Lab, expected: Expected) -> None:
+    lab.start_sshd()
+    run = lab.start(f"{RUN} --min-peers 3 --log-dir ../logs train.py --epochs 3 --until {lab.folder}/go")
+    wait_for_step(lab, 9, *NAMES[1:])
+    lab.start(f"ip link set {slow_links.INTERFACE} down", on="alice").finish()
+    run.wait_for(r"(?s)alice has not answered.*(bob|carol): web page of this peer: \S+\n")
+    page = re.findall(r"(?:bob|carol): web page of this peer: (\S+)", run.err)[-1]
+    fetch = f"from urllib.request import *; print(build_opener(ProxyHandler({{}}), HTTPCookieProcessor()).open({page!r}).read())"
+    assert "<html" in lab.start(shlex.join(["python", "-c", fetch])).finish().out
+    (lab.folder / "go").touch()
+    (lab.folder / "go.2").touch()
+    expected.check(run.finish(), lab.project)
+
+
+def test_failures_of_jump_hosts_and_another_version_are_named(lab: Lab) -> None:
+    lab.start_sshd()
+    routes = {
+        "closed": "ProxyJump alice:23",
+        "denied": "ProxyJump absent@alice",
+        "behind": "ProxyJump alice\nPort 23",
+        "mute": "ProxyCommand true",
+    }
+    with (lab.folder / "ssh_config").open("a") as config:
+        config.writelines(f"Host {name}\nHostName {lab.address('bob')}\n{route}\n" for name, route in routes.items())
+    (lab.home("carol") / "modules").mkdir()
+    (lab.home("carol") / "modules/sitecustomize.py").write_text(
+        "from grapevine.system import version\nversion.__version__ = '0.0.7'"
+    )
+    run = lab.start(f"grapevine run --hosts {','.join(routes)},ssh://carol:22 train.py").finish(2)
+    assert f"closed: ssh: connect to host {lab.address('alice')} port 23: Connection refused" in run.err
+    assert f"denied takes no part: absent@{lab.address('alice')}: Permission denied" in run.err
+    assert "behind: its jump host can't connect to it: connect failed: Connection refused" in run.err
+    assert "mute: its jump host or ProxyCommand has closed the connection" in run.err
+    assert "carol:22 takes no part: it has Grapevine 0.0.7, but this machine has" in run.err
 
 
 def test_results_that_cannot_be_written_here_stay_on_the_host(lab: Lab, expected: Expected) -> None:

@@ -22,7 +22,7 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Final
 
-from grapevine.channel.variables import STEPS
+from grapevine.channel.variables import HOLD, STEPS
 from grapevine.launch.folders.shared_folder import QUEUE
 from grapevine.launch.local.gpus import find_gpus
 from grapevine.launch.ssh import messages
@@ -39,6 +39,7 @@ from grapevine.launch.ssh.messages import (
     Ping,
     Probe,
     Ready,
+    Release,
     Setup,
     Start,
     Stop,
@@ -171,6 +172,8 @@ class Agent:
                 self._start(message)
             case Stop(name) if self._process is not None:
                 self._process.send_signal(signal.Signals[name])
+            case Release():
+                (self._place.temporary / ".released").touch()
             case Listing():
                 changed = {name: now for name, now in self._scan().items() if now != self._copied.get(name)}
                 for name in changed:  # else a file that the script puts back would look deleted
@@ -257,6 +260,7 @@ class Agent:
             "TMPDIR": str(self._place.temporary),
             "XDG_STATE_HOME": str(self._place.temporary / ".state"),
         }
+        variables |= {HOLD: str(self._place.temporary / ".released")} if start.is_held else {}
         process = self._process = subprocess.Popen(
             command("grapevine", "run", *options, *start.words),
             cwd=self._folder,

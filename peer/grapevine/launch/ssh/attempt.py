@@ -18,6 +18,7 @@ BEHIND: Final = re.compile(r"this machine .*fast-forward")
 WITHHELD: Final = re.compile(r"not written, because|this machine has ended before it got the weights")
 IDLE, LEFT, INSIDE = "ended without a step", "has left the cluster", "ended inside its training loop"
 STOPPED: Final = "the script was stopped by"
+PAGE: Final = "web page of this peer"
 LAST_LINES, LAST_BYTES = 20, 1 << 14
 
 
@@ -26,7 +27,8 @@ class Attempt:
     fast-forwarded. differs: whether it has left the cluster to train alone. withheld: its notices about files that it has not written.
     is_idle: whether its script has ended without a step. is_dropped: whether its output and files count no longer. steps: as in `Ping`.
     is_early: whether its script has ended normally while the training goes on. lacks_mean: whether it has ended without the mean
-    model of gossip. is_stopped: whether it has ended normally after a signal, as Lightning does."""
+    model of gossip. is_stopped: whether it has ended normally after a signal, as Lightning does. is_silent: whether its agent has
+    stopped answering. page: the notice with the address of its web page."""
 
     def __init__(self, name: str, connection: Connection, ready: Ready, *, begins: bool, is_late: bool) -> None:
         self.name, self.connection, self.ready, self.begins = name, connection, ready, begins
@@ -36,7 +38,7 @@ class Attempt:
         self.was_behind, self.differs, self.is_dropped, self.withheld = is_late, False, False, ""
         self.is_idle, self.began_at = False, time.monotonic()
         self.steps, self.is_early, self.lacks_mean = 0, False, False
-        self.is_stopped = False
+        self.is_stopped, self.is_silent, self.page = False, False, ""
         self._last = b""
 
     @property
@@ -72,6 +74,8 @@ class Attempt:
     def see_notice(self, sentence: str) -> None:
         if found := JOINED.match(sentence):
             self.peer = found[1]
+        if sentence.startswith(PAGE):
+            self.page = sentence
         self.was_behind |= bool(BEHIND.match(sentence))
         self.differs |= sentence.startswith(f"machine {self.peer} ") and LEFT in sentence
         self.is_stopped |= sentence.startswith(STOPPED)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import re
+import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import Final, TypeVar
@@ -31,6 +32,11 @@ START_SECONDS, END_SECONDS = 90.0, 20.0
 ANSWER_SECONDS: Final = 600.0
 #: Errors of ssh that another attempt does not cure.
 REFUSED: Final = re.compile("Permission denied|Host key verification failed|Too many authentication failures")
+#: Lines of ssh that follow the cause of a failure, above all with a jump host or a ProxyCommand, and lines that are no error.
+NO_CAUSE: Final = re.compile(
+    r".*UNKNOWN port 65535|(kex|ssh)_exchange_identification|stdio forwarding failed|Disconnected from|Killed by signal|"
+    r"Warning: Permanently added|debug\d:|Transferred:|Bytes per second|Authenticated to|\s*$"
+)
 
 
 class Lost(Exception):
@@ -41,9 +47,21 @@ class Unusable(Exception):
     """The user must change something before the host can take part. The message is the reason and the cure."""
 
 
+def cause_in(errors: str) -> str:
+    """Return the line of ssh's errors that explains why it has ended."""
+    lines = errors.strip().splitlines()
+    causes = [line for line in lines if not NO_CAUSE.match(line)]
+    if "UNKNOWN port 65535" not in errors:
+        return (causes or lines or ["the connection has ended"])[-1].rstrip(".")
+    if not causes:
+        return "its jump host or ProxyCommand has closed the connection"
+    cause, count = re.subn(r"channel \d+: open failed: ", "", causes[-1].rstrip("."))
+    return f"its jump host can't connect to it: {cause}" if count else f"{cause} (with a jump host or ProxyCommand)"
+
+
 class Connection:
     """on_event: called with each Output, Ended, Ping and Progress. on_part: with each Part. closed: done when the connection has ended,
-    with the reason."""
+    with the reason. heard_at: when the last bytes arrived."""
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         assert process.stdin is not None
@@ -54,7 +72,7 @@ class Connection:
         self._process, self._input, self._output = process, process.stdin, process.stdout
         self._answers: asyncio.Queue[Message | None] = asyncio.Queue()
         self._num_asked = self._num_parts = 0  # requests without an answer, and Parts and Progress so far
-        self._errors = b""
+        self._errors, self.heard_at = b"", time.monotonic()
         self._tasks = [asyncio.create_task(self._read_errors())]
 
     def post(self, message: Message, data: bytes = b"") -> None:
@@ -91,7 +109,8 @@ class Connection:
 
     async def open(self, name: str, search: Search) -> None:
         """Start the agent. Raise Lost or Unusable."""
-        self._input.write(os.fsencode(search.script))
+        if not self._input.is_closing():  # ssh may have failed already
+            self._input.write(os.fsencode(search.script))
         while line := (await self._output.readline()).decode(errors="replace"):
             if line.startswith(messages.GREETING):
                 if (version := line.split()[-1]) != __version__:
@@ -127,12 +146,11 @@ class Connection:
             self._answers.put_nowait(None)
 
     async def _reason(self) -> str:
-        """Return the last line of the errors of ssh, after it has ended."""
+        """Return why ssh has ended."""
         await asyncio.wait(self._tasks[:1], timeout=1.0)
         with suppress(TimeoutError):
             await asyncio.wait_for(self._process.wait(), 1.0)
-        lines = self._errors.decode(errors="replace").strip().splitlines()
-        return lines[-1].rstrip(".") if lines else "the connection has ended"
+        return cause_in(self._errors.decode(errors="replace"))
 
     async def _read_errors(self) -> None:
         assert self._process.stderr is not None
@@ -175,6 +193,7 @@ class Connection:
         while len(data) < count:
             async with asyncio.timeout(messages.SILENT_SECONDS):
                 data += await self._output.readexactly(min(count - len(data), 1 << 14))
+            self.heard_at = time.monotonic()
         return bytes(data)
 
     async def _ping(self) -> None:

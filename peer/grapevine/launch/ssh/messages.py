@@ -60,11 +60,16 @@ class Part(NamedTuple):
 
 
 class Start(NamedTuple):
-    """words: those after `grapevine run`, except for `--secret-file` and `--checkpoint`."""
+    """words: those after `grapevine run`, except for `--secret-file` and `--checkpoint`. is_held: whether a Release follows."""
 
     words: list[str]
     variables: dict[str, str]
     secret: str
+    is_held: bool = False
+
+
+class Release(NamedTuple):
+    """No other host needs this one any longer to join the cluster (see HOLD in channel/variables.py)."""
 
 
 class Output(NamedTuple):
@@ -152,6 +157,7 @@ Message: TypeAlias = (
     | Probe
     | Part
     | Start
+    | Release
     | Output
     | Stop
     | Ended

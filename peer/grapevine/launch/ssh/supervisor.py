@@ -16,7 +16,7 @@ from grapevine.launch.ssh.connection import Connection, Lost, Unusable, connect
 from grapevine.launch.ssh.hosts import Host
 from grapevine.launch.ssh.install.client import Installations
 from grapevine.launch.ssh.job import Job
-from grapevine.launch.ssh.messages import Ended, Message, Output, Ping, Probe, Ready, Start
+from grapevine.launch.ssh.messages import Ended, Message, Output, Ping, Probe, Ready, Release, Start
 from grapevine.launch.ssh.pythons import agent_search
 from grapevine.launch.ssh.terminal import Terminal
 from grapevine.system.exit_codes import ExitCode
@@ -25,6 +25,10 @@ from grapevine.system.exit_codes import ExitCode
 FIRST_PAUSE, LAST_PAUSE = 1.0, 30.0
 #: If the other hosts fail within so many seconds too, the cause is the script.
 SAME_ERROR_SECONDS: Final = 3.0
+#: After an error before the first step, the other hosts have so many seconds to make a step, or to fail too.
+FIRST_STEP_SECONDS: Final = 30.0
+#: After so many seconds without a message of a host, the terminal follows another one. ssh gives up much later.
+QUIET_SECONDS: Final = 5.0
 #: A host starts again so often after errors of its script. A kill counts only if no other host survives it.
 MAX_RESTARTS: Final = 3
 #: A script that has run for so many seconds has overcome its last failure.
@@ -53,6 +57,7 @@ class Supervisor:
         self._cluster = ""  # the address of the host that has started first
         self._ran_at: float | None = None
         self._first_has_begun = asyncio.Event()  # or has failed
+        self._held: Attempt | None = None  # it has begun the run, and others have yet to join
 
     @property
     def running(self) -> list[Attempt]:
@@ -197,7 +202,10 @@ class Supervisor:
         attempt = self._start(host, connection, ready, is_late=is_late)
         self._first_has_begun.set()
         try:
-            await self._wait(connection, attempt.ended)
+            while not attempt.ended.done():
+                await self._wait(connection, attempt.ended, timeout=0.5)
+                self._check_silence(attempt)
+                self._release()
             if attempt.is_idle:
                 self._end_without(host, ExitCode.ABSENT)
             self._check_founder()
@@ -212,6 +220,25 @@ class Supervisor:
             self.attempts.remove(attempt)
             self._check_founder()
             self._follow()
+
+    def _check_silence(self, attempt: Attempt) -> None:
+        is_silent = time.monotonic() > attempt.connection.heard_at + QUIET_SECONDS
+        if is_silent != attempt.is_silent:
+            attempt.is_silent = is_silent
+            state = f"has not answered for {QUIET_SECONDS:g} s" if is_silent else "answers again"
+            self._terminal.notify(f"{attempt.name} {state}")
+            self._follow()
+
+    def _release(self) -> None:
+        if (held := self._held) and not self._coming and all(each.peer or each is held for each in self.running):
+            held.connection.post(Release())
+            self._held = None
+
+    @property
+    def _coming(self) -> list[str]:
+        """The hosts that are about to start the script."""
+        begun = {each.name for each in self.attempts if not each.is_dropped}
+        return [host.name for host, state in self._states.items() if state == "starting" and host.name not in begun]
 
     def _end_without(self, host: Host, code: int) -> None:
         """End a run that has not begun, if it would wait in vain for the data of this host."""
@@ -260,7 +287,8 @@ class Supervisor:
         connection.on_event = partial(self._see, attempt)
         self._cluster = self._cluster or self._addresses[host]
         variables = {**self._job.variables, CLUSTER: self._cluster, FIRST: str(self._first_number(host))}
-        connection.post(Start([*words, *self._job.words], variables, self._job.secret))
+        connection.post(Start([*words, *self._job.words], variables, self._job.secret, is_held=attempt.begins))
+        self._held = attempt if attempt.begins else self._held
         self.attempts.append(attempt)
         self._follow()
         return attempt
@@ -295,7 +323,7 @@ class Supervisor:
 
     def _follow(self) -> None:
         if (ranked := self.ranked) and not self.is_ending:
-            self._terminal.follow(ranked[0])
+            self._terminal.follow(min(ranked, key=lambda each: each.is_silent))
 
     def _check_founder(self) -> None:
         """Start the hosts again that wait for a cluster which no longer exists."""
@@ -316,20 +344,18 @@ class Supervisor:
             self.is_ending, self.code = True, code
             self._terminal.notify("\n".join([f"{attempt.name} can't continue the training:", *lines]))
             return False
-        await asyncio.sleep(SAME_ERROR_SECONDS)
+        is_error, last = code < 128 and code not in (ExitCode.LOST, ExitCode.ABSENT), "".join(lines[-1:])
+        await self._wait_for_same_error(is_early=is_error and not attempt.steps)
         if self.is_ending:
             return False
-        is_error, last = code < 128 and code not in (ExitCode.LOST, ExitCode.ABSENT), "".join(lines[-1:])
         hopeful = [each for each in self.running if not self._will_fail(each, last)]
         has_survivor = bool(self.finished) or any(each in earlier for each in hopeful)
         errors, shown, self.code = self._errors[attempt.name], self._terminal.shown, code
         is_known = not is_error or last in errors or (shown is not None and shown.last_lines[-1:] == lines[-1:])
         if is_error or not has_survivor:
             errors.append(last)
-        begun = {each.name for each in self.attempts if not each.is_dropped}
-        coming = [host.name for host, state in self._states.items() if state == "starting" and host.name not in begun]
         self.is_ending = is_error and not (
-            has_survivor or hopeful or any(last not in self._errors[name] for name in coming)
+            has_survivor or hopeful or any(last not in self._errors[name] for name in self._coming)
         )
         is_final = attempt.is_stopped or code in (ExitCode.CONFIG, ExitCode.REFUSED, ExitCode.INCOMPLETE)
         again = not (self.is_ending or is_final) and len(errors) <= MAX_RESTARTS
@@ -340,6 +366,14 @@ class Supervisor:
         self._terminal.notify("\n".join([sentence, *([] if is_known else lines)]))
         self._follow()
         return again
+
+    async def _wait_for_same_error(self, *, is_early: bool) -> None:
+        began = time.monotonic()
+        while (running := self.running) and not self.is_ending:
+            is_open = is_early and not any(each.steps for each in running)
+            if time.monotonic() > began + (FIRST_STEP_SECONDS if is_open else SAME_ERROR_SECONDS):
+                return
+            await asyncio.sleep(0.1)
 
     def _will_fail(self, attempt: Attempt, error: str) -> bool:
         """Return whether an attempt has only just begun, after its host has had the same error."""

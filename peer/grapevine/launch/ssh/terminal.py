@@ -43,6 +43,8 @@ class Terminal:
             self.shown = attempt
             for number, stream in self._streams.items():
                 stream.follow(attempt.lines[number], has_failed=old is not None and old.ended.done())
+            if attempt.page and attempt.is_running:  # the page of the last host may be gone
+                self.notify(f"{attempt.name}: {attempt.page}")
 
     def add(self, attempt: Attempt, number: int, data: bytes) -> None:
         """Handle output of any host. number: that of the stream."""

@@ -180,6 +180,7 @@ def main() -> None:
         plan = link.requests.get()
         os.environ.update(plan.variables)
         link.send(Installed(str(Environment(link, plan).make()), []))
+        time.sleep(SILENT_SECONDS)  # the launcher closes the connection first, or it might take the end for a loss
     except OSError as error:
         link.send(disk_failure(error))
     except Exception as error:
