@@ -42,6 +42,7 @@ class World:
         self.site, self.index, self.home = folder / "site-packages", folder / "index", folder / "home"
         self.index.mkdir()
         self.shown: list[str] = []
+        self.variables: dict[str, str] = {}
         self.source = write(folder / "clone/src/vine/__init__.py", "value = 'first'")
         self.add("heavy", "1")
         self.publish("heavy", "1")
@@ -78,7 +79,7 @@ class World:
     async def install(self, requirements: str | None = None, python: str = sys.executable) -> str:
         file = None if requirements is None else write(Path("requirements.txt"), requirements)
         terminal: Any = SimpleNamespace(notify=self.shown.append, log=lambda *_: None)
-        return await Installations(make_plan(file, {}), [python], terminal).prepare("alice")
+        return await Installations(make_plan(file, self.variables), [python], terminal).prepare("alice")
 
     def count(self, text: str) -> int:
         return sum(text in line for line in self.shown)
@@ -166,7 +167,9 @@ async def test_a_package_that_fails_is_named_and_tried_again(world: World) -> No
     world.publish("heavy", "1")
     assert values(await world.install(), "heavy") == ["1"]
     assert world.count("can't install rare==1, so the script runs without it") == 1
-    world.publish("rare", "1")
+    os.mkdir(folder := "wheels")
+    world.variables["PIP_FIND_LINKS"] = folder
+    shutil.move(world.publish("rare", "1"), folder)
     assert values(await world.install(), "rare") == ["1"]
 
 

@@ -34,6 +34,7 @@ from grapevine.launch.ssh.messages import (
     Installed,
     Progress,
 )
+from grapevine.launch.ssh.transfer import stamp
 from grapevine.system.version import __version__
 
 #: A layer without this file is the rest of an interrupted installation. The file lists the packages to try again.
@@ -82,12 +83,13 @@ class Environment:
 
     def make(self) -> Path:
         """Install what is missing, and return the Python. Raise Failure or OSError."""
-        if _left_out(self._base) != [] or _left_out(self._top) != []:
+        layers = {self._base: self._make_base, self._top: self._make_top}
+        if before := {layer: stamp(layer / STATE) for layer in layers if _left_out(layer) != []}:
             with self._locked() as pip:
-                if _left_out(self._base) != []:
-                    self._make_base(pip)
-                if _left_out(self._top) != []:
-                    self._make_top(pip)
+                for layer, make in layers.items():
+                    # If another host has just tried the packages that are left out, this one does not.
+                    if _left_out(layer) is None or stamp(layer / STATE) == before.get(layer):
+                        make(pip)
         return self._top / "bin/python"
 
     @contextmanager
@@ -99,7 +101,7 @@ class Environment:
             shutil.rmtree(self._work, ignore_errors=True)
             self._work.mkdir(mode=0o700, exist_ok=True)
             try:
-                yield Pip(self._link, self._plan, self._work, lock.fileno())
+                yield Pip(self._link, self._plan.needed, self._work, lock.fileno())
             finally:
                 shutil.rmtree(self._work, ignore_errors=True)
 
@@ -108,14 +110,17 @@ class Environment:
         with _building(base, plan.pins) as lacking:
             what = "the requirements" if plan.requirements else f"{len(lacking)} package{'s' * (len(lacking) != 1)}"
             self._link.send(Progress(f"installing {what} in {base}", is_notice=True))
-            self._link.fetch(plan.files, self._work)
+            is_new, names = not (base / STATE).exists(), tuple(map(name_of, lacking))
+            if is_new or any(name_of(Path(each).name).startswith(names) for each in plan.files):
+                self._link.fetch(plan.files, self._work)
             if plan.requirements:
                 self._install_requirements(pip)
                 return
             # Without dependencies, pip also copies an environment whose versions contradict each other.
             pins = sorted({*lacking} & {*plan.pins}, key=lambda each: (name_of(each) not in plan.needed, each))
-            lacking[:] = pip.install_each(base, pins, "--no-deps", "--ignore-installed")
-            lacking += self._install_for_platform(pip)
+            failed = pip.install_each(base, pins, "--no-deps", "--ignore-installed")
+            if is_new or {*failed} != {*lacking}:
+                lacking[:] = failed + self._install_for_platform(pip)
 
     def _install_requirements(self, pip: Pip) -> None:
         lines, constraints = self._plan.requirements, self._file("constraints", self._plan.constraints)

@@ -17,7 +17,6 @@ from typing import Final
 
 from grapevine.launch.ssh.install.link import Link
 from grapevine.launch.ssh.messages import (
-    Install,
     Output,
     Progress,
 )
@@ -40,10 +39,10 @@ def name_of(requirement: str) -> str:
 
 class Pip:
     """Runs pip with the user's settings for indexes, but lets it write only into the cache. work: its current and temporary folder.
-    lock: a descriptor that it inherits, so that no other installation begins while it lives."""
+    lock: a descriptor that it inherits, so that no other installation begins while it lives. needed: as in `Install`."""
 
-    def __init__(self, link: Link, plan: Install, work: Path, lock: int) -> None:
-        self._link, self._plan, self._work, self._lock = link, plan, work, lock
+    def __init__(self, link: Link, needed: Sequence[str], work: Path, lock: int) -> None:
+        self._link, self._needed, self._work, self._lock = link, needed, work, lock
 
     @cached_property
     def _program(self) -> Path:
@@ -81,7 +80,7 @@ class Pip:
                         process.wait(1.0)
                     self._link.send(Output(2), data := read.read())
                     output = (output + data.decode(errors="replace"))[-(1 << 16) :]
-                    self._link.send(Progress(_progress(output, before, _count(layer), len(self._plan.pins))))
+                    self._link.send(Progress(_progress(output, before, _count(layer))))
             finally:
                 if process.returncode is None:
                     os.killpg(process.pid, signal.SIGKILL)
@@ -106,7 +105,7 @@ class Pip:
         if public and "No matching distribution" in errors and not self.run(layer, *words, public[1]):
             self._notify(f"its index lacks {package}, so it has {public[1]}; --requirements FILE selects another build")
             return []
-        if name_of(package) in self._plan.needed:
+        if name_of(package) in self._needed:
             raise Failure(
                 f"it can't install {package} for its Python {platform.python_version()}; choose other versions with --requirements "
                 f"FILE, or name a folder of wheels with --env PIP_FIND_LINKS=FOLDER\n{errors}"
@@ -118,10 +117,10 @@ class Pip:
         self._link.send(Progress(sentence, is_notice=True))
 
 
-def _progress(output: str, before: int, now: int, total: int) -> str:
+def _progress(output: str, before: int, now: int) -> str:
     """Describe the state of pip. before, now: the numbers of packages in the layer."""
     if names := re.search("Installing collected packages: (.*)", output):
-        return f"{now} of {max(before + len(names[1].split()), total, now)} packages"
+        return f"{now} of {max(before + len(names[1].split()), now)} packages"
     return f"fetching {name}" if (name := _last_package(output)) else "running pip"
 
 
@@ -135,7 +134,9 @@ def _errors(output: str) -> str:
     first = re.search(r"(?im)^ *error\b", output)
     text = output[first.start() if first else 0 :].partition("To fix this")[0]
     lines = [line for line in text.splitlines() if line.strip() and not re.match(" *(note|hint):|ERROR: Ignored", line)]
-    causes = re.findall(r"Retrying .* after (connection broken.*)", re.sub(r"<.*?>[:,] ", "", output))[-1:]
+    causes = re.findall(
+        r"connection broken by.*|The repository located at.*?ignored", re.sub(r"<.*?>[:,] ", "", output)
+    )[-1:]
     if "subprocess-exited-with-error" in output and "Failed to build" not in output:
         causes.append(f"the build of {_last_package(output)} has failed")
     return "\n".join(f"  {line.strip()[:200]}" for line in [*causes, *lines[-ERROR_LINES:]] or ["pip has failed"])
