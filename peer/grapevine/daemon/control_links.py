@@ -317,7 +317,9 @@ class ControlLinks:
             before = self.refusals.get(peer)
             if before is None or before.field != field:
                 refused = event("refused", neighbor=peer, reason=sentence)
-                log.warning("peer %d has no link to peer %d: %s", self.peer, peer, sentence, extra=refused)
+                # Scripts show only errors, and a peer with another version may not report the cause itself.
+                level = logging.ERROR if field == "protocol" else logging.WARNING
+                log.log(level, "peer %d has no link to peer %d: %s", self.peer, peer, sentence, extra=refused)
             self.refusals[peer] = RefusedLink(field, sentence, self._now())
         self.state_changed.set()
 
