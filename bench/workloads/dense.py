@@ -35,6 +35,21 @@ def read(name: str, header: int) -> Tensor:
     return torch.frombuffer(bytearray(gzip.decompress((FOLDER / name).read_bytes())[header:]), dtype=torch.uint8)
 
 
+def make_network(device: Device) -> nn.Module:
+    return nn.Sequential(nn.Linear(784, WIDTH), nn.GELU(), nn.Linear(WIDTH, WIDTH), nn.GELU(), nn.Linear(WIDTH, 10), device)
+
+
+def with_ddp(network: nn.Module, power_rank: int | None) -> tuple[nn.Module, slice]:
+    """Return the model to call, and the rows of a batch that it gets."""
+    if "RANK" not in os.environ:
+        return network, slice(None)
+    distributed.init_process_group("gloo")
+    model = nn.parallel.DistributedDataParallel(network, bucket_cap_mb=100)
+    if power_rank:
+        model.register_comm_hook(PowerSGDState(None, power_rank, 2), powerSGD_hook)
+    return model, slice(distributed.get_rank(), None, distributed.get_world_size())
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--steps", type=int, default=80)
@@ -48,17 +63,8 @@ def main() -> None:
     torch.set_flush_denormal(True)
     images = read("t10k-images-idx3-ubyte.gz", 16).view(-1, 784) / 255 - 0.29
     labels, loss_of = read("t10k-labels-idx1-ubyte.gz", 8).long(), nn.CrossEntropyLoss()
-    network = nn.Sequential(
-        nn.Linear(784, WIDTH), nn.GELU(), nn.Linear(WIDTH, WIDTH), nn.GELU(), nn.Linear(WIDTH, 10), device
-    )
-    model: Any = network
-    own = slice(int(os.environ.get("RANK", 0)), None, int(os.environ.get("WORLD_SIZE", 1)))
-    if "RANK" in os.environ:
-        distributed.init_process_group("gloo")
-        model = nn.parallel.DistributedDataParallel(network, bucket_cap_mb=100)
-        if given.power_rank:
-            state = PowerSGDState(None, given.power_rank, 2)
-            model.register_comm_hook(state, powerSGD_hook)
+    network = make_network(device)
+    model, own = with_ddp(network, given.power_rank)
     optimizer, began = torch.optim.AdamW(network.parameters(), 1e-3, fused=True), 0.0
     scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, steps)
     for step, x, y in zip(range(steps), images.split(BATCH), labels.split(BATCH), strict=False):  # type: ignore[no-untyped-call]
