@@ -605,3 +605,18 @@ def test_a_machine_that_is_dropped_before_it_has_finished_its_part_is_not_given_
     cluster.run(until=300)
     cluster.check()
     assert 600 * BATCH - sum(cluster.weights.values()) <= 4 * BATCH
+
+
+@pytest.mark.timeout(20)
+def test_a_leader_whose_own_gradient_has_another_kind_copies_the_state_after_the_step() -> None:
+    steps, usual = Steps(0, 3, stragglers="wait"), gradient_of(0)
+    steps.begin(0.0, origin=Origin())
+    for peer in (1, 2):
+        steps.link_up(peer, 0.0)
+        steps.receive(peer, Join(Origin()), 0.0)
+    steps.receive(1, usual, 0.1)
+    steps.add(usual._replace(about=usual.about._replace(kind="model-frozen")), 0.2)
+    assert not steps.is_member
+    steps.receive(2, usual, 0.3)
+    assert steps.events[-1] == Copy(1, steps.origin)
+    assert steps.num_steps == 1

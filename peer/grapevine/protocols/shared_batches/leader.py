@@ -246,6 +246,7 @@ class Leader:
         for wrong in dissenters:
             self.roster.drop(wrong)
             step.remove(wrong)
+            step.refused.add(wrong)
         if counts:
             machine.is_awaited, machine.missed = True, 0
             self.roster.holds.arrived(slot, step.opened_at, now)
@@ -325,7 +326,8 @@ class Leader:
         """Welcome a machine that has the present state or the one before it. Any other one gets the state after a step."""
         self.planner.expect(slot, join)
         last = self.history.last
-        if join.origin is None or self.is_away:
+        # A refused machine would send the same gradient again, without end.
+        if join.origin is None or self.is_away or slot in self._open.refused:
             self.roster.pending[slot] = join
         elif join.origin == self.origin:
             self._welcome(slot, self.origin)

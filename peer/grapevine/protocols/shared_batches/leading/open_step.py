@@ -48,6 +48,7 @@ class OpenStep:
         self.half_at: float | None = None
         self.donor = donor
         self.gradients: dict[int, Gradient] = {}
+        self.refused: set[int] = set()  # the machines whose gradient had another kind
         self.backups = Backups()
         self.all_reduce: AllReduce | None = None
         self._attempt: int | None = None  # of the last all-reduce
