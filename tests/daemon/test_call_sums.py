@@ -28,7 +28,7 @@ def decide(
     """hosts: that of each process. The first process of each is no copy."""
     receivers = tuple(slot for slot in range(len(hosts)) if slot not in owners)
     close = Close(step, 0, dict.fromkeys(owners, 1.0), receivers, (SIZE, 0), wire, grace=0.1)
-    statuses = {slot: Status(host=host, is_copy=hosts.index(host) != slot) for slot, host in enumerate(hosts)}
+    statuses = {slot: Status(host=host, is_secondary=hosts.index(host) != slot) for slot, host in enumerate(hosts)}
     shards = Shards((1,), "", Fingerprint(), is_streamed=True, group_size=group_size)
     route = make_route(close, statuses, dict.fromkeys(owners, shards))
     assert is_valid(route, close)

@@ -298,7 +298,7 @@ def test_a_machine_that_begins_after_the_end_copies_the_final_model() -> None:
 
 def test_a_further_process_of_a_machine_ends_without_the_final_model() -> None:
     """Nobody sees its output, and a copy of a large model takes long."""
-    resting = Steps(1, is_copy=True)
+    resting = Steps(1, is_secondary=True)
     resting.link_up(0, 0.0)
     resting.receive(0, Hello(1, 0, 50), 0.0)
     resting.receive(0, End(0, 0, 99), 0.1)
@@ -488,19 +488,19 @@ def test_a_machine_that_was_paused_for_a_few_long_steps_takes_part_again_at_once
     assert duration(3.0) - duration(0.0) < 3.0 / num_machines + 0.7
 
 
-def short_join(seconds: float, *, is_copy: bool, size: int = 3) -> Join:
-    return Join(Origin(), whole_seconds=seconds, is_copy=is_copy, num_elements=size)
+def short_join(seconds: float, *, is_secondary: bool, size: int = 3) -> Join:
+    return Join(Origin(), whole_seconds=seconds, is_secondary=is_secondary, num_elements=size)
 
 
 @pytest.mark.parametrize(("seconds", "size", "rests"), [(0.002, 3, True), (0.01, 3, False), (0.002, 0, False)])
 def test_further_processes_rest_from_the_start_if_the_steps_are_short(seconds: float, size: int, rests: bool) -> None:
     """The first step waits for them all the same, because until they join, they may move or read the results of the first process."""
     leader = Leader(0, 1, Origin(), 0.0, 2, rules=Rules(short_seconds=0.005))
-    leader.join(0, short_join(0.02, is_copy=False, size=size), 0.0)
+    leader.join(0, short_join(0.02, is_secondary=False, size=size), 0.0)
     leader.roster.resting.add({1})
     leader.tick(0.1)
     assert not leader.roster.machines
-    leader.join(1, short_join(seconds, is_copy=True, size=size), 0.2)
+    leader.join(1, short_join(seconds, is_secondary=True, size=size), 0.2)
     assert list(leader.roster.machines) == ([0] if rests else [0, 1])
     assert isinstance(dict(leader.outbox)[1], Rest if rests else Welcome)
 
@@ -518,8 +518,8 @@ def test_a_machine_that_is_too_slow_for_one_sample_does_not_stop_the_others_agai
 
 def test_a_process_that_rests_because_of_short_steps_takes_part_when_they_are_longer() -> None:
     leader, now = Leader(0, 1, Origin(), 0.0, rules=Rules(short_seconds=0.005)), 0.0
-    leader.join(0, short_join(0.002, is_copy=False), now)
-    leader.join(1, short_join(0.002, is_copy=True), now)
+    leader.join(0, short_join(0.002, is_secondary=False), now)
+    leader.join(1, short_join(0.002, is_secondary=True), now)
     for seconds, until, takes_part in ((0.001, 20.0, False), (0.1, 24.0, True)):
         num_woken = 0
         while now < until and 1 not in leader.roster.machines:
@@ -529,7 +529,7 @@ def test_a_process_that_rests_because_of_short_steps_takes_part_when_they_are_lo
             leader.add(0, gradient_of(leader.origin.step)._replace(seconds=seconds), now)
             if any(isinstance(message, Wake) for _, message in leader.outbox):
                 num_woken += 1
-                leader.join(1, short_join(0.002, is_copy=True), now)
+                leader.join(1, short_join(0.002, is_secondary=True), now)
         assert (num_woken, 1 in leader.roster.machines) == (1, takes_part)
 
 
@@ -555,10 +555,10 @@ def test_a_script_that_is_too_slow_for_one_sample_loses_no_samples_and_returns_w
     assert sum(cluster.weights.values()) == 1200 * BATCH
 
 
-@pytest.mark.parametrize(("slowness", "is_copy"), [((1, 3), False), ((10, 1), True)])
-def test_no_machine_rests_for_an_attempt_that_can_not_be_faster(slowness: tuple[int, int], is_copy: bool) -> None:
+@pytest.mark.parametrize(("slowness", "is_secondary"), [((1, 3), False), ((10, 1), True)])
+def test_no_machine_rests_for_an_attempt_that_can_not_be_faster(slowness: tuple[int, int], is_secondary: bool) -> None:
     cluster = Cluster([SECONDS * factor for factor in slowness], num_steps=100, num_elements=3)
-    cluster.machines[1].steps = Steps(1, 2, is_copy=is_copy)
+    cluster.machines[1].steps = Steps(1, 2, is_secondary=is_secondary)
     cluster.machines[1].steps.link_up(0, 0.0)
     cluster.run(until=100)
     assert [len(machine.models) for machine in cluster.machines.values()] == [100, 100]

@@ -149,7 +149,7 @@ class Process:
             slot,
             Options(min_machines),
             host=machine,
-            is_copy=slot != machine,
+            is_secondary=slot != machine,
             replica=Replica(Log(simulation.log_bytes)),
         )
         self.links: dict[int, _Link] = {}

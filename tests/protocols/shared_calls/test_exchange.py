@@ -133,5 +133,5 @@ def test_further_processes_do_not_outvote_the_first_one() -> None:
     exchange = Exchange(1.0, 0.0)
     for machine, mark in enumerate((RIGHT, WRONG, WRONG)):
         exchange.add(machine, computed(EQUAL, [machine], mark), 0.0)
-    statuses = {machine: Status(is_copy=machine > 0) for machine in EQUAL}
+    statuses = {machine: Status(is_secondary=machine > 0) for machine in EQUAL}
     assert [(machine, each.shards) for machine, each in exchange.assign(statuses, 0.0)] == [(0, (0, 1, 2))]

@@ -245,7 +245,7 @@ class Sharing:
             self._min_peers,
             stragglers="wait",
             can_rest=not request.whole_batches,
-            is_copy=number > 0,
+            is_secondary=number > 0,
             has_slow_links=None if request.full_precision else False,
             short_seconds=request.short_seconds,
             ratio=request.compress_ratio,
@@ -262,7 +262,7 @@ class Sharing:
         options = Options(self._min_peers, not self._request.full_precision)
         has_checkpoints = self._request.checkpoint is not None
         replica = Replica(Log(spare_bytes=LOG_BYTES if has_checkpoints else 0))
-        member = Member(host.peer, options, host=self._number, is_copy=number > 0, replica=replica)
+        member = Member(host.peer, options, host=self._number, is_secondary=number > 0, replica=replica)
         calling = CallDriver(
             member,
             host.transport,

@@ -29,12 +29,12 @@ NO_FINAL_MODEL: Final = "the other machines have ended the training, and this on
 class Ending:
     """end: the announcement that the training is complete. complete: machines that need this one no more, or that leave."""
 
-    def __init__(self, host: Host, replica: Replica, *, is_copy: bool) -> None:
+    def __init__(self, host: Host, replica: Replica, *, is_secondary: bool) -> None:
         self.end: End | None = None
         self.complete: set[int] = set()
         self._host = host
         self._replica = replica
-        self._is_copy = is_copy
+        self._is_secondary = is_secondary
         self._donor: int | None = None  # a machine with the final model
         self._served: set[int] = set()  # machines that have asked for the final model over their present link
 
@@ -91,7 +91,7 @@ class Ending:
     def finish(self) -> None:
         """Let the loop end. If it does not have the final state, it copies this state first, unless nobody sees its output."""
         replica = self._replica
-        if replica.is_member or self._is_copy:
+        if replica.is_member or self._is_secondary:
             self.release_donor()
             replica.loop.resume(Ended(replica.is_member))
         elif replica.is_final or self._donor is None or self._donor not in self._host.links:

@@ -42,7 +42,7 @@ class Loop:
         self.state = LoopState.NEW
         self.gradient: Gradient | None = None
         self.origin: Origin | None = None
-        self.join = Join(None, is_copy=rules.is_copy, ratio=rules.ratio)
+        self.join = Join(None, is_secondary=rules.is_secondary, ratio=rules.ratio)
         self._emit = emit
         self._min_samples = rules.min_samples
         self._batch_size = 0  # of a task

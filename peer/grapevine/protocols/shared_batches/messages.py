@@ -89,14 +89,14 @@ class Join(NamedTuple):
     the same optimizer.
     waits: the cluster must wait until this machine has the state, because it could not follow the last time.
     whole_seconds: how long this machine needs for a step alone; 0: unknown. num_elements: the size of its gradient; 0: unknown.
-    is_copy: whether this is a further process of a machine, whose output nobody sees.
+    is_secondary: whether this is a further process of a machine, whose output nobody sees.
     ratio: of `--compress`, or 0. With it, `num_elements` counts the compressed bytes."""
 
     origin: Origin | None
     after: str = ""
     waits: bool = False
     whole_seconds: Amount = 0.0
-    is_copy: bool = False
+    is_secondary: bool = False
     num_elements: Number = 0
     ratio: Amount = 0.0
 

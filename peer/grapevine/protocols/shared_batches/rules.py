@@ -13,12 +13,12 @@ MAX_MISSED: Final = 8
 
 
 class Rules(NamedTuple):
-    """can_rest, short_seconds: as in `RestingMachines`. is_copy, ratio: as in `Join`. has_slow_links: as in `Wire`.
+    """can_rest, short_seconds: as in `RestingMachines`. is_secondary, ratio: as in `Join`. has_slow_links: as in `Wire`.
     min_samples: as in `divide`."""
 
     stragglers: Stragglers = "drop"
     can_rest: bool = True
-    is_copy: bool = False
+    is_secondary: bool = False
     has_slow_links: bool | None = False
     short_seconds: float = 0.0
     ratio: float = 0.0

@@ -53,13 +53,13 @@ class Steps:
         *,
         stragglers: Stragglers = "drop",
         can_rest: bool = True,
-        is_copy: bool = False,
+        is_secondary: bool = False,
         has_slow_links: bool | None = False,
         short_seconds: float = 0.0,
         ratio: float = 0.0,
         min_samples: int = 1,
     ) -> None:
-        rules = Rules(stragglers, can_rest, is_copy, has_slow_links, short_seconds, ratio, min_samples)
+        rules = Rules(stragglers, can_rest, is_secondary, has_slow_links, short_seconds, ratio, min_samples)
         self._host = host = Host(slot)
         self.slot: Final = slot
         self.ratio: Final = ratio
@@ -68,7 +68,7 @@ class Steps:
         self.events: Final = host.events
         self._loop = Loop(rules, host.emit)
         self._replica = Replica(self._loop)
-        self._ending = Ending(host, self._replica, is_copy=is_copy)
+        self._ending = Ending(host, self._replica, is_secondary=is_secondary)
         self._roles = Roles(host, rules, self._replica, self._ending, min_machines)
         self._worker = Worker(host, rules, self._replica, self._ending, self._roles)
 

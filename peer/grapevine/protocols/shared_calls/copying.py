@@ -70,7 +70,7 @@ class Copying:
         if self.is_busy or self.stored or not donors or (running and not (is_at_head and now >= self._next_at)):
             return None
         donors = running or donors
-        self.donor = max(donors, key=lambda slot: (donors[slot].stepped, donors[slot].is_copy, -slot))
+        self.donor = max(donors, key=lambda slot: (donors[slot].stepped, donors[slot].is_secondary, -slot))
         self._began_at, self._seen = now, (donors[self.donor].position, now)
         return self.donor
 

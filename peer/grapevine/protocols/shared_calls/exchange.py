@@ -136,12 +136,22 @@ class Exchange:
 
         def rank(machine: int) -> tuple[object, ...]:
             own, status = self.received[machine], statuses.get(machine, Status())
-            votes = [statuses.get(slot, Status()).is_copy for slot, each in self.received.items() if _agree(own, each)]
+            votes = [
+                statuses.get(slot, Status()).is_secondary for slot, each in self.received.items() if _agree(own, each)
+            ]
             counts = -votes.count(False), -len(votes)
             # Machines that have only drifted are closer to each other than to one with other data.
             others = self.received.values() if len(votes) == 1 else ()
             spread = sum(distance(own.fingerprint.weights, each.fingerprint.weights) for each in others)
-            return not own.fingerprint.is_finite, counts, status.loaded, not own.shards, status.is_copy, spread, machine
+            return (
+                not own.fingerprint.is_finite,
+                counts,
+                status.loaded,
+                not own.shards,
+                status.is_secondary,
+                spread,
+                machine,
+            )
 
         return self.received[min(self.received, key=rank)]
 

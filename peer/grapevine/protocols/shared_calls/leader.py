@@ -143,7 +143,9 @@ class Leader:
         if lacks_machines and now < exchange.opened_at + START_SECONDS:
             return exchange.opened_at + START_SECONDS
         if (_essential(statuses) & able) - exchange.received.keys():
-            return math.inf  # a machine holds for a limited time, and copies are useless without their first process
+            return (
+                math.inf
+            )  # a machine holds for a limited time, and secondaries are useless without their first process
         joining = self._agreement.awaited(exchange.received, statuses)
         deadlines = {
             machine: exchange.deadline(machine, self._extra(machine, statuses[machine], machine in joining))
@@ -316,7 +318,7 @@ class Leader:
 
 def _essential(statuses: Mapping[int, Status]) -> set[int]:
     """Return the machines that each entry waits for: those that hold, and the only one whose output somebody sees."""
-    seen = {slot for slot, status in statuses.items() if not status.is_copy}
+    seen = {slot for slot, status in statuses.items() if not status.is_secondary}
     return {
         slot
         for slot, status in statuses.items()

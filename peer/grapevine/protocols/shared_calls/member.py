@@ -99,12 +99,12 @@ class Member:
     status: of this machine. next_at: when `tick` must be called."""
 
     def __init__(
-        self, slot: int, options: Options, *, host: int, is_copy: bool = False, replica: Replica | None = None
+        self, slot: int, options: Options, *, host: int, is_secondary: bool = False, replica: Replica | None = None
     ) -> None:
         self.slot = slot
         self.outbox: list[tuple[int, Message]] = []
         self.actions: list[Action] = []
-        self.status = Status(is_copy=is_copy, host=host)
+        self.status = Status(is_secondary=is_secondary, host=host)
         self.plan = Plan()
         self.peers = Peers(slot)
         self.leader = Leader(slot, options, self._send)
@@ -341,8 +341,8 @@ class Member:
         # The backlog only shows the entries that have arrived.
         has_log = replica.head(others)[:1] <= (max(replica.frontier, status.position, (0,))[0] + MISSING_CALLS,)
         self.status = status._replace(
-            # A first process that is only a little behind must not fast-forward after its copies.
-            frontier=replica.frontier if self._is_needed or not status.is_copy else (),
+            # A first process that is only a little behind must not fast-forward after its secondaries.
+            frontier=replica.frontier if self._is_needed or not status.is_secondary else (),
             lag=backlog.seconds,
             is_near=backlog.is_near and has_log,
             is_resting=self.is_resting,
@@ -454,9 +454,9 @@ class Member:
 
     def _is_released(self, others: dict[int, Status], now: float) -> bool:
         """Return whether a script that has ended must save its state, or no other machine needs it any more."""
-        waiting = [each for each in others.values() if not each.is_copy and self.slot not in each.released]
+        waiting = [each for each in others.values() if not each.is_secondary and self.slot not in each.released]
         is_overdue = now > self._request.at + DONOR_SECONDS and not any(each.is_copying for each in waiting)
-        is_awaited = bool(waiting) and not is_overdue and (self._is_needed or not self.status.is_copy)
+        is_awaited = bool(waiting) and not is_overdue and (self._is_needed or not self.status.is_secondary)
         return bool(self._askers) or not is_awaited
 
     def _has_team(self, now: float) -> bool:
@@ -487,12 +487,14 @@ class Member:
         """Whether this is a further process that would only take processor time from the first one. It ends its exchange before."""
         is_held = self._request.is_open and self._request.shards is None and not self.status.has_ended
         is_useless = not self.plan.is_worth and self.status.position > START and is_held
-        return self.status.is_copy and is_useless and not self._is_needed
+        return self.status.is_secondary and is_useless and not self._is_needed
 
     @property
     def _is_needed(self) -> bool:
         """Whether the first process of this host can't compute its calls itself."""
-        firsts = (each for each in self.peers.statuses.values() if each.host == self.status.host and not each.is_copy)
+        firsts = (
+            each for each in self.peers.statuses.values() if each.host == self.status.host and not each.is_secondary
+        )
         return any(
             not (each.has_ended or each.has_left) and (each.lacks_memory or not each.is_exact) for each in firsts
         )
@@ -503,9 +505,11 @@ class Member:
         if self._replica.is_lost:
             return "forgotten"
         is_idle = (
-            status.is_copy and not status.has_ended and (self.is_resting or not (status.is_exact and status.is_near))
+            status.is_secondary
+            and not status.has_ended
+            and (self.is_resting or not (status.is_exact and status.is_near))
         )
-        have_ended = self.peers.has_met_first and all(each.has_ended or each.is_copy for each in others.values())
+        have_ended = self.peers.has_met_first and all(each.has_ended or each.is_secondary for each in others.values())
         return "needless" if is_idle and have_ended else ""
 
     def _reply(self, others: dict[int, Status]) -> None:
@@ -530,7 +534,7 @@ class Member:
             can_copy=bool(donors),
             can_compute=not all(each.lacks_memory for each in donors),
             can_resume=self._copying.stored is not None,
-            is_needed=any(not (each.is_copy or (each.is_exact and each.is_near)) for each in others.values()),
+            is_needed=any(not (each.is_secondary or (each.is_exact and each.is_near)) for each in others.values()),
             save_after=min(self._askers.values(), default=None),
             role=request.role,
             busy=self._busy,

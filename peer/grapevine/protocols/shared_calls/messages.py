@@ -168,7 +168,8 @@ class Status(NamedTuple):
     """The state of a machine, and its sign of life. statuses.py decides who gets it.
 
     position: of its script. frontier: its log is complete up to here. stepped: the position of its last optimizer step with the right
-    weights. is_exact: whether its script has the right weights. loaded: where it has last copied them. is_copy: whether this is a further
+    weights. is_exact: whether its script has the right weights. loaded: where it has last copied them. is_secondary: whether this
+    is a further
     process of a machine, whose output nobody sees. has_ended: its script waits until nobody needs it. has_left: it is gone.
     lag: by how many seconds it is behind. is_near: whether the others can wait so long.
     is_copying: it fetches a state. holds: the others must wait until it has caught up after that. released: machines that have ended, and
@@ -182,7 +183,7 @@ class Status(NamedTuple):
     stepped: Position = ()
     is_exact: bool = True
     loaded: Position = ()
-    is_copy: bool = False
+    is_secondary: bool = False
     has_ended: bool = False
     has_left: bool = False
     lag: Amount = 0.0

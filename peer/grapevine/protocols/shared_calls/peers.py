@@ -56,7 +56,7 @@ class Peers:
         if status.has_ended and not self.statuses.get(peer, Status()).has_ended:
             self._ended_at = now
         self.statuses[peer], self.stepped = status, max(self.stepped, status.stepped)
-        self.has_met_first |= not status.is_copy
+        self.has_met_first |= not status.is_secondary
 
     def run(self, now: float) -> None:
         """Record that this machine runs. The time in which it was paused or busy does not count as silence of the others."""

@@ -70,15 +70,17 @@ def make_plan(
         best, shared, obstacle = call.best_team(statuses), cost.shared_seconds, cost.obstacle
         if not best or call.seconds(best) > limit:
             # Further processes rest now and measure nothing. So a retry takes them for as fast as the first one.
-            copies = {slot: each._replace(rate=cost.rate) for slot, each in costs.items() if statuses[slot].is_copy}
-            hoped, obstacle = _Call(costs | copies, statuses, network), call.obstacle()
+            secondaries = {
+                slot: each._replace(rate=cost.rate) for slot, each in costs.items() if statuses[slot].is_secondary
+            }
+            hoped, obstacle = _Call(costs | secondaries, statuses, network), call.obstacle()
             if not (best := hoped.best_team(statuses)) or hoped.seconds(best) > limit:
                 obstacles[kind] = obstacle
                 continue
             call, shared = hoped, max(call.seconds(best), cost.whole_seconds / MARGIN)
         slowest = max(math.inf if each.max_rows else each.whole_seconds for each in costs.values())
         lag = max(
-            0.0 if statuses[slot].is_copy else min(statuses[slot].lag, NEAR_SECONDS) * cost.rate / each.rate
+            0.0 if statuses[slot].is_secondary else min(statuses[slot].lag, NEAR_SECONDS) * cost.rate / each.rate
             for slot, each in costs.items()
         )
         if not retries.shares(cost.num_laps, cost.num_shared, shared, cost.whole_seconds, slowest, lag):
@@ -100,7 +102,7 @@ class _Call:
     def __init__(self, costs: Mapping[int, Cost], statuses: Mapping[int, Status], network: Network) -> None:
         def rank(machine: int) -> tuple[bool, bool, float]:
             status = statuses[machine]
-            return not (status.is_exact and status.is_near), status.is_copy, costs[machine].whole_seconds
+            return not (status.is_exact and status.is_near), status.is_secondary, costs[machine].whole_seconds
 
         self.cost = cost = costs[min(costs, key=rank)]
         self._network = network

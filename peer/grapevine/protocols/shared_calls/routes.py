@@ -20,7 +20,7 @@ def make_route(close: Close, statuses: Mapping[int, Status], received: Mapping[i
     is_streamed = received[close.owners[0]].is_streamed
     for slots in hosts.values():
         owners = [slot for slot in slots if slot in close.owners]
-        gates |= dict.fromkeys(slots, min(owners or slots, key=lambda slot: (statuses[slot].is_copy, slot)))
+        gates |= dict.fromkeys(slots, min(owners or slots, key=lambda slot: (statuses[slot].is_secondary, slot)))
         if is_streamed and len(owners) > 1 and all(received[slot].group_size == len(owners) for slot in owners):
             grouped += owners
     return Route(gates, tuple(grouped), is_streamed)

@@ -44,7 +44,7 @@ class RestingMachines:
 
     working: the machines that take part; the leader changes them. send: sends a message to a machine.
     can_rest: whether machines rest at all. short_seconds: if a step alone is shorter, further processes of a machine rest without an
-    attempt. too_far: as in `Plan`. copies: machines that are further processes, whose output nobody sees."""
+    attempt. too_far: as in `Plan`. secondaries: machines that are further processes, whose output nobody sees."""
 
     def __init__(
         self,
@@ -57,7 +57,7 @@ class RestingMachines:
     ) -> None:
         self.links = Links()
         self.too_far: dict[int, float] = {}
-        self.copies: set[int] = set()
+        self.secondaries: set[int] = set()
         self._slot = slot
         self._working = working
         self._send = send
@@ -83,8 +83,8 @@ class RestingMachines:
         if slot in self._resting:
             self._resting.discard(slot)
             self._woken.add(slot)
-        if join.is_copy:
-            self.copies.add(slot)
+        if join.is_secondary:
+            self.secondaries.add(slot)
         if join.whole_seconds and slot not in self._woken & self._team.alone_seconds.keys():
             self._team.alone_seconds[slot] = join.whole_seconds
         self.too_far.pop(slot, None)
@@ -112,7 +112,7 @@ class RestingMachines:
 
     def is_allowed(self, slots: Collection[int]) -> bool:
         """Return whether these machines may rest. A process whose output somebody sees must continue."""
-        return self._can_rest and bool({*self._working} - {*slots} - self.copies)
+        return self._can_rest and bool({*self._working} - {*slots} - self.secondaries)
 
     def link_seconds(self, slot: int, join: Join) -> float:
         return self.links.seconds(slot, join.num_elements)
@@ -144,14 +144,14 @@ class RestingMachines:
         instead, and the result is empty."""
         team = dict(joins)
         fastest_seconds = min(join.whole_seconds for join in joins.values())
-        if not joins[self._slot].is_copy:
+        if not joins[self._slot].is_secondary:
             for slot in [slot for slot, join in joins.items() if self._is_short(join, fastest_seconds)]:
                 self.send_away(slot, team.pop(slot))
         alone = {slot: join.whole_seconds for slot, join in team.items()}
         far = [slot for slot, join in team.items() if self.link_seconds(slot, join) > min(alone.values())]
         if not (far and self._can_rest and all(alone.values())):
             return team
-        fastest = min(far, key=lambda slot: (team[slot].is_copy, alone[slot]))
+        fastest = min(far, key=lambda slot: (team[slot].is_secondary, alone[slot]))
         if alone[fastest] > USEFUL / sum(1 / alone[slot] for slot in alone.keys() - far):
             for slot in far:
                 self.send_away(slot, team.pop(slot))
@@ -165,7 +165,7 @@ class RestingMachines:
     def _is_short(self, join: Join, step_seconds: float) -> bool:
         """Return whether this is a further process that can't make such steps shorter. One that names no size has batches of its own, which
         always help."""
-        return join.is_copy and bool(join.num_elements) and 0 < step_seconds < self._short_seconds
+        return join.is_secondary and bool(join.num_elements) and 0 < step_seconds < self._short_seconds
 
     # steps
 
@@ -208,12 +208,12 @@ class RestingMachines:
         if size > len(speeds):
             self._wake()
             return ()
-        fastest = fastest_of(speeds, self.copies)
+        fastest = fastest_of(speeds, self.secondaries)
         return tuple(slot for slot in self._working if slot != fastest)
 
     def _depends_on_copies(self, speeds: Mapping[int, float]) -> bool:
         """Return whether a further process is much faster than all others, also with whole batches. It would have to rest first."""
-        alone, others = self._team.alone_seconds, speeds.keys() - self.copies
+        alone, others = self._team.alone_seconds, speeds.keys() - self.secondaries
         return bool(others) and all(
             speeds[slot] < SLOW * max(speeds.values()) and SLOW * alone.get(slot, 0) > min(alone.values(), default=0)
             for slot in others

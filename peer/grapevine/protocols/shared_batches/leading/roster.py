@@ -65,8 +65,8 @@ class Roster:
         """Return whether the training continues after the script of this machine has ended.
 
         The further processes of a machine neither end the training nor keep it running, because nobody sees their results."""
-        copies = self.resting.copies
-        return slot in copies or bool((self.machines.keys() | self.expected) - copies - {slot})
+        secondaries = self.resting.secondaries
+        return slot in secondaries or bool((self.machines.keys() | self.expected) - secondaries - {slot})
 
     def heard(self, slot: int, now: float) -> None:
         """Record that any message of a machine has arrived."""

@@ -125,9 +125,9 @@ class Team:
         self._retry_at = None
 
 
-def fastest_of(speeds: Mapping[int, float], copies: Collection[int] = ()) -> int:
+def fastest_of(speeds: Mapping[int, float], secondaries: Collection[int] = ()) -> int:
     """Return the fastest machine. If several have similar speeds, return the one with the lowest number.
 
-    copies: further processes of a machine, whose output nobody sees. They rest first."""
+    secondaries: further processes of a machine, whose output nobody sees. They rest first."""
     fastest = max(speeds.values())
-    return min(speeds, key=lambda machine: (machine in copies, -round(8 * speeds[machine] / fastest), machine))
+    return min(speeds, key=lambda machine: (machine in secondaries, -round(8 * speeds[machine] / fastest), machine))
