@@ -41,7 +41,7 @@ from grapevine_topology import TopologyError
 
 app = typer.Typer(
     name="grapevine",
-    help="Peer-to-peer training for PyTorch, in which no machine waits for a slow one.",
+    help="Peer-to-peer training for PyTorch on unlike and unreliable machines.",
     cls=Commands,
     context_settings={"help_option_names": ["--help", "-h"]},
     no_args_is_help=True,

@@ -87,6 +87,8 @@ def from_file(path: Path, further: Collection[str] = ()) -> dict[str, object]:
     except ValueError as error:
         raise ConfigError(f"{path}: {error}") from None
     for name, value in values.items():
+        if isinstance(value, dict) and name == "env":
+            raise ConfigError(f'{path}: env must be a list, as in env = ["NAME=VALUE"]')
         if isinstance(value, dict) and name not in Scenario.model_fields:
             raise ConfigError(f"{path}: the options must not be in a table; delete the line with [{name}]")
         if name in OPTIONS or name in REMOVED_OPTIONS or name in further:

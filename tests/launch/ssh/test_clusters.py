@@ -84,14 +84,23 @@ def test_hosts_do_not_wait_for_a_site_without_a_step(site: int, lab: Lab) -> Non
     assert not lab.leftovers()
 
 
-def test_the_failure_of_one_site_reaches_the_exit_code(lab: Lab) -> None:
+@pytest.mark.parametrize("failure", ["1 / 0", "import absent"])
+def test_the_failure_of_one_site_reaches_the_exit_code(lab: Lab, failure: str) -> None:
     lab.start_sshd()
     (lab.project / "train.py").write_text(
-        f"import sys, runpy\nrunpy.run_path({TRAIN!r})\nif 'site=1' in sys.argv: sys.exit(2)"
+        f"import sys, runpy\nrunpy.run_path({TRAIN!r})\nif 'site=1' in sys.argv: {failure}"
     )
     lab.start(f"{RUN} --partition own train.py site={{peer}}").finish(ExitCode.INCOMPLETE)
     assert (lab.project / "model-0.pt").exists()
     assert not lab.leftovers()
+
+
+def test_a_warning_signal_without_a_handler_ends_the_command(lab: Lab) -> None:
+    lab.start_sshd()
+    run = lab.start(f"{RUN} --min-peers 3 --log-dir ../logs train.py --epochs 3 --until {lab.folder}/go")
+    wait_for_step(lab, 9, *NAMES[1:])
+    run.process.send_signal(signal.SIGUSR2)
+    assert "starts again" not in run.finish(128 + signal.SIGUSR2).err
 
 
 def test_the_hostfile_of_the_guide_works_in_a_shared_folder(lab: Lab, expected: Expected) -> None:

@@ -20,7 +20,7 @@ from tests.launch.ssh.lab import NAMES, ROOT, Expected, Lab, guide_commands, lab
 
 pytestmark = [
     pytest.mark.scripts,
-    pytest.mark.timeout(1800),
+    pytest.mark.timeout(600),
     pytest.mark.skipif(not slow_links.is_possible(), reason="needs root and iproute2"),
     pytest.mark.skipif(not Path("/usr/sbin/sshd").exists(), reason="needs the server of OpenSSH"),
 ]

@@ -33,7 +33,7 @@ def test_the_hostfiles_of_deepspeed_and_mpi_are_understood(tmp_path: Path) -> No
     ("text", "hosts"),
     [
         ("a,b, c,", [Host("a"), Host("b"), Host("c")]),
-        ("a\nb\n", [Host("a"), Host("b")]),
+        ("a\ngate/b\n", [Host("a"), Host("gate/b")]),
         ("me@n[09-10,3]:2,x", [Host("me@n09", 2), Host("me@n10", 2), Host("me@n3", 2), Host("x")]),
         ("n[1-2] slots=22", [Host("n1", 22), Host("n2", 22)]),
         ("ssh://a,ssh://me@b:22 slots=2", [Host("ssh://a"), Host("ssh://me@b:22", 2)]),

@@ -135,10 +135,11 @@ async def test_each_kind_of_package_arrives(world: World, tmp_path: Path) -> Non
     world.publish("driver", "8")
     world.add_editable("project", tmp_path / "project")
     for name, text in {
-        "__init__.py": "from .made import *",
-        "made.py": "value = 9",
+        "__init__.py": "from ._version import *",
+        "_version.py": "value = 9",
+        "keys.py": "",
         "token": "",
-        ".gitignore": "token\nmade.py",
+        ".gitignore": "token\nkeys.py\n_version.py",
     }.items():
         write(tmp_path / "project/src/mine" / name, text)
     found = values(
@@ -147,7 +148,7 @@ async def test_each_kind_of_package_arrives(world: World, tmp_path: Path) -> Non
     assert found == ["1", "3", "4", "5", "6+cpu", "7", "8", "9"]
     assert world.count("lacks flame==7+cpu, so it has flame==7")
     assert not world.count("can't")
-    assert not [*world.home.rglob("token")]
+    assert not [*world.home.rglob("token"), *world.home.rglob("keys.py")]
 
 
 async def test_an_editable_project_stays_the_code_of_the_user(world: World, tmp_path: Path) -> None:

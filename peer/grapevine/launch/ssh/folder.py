@@ -20,6 +20,7 @@ from grapevine.system.exit_codes import ConfigError
 MAX_MEGABYTES: Final = 200
 #: Besides virtual environments, these are never copied. The last kind are the backups of results.py.
 NEVER: Final = re.compile(r"\.git|\.ssh|__pycache__|\.grapevine-\w+|.*\.~\d+~")
+BUILT: Final = re.compile(r".*\.so|_*version_*\.py|.*_pb2(_grpc)?\.py")
 
 
 class Copy:
@@ -61,11 +62,11 @@ class Copy:
 
 
 def package_files(top: Path) -> dict[Path, bool]:
-    """Return the files of a module or package in a source tree, and whether git ignores each. Of the ignored files only code counts,
-    which a build may generate."""
+    """Return the files of a module or package in a source tree, and whether git ignores each. Ignored files may have secrets, so only
+    the usual products of a build count."""
     kept = {*_walk(top, _ignored(top if top.is_dir() else top.parent), ())}
     found = (path for path in _walk(top, None, ()) if path.is_file())
-    return {path: path not in kept for path in found if path in kept or path.suffix in (".py", ".so")}
+    return {path: path not in kept for path in found if path in kept or BUILT.fullmatch(path.name)}
 
 
 def _check_size(folder: Path, sizes: Counter[str]) -> None:

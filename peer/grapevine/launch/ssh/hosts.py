@@ -17,7 +17,7 @@ from grapevine.system.text_file import read_text
 SLOTS: Final = re.compile(r"(?:\s+slots\s*=\s*([1-9]\d*))?(?:\s+max[_-]slots\s*=\s*\d+)?$")
 #: A destination of ssh. The number after a colon is that of the processes, as in MPICH, except in a URL.
 HOST: Final = re.compile(
-    r"(?P<url>ssh://)?(?!-)(?P<user>[^\s:/]+@)?(?P<name>\w[\w.+%-]*|\[[\w:.%]+\]|(?:\w*:){2,}[\w.%]*)(?::(?P<number>[1-9]\d*))?"
+    r"(?P<url>ssh://)?(?!-)(?P<user>[^\s:/]+@)?(?P<name>\w[\w.+%/-]*|\[[\w:.%]+\]|(?:\w*:){2,}[\w.%]*)(?::(?P<number>[1-9]\d*))?"
 )
 #: This port and all numbers from the second on are more likely ports than numbers of processes.
 SSH_PORT, LOWEST_PORT = 22, 200

@@ -98,9 +98,8 @@ class Launcher:
     @property
     def _has_failed_site(self) -> bool:
         """Whether the last script of a host with private data has failed."""
-        last = {each.name: each.ended for each in self.hosts.attempts}
         has_own_data = self._job.options.given.get("partition") == "own"
-        return has_own_data and any(each.done() and each.result() for each in last.values())
+        return has_own_data and any(self.hosts.last_codes.values())
 
     async def _wait_for_change(self) -> None:
         with suppress(TimeoutError):

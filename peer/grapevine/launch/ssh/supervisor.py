@@ -20,6 +20,7 @@ from grapevine.launch.ssh.messages import Ended, Message, Output, Ping, Probe, R
 from grapevine.launch.ssh.pythons import agent_search
 from grapevine.launch.ssh.terminal import Terminal
 from grapevine.system.exit_codes import ExitCode
+from grapevine.system.passed_signals import FOR_SCRIPT
 
 #: The pause between two connections grows from the first number of seconds to the second.
 FIRST_PAUSE, LAST_PAUSE = 1.0, 30.0
@@ -35,17 +36,20 @@ MAX_RESTARTS: Final = 3
 STABLE_SECONDS: Final = 60.0
 #: How long the launcher tries to connect if all hosts are lost.
 LOST_SECONDS: Final = 600.0
+#: Another start would fail too, or would undo a signal of the user.
+FINAL_CODES: Final = (ExitCode.CONFIG, ExitCode.REFUSED, ExitCode.INCOMPLETE, *(128 + sign for sign in FOR_SCRIPT))
 MISSING: Final = re.compile(r"(?:ModuleNotFound|Import)Error: No module named '?([\w.]+)")
 OTHER_TRAINING: Final = re.compile("--checkpoint: can't continue from|the checkpoint belongs to another training")
 
 
 class Supervisor:
     """attempts: the current one of each host, the oldest first. changed: set after each event. is_ending: whether no host starts any more.
-    code: the exit code of the last failure."""
+    code: the exit code of the last failure. last_codes: that of the last script on each host."""
 
     def __init__(self, job: Job, terminal: Terminal) -> None:
         self.attempts: list[Attempt] = []
         self.changed, self.is_ending, self.code = asyncio.Event(), False, int(ExitCode.ABSENT)
+        self.last_codes: dict[str, int] = {}
         self._job, self._terminal = job, terminal
         self._installations = Installations(job.install, job.pythons, terminal) if job.install else None
         self._addresses: dict[Host, str] = {}
@@ -309,6 +313,7 @@ class Supervisor:
             attempt.steps = message.steps
             if isinstance(message, Ended):
                 attempt.ended.set_result(message.code)
+                self.last_codes[attempt.name] = message.code
             self._find_early_ends()
             self.changed.set()
 
@@ -357,8 +362,8 @@ class Supervisor:
         self.is_ending = is_error and not (
             has_survivor or hopeful or any(last not in self._errors[name] for name in self._coming)
         )
-        is_final = attempt.is_stopped or code in (ExitCode.CONFIG, ExitCode.REFUSED, ExitCode.INCOMPLETE)
-        again = not (self.is_ending or is_final) and len(errors) <= MAX_RESTARTS
+        is_final = attempt.is_stopped or code in FINAL_CODES
+        again = not (self.is_ending or self.finished or is_final) and len(errors) <= MAX_RESTARTS
         attempt.is_dropped = has_survivor
         sentence = f"the script on {attempt.name} ended with exit code {code}{'; it starts again' * again}"
         if is_error and last.startswith("FileNotFoundError") and not attempt.ready.is_shared:

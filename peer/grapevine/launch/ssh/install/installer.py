@@ -70,7 +70,7 @@ class Environment:
     def __init__(self, link: Link, plan: Install) -> None:
         self._link, self._plan = link, plan
         cache = Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache", "grapevine-environments").expanduser().absolute()
-        cache.mkdir(parents=True, exist_ok=True)
+        cache.mkdir(mode=0o700, parents=True, exist_ok=True)
         # Hosts with one home folder share an environment if they are alike, and if its file system has locks.
         kind = [os.path.realpath(sys.executable), sys.version_info[:2], platform.machine(), platform.libc_ver()]
         with (cache / "probe.lock").open("a+") as probe:
