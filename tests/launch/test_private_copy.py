@@ -159,9 +159,9 @@ class Machine(Workplaces):
     def cwd(self) -> Path:
         return (self.copies[0] and self.copies[0].cwd) or Path.cwd()
 
-    def train(self, steps: int, *withheld: str, **files: str) -> None:
+    def train(self, steps: int, *unsaved: str, **files: str) -> None:
         write(self.cwd, files)
-        Reached(steps, withheld).save(self.folder)
+        Reached(steps, unsaved).save(self.folder)
 
     def end(self, *, has_succeeded: bool = True) -> None:
         assert self.finish(has_succeeded=has_succeeded)

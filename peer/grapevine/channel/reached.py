@@ -11,10 +11,10 @@ from typing import NamedTuple
 
 
 class Reached(NamedTuple):
-    """How far the first script of a daemon is. withheld: the files that it has not written, because it was fast-forwarding."""
+    """How far the first script of a daemon is. unsaved: the files that it has not written, because it was fast-forwarding."""
 
     steps: int = 0
-    withheld: Sequence[str] = ()
+    unsaved: Sequence[str] = ()
 
     def save(self, folder: Path) -> None:
         with contextlib.suppress(OSError):

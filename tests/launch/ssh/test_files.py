@@ -164,7 +164,7 @@ async def test_a_large_file_arrives_when_it_no_longer_changes(rig: Rig) -> None:
     assert (rig.here / "model.pt").read_bytes() == content
 
 
-async def test_a_second_host_adds_only_what_the_first_has_withheld(rig: Rig) -> None:
+async def test_a_second_host_adds_only_what_the_first_has_unsaved(rig: Rig) -> None:
     write(rig.there, "log.csv", "best.pt", text="first")
     await rig.bring()
     write(rig.there, "log.csv", "best.pt", "step-5.pt", text="second")

@@ -82,7 +82,7 @@ def test_the_scripts_still_print_the_notices_that_the_launcher_reads() -> None:
             if isinstance(node, ast.JoinedStr | ast.Constant):
                 pieces = node.values if isinstance(node, ast.JoinedStr) else [node]
                 texts.append("".join(str(each.value) if isinstance(each, ast.Constant) else "0" for each in pieces))
-    for pattern in (attempt.JOINED, attempt.BEHIND, attempt.WITHHELD):
+    for pattern in (attempt.JOINED, attempt.BEHIND, attempt.UNSAVED):
         assert len({*filter(pattern.match, texts)}) >= 2, pattern
     for phrase in (attempt.IDLE, attempt.LEFT, attempt.INSIDE):
         assert any(phrase in text for text in texts), phrase

@@ -172,10 +172,10 @@ class PrivateCopy:
             for word, path in zip(words, paths, strict=True)
         ]
 
-    def publish(self, withheld: Collection[str], *, has_ended: bool) -> None:
+    def publish(self, unsaved: Collection[str], *, has_ended: bool) -> None:
         """Write what the process has changed to the original folders. While it runs, a file must not have changed since the last call.
 
-        withheld: the originals that must stay as they are. It deletes only files that it has written itself. Raises OSError."""
+        unsaved: the originals that must stay as they are. It deletes only files that it has written itself. Raises OSError."""
         before, self._seen = self._seen, self._versions()
         now = {self._original(path): path for path in self._seen if self._seen[path] != self._start.get(path)}
         for path in sorted(self._published.keys() - self._seen.keys(), reverse=True):
@@ -185,7 +185,7 @@ class PrivateCopy:
                     (os.rmdir if os.path.isdir(target) and not target.is_symlink() else os.unlink)(target)
         for target, path in now.items():
             version = self._seen[path]
-            is_ready = (has_ended or before.get(path) == version) and str(target) not in withheld
+            is_ready = (has_ended or before.get(path) == version) and str(target) not in unsaved
             if is_ready and self._published.get(path) != (version, _version(target)):
                 with suppress(FileNotFoundError):  # the process has just deleted it
                     self._replace(path, target)

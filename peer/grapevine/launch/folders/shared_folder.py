@@ -119,7 +119,7 @@ class SharedFolder:
                 self._take_over_if_ahead(has_succeeded=True)
             if self._is_publishing and not (is_written := self._publish(copy, has_ended=True)):
                 return False
-        self._ticket = self._ticket._replace(is_complete=has_succeeded and is_written and not self._reached().withheld)
+        self._ticket = self._ticket._replace(is_complete=has_succeeded and is_written and not self._reached().unsaved)
         return True
 
     def leave(self) -> None:
@@ -138,7 +138,7 @@ class SharedFolder:
 
     def _publish(self, copy: PrivateCopy, *, has_ended: bool) -> bool:
         try:
-            copy.publish(self._reached().withheld, has_ended=has_ended)
+            copy.publish(self._reached().unsaved, has_ended=has_ended)
         except OSError as error:
             if has_ended or not self._has_failed:
                 print_notice(f"can't write the results: {error}")

@@ -15,7 +15,7 @@ from grapevine.launch.ssh.results import Seen
 #: Notices of a script's process.
 JOINED: Final = re.compile(r"(?:joined|started a cluster) .*?as peer (\d+)")
 BEHIND: Final = re.compile(r"this machine .*fast-forward")
-WITHHELD: Final = re.compile(r"not written, because|this machine has ended before it got the weights")
+UNSAVED: Final = re.compile(r"not written, because|this machine has ended before it got the weights")
 IDLE, LEFT, INSIDE = "ended without a step", "has left the cluster", "ended inside its training loop"
 STOPPED: Final = "the script was stopped by"
 PAGE: Final = "web page of this peer"
@@ -24,7 +24,7 @@ LAST_LINES, LAST_BYTES = 20, 1 << 14
 
 class Attempt:
     """begins: whether it may begin the run. peer: its number in the cluster, after it has joined. was_behind: whether it has
-    fast-forwarded. differs: whether it has left the cluster to train alone. withheld: its notices about files that it has not written.
+    fast-forwarded. differs: whether it has left the cluster to train alone. unsaved: its notices about files that it has not written.
     is_idle: whether its script has ended without a step. is_dropped: whether its output and files count no longer. steps: as in `Ping`.
     is_early: whether its script has ended normally while the training goes on. lacks_mean: whether it has ended without the mean
     model of gossip. is_stopped: whether it has ended normally after a signal, as Lightning does. is_silent: whether its agent has
@@ -35,7 +35,7 @@ class Attempt:
         self.ended: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         self.lines, self.notices, self.seen = {1: Lines(), 2: Lines()}, Notices(), Seen()
         self.peer: str | None = None
-        self.was_behind, self.differs, self.is_dropped, self.withheld = is_late, False, False, ""
+        self.was_behind, self.differs, self.is_dropped, self.unsaved = is_late, False, False, ""
         self.is_idle, self.began_at = False, time.monotonic()
         self.steps, self.is_early, self.lacks_mean = 0, False, False
         self.is_stopped, self.is_silent, self.page = False, False, ""
@@ -56,12 +56,12 @@ class Attempt:
     @property
     def is_complete(self) -> bool:
         """Whether it has all results of the training."""
-        return self.has_succeeded and not (self.differs or self.is_idle or self.is_early or self.withheld)
+        return self.has_succeeded and not (self.differs or self.is_idle or self.is_early or self.unsaved)
 
     @property
     def rank(self) -> tuple[bool, ...]:
         """The attempt with the lowest rank has the most complete output and files."""
-        return self.differs, self.is_idle, self.is_early, bool(self.withheld), self.was_behind, not self.ready.is_shared
+        return self.differs, self.is_idle, self.is_early, bool(self.unsaved), self.was_behind, not self.ready.is_shared
 
     @property
     def last_lines(self) -> list[str]:
@@ -81,5 +81,5 @@ class Attempt:
         self.is_stopped |= sentence.startswith(STOPPED)
         self.is_idle |= IDLE in sentence
         self.lacks_mean |= INSIDE in sentence
-        if WITHHELD.match(sentence):
-            self.withheld += f"{sentence}\n"
+        if UNSAVED.match(sentence):
+            self.unsaved += f"{sentence}\n"

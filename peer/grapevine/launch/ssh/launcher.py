@@ -144,10 +144,10 @@ class Launcher:
                     where = f"; the results stay in {best.name}:{(await best.connection.ask(Keep(), Keep)).folder}"
                 self._terminal.notify(f"can't write {error.filename}: {error.strerror}{where}")
                 return True
-            for other in ranked if best.withheld else ():
+            for other in ranked if best.unsaved else ():
                 if other is not best and not other.differs:
                     with suppress(Lost, Unusable, OSError):
-                        await self._bring(other, lacking=best.withheld)
+                        await self._bring(other, lacking=best.unsaved)
                         self._terminal.notify(
                             f"files that {best.name} has not written were taken from {other.name}, if it has them"
                         )

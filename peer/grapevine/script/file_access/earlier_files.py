@@ -40,16 +40,16 @@ class EarlierFiles:
             else:
                 self.see_write(target)
 
-    def describe(self, withheld: Collection[Path]) -> dict[str, tuple[str, int]]:
+    def describe(self, unsaved: Collection[Path]) -> dict[str, tuple[str, int]]:
         """Return the files with right weights by their labels, for a checkpoint. Each has a time that separates it from its previous
         version. This is the middle between both, because each machine writes the file at another moment."""
-        self._labels = {path: text for path, text in self._labels.items() if path in withheld or os.path.lexists(path)}
+        self._labels = {path: text for path, text in self._labels.items() if path in unsaved or os.path.lexists(path)}
         self._replaced = {path: at for path, at in self._replaced.items() if at and path in self._labels}
         times = {path: min((at + (now := _time_of(path))) // 2, now) for path, at in self._replaced.items()}
         return {
             label: (os.path.relpath(path), times.get(path, 0))
             for path, label in self._labels.items()
-            if path not in withheld
+            if path not in unsaved
         }
 
     def expect(self, described: Mapping[str, tuple[str, int]]) -> None:

@@ -96,8 +96,8 @@ class StaleWeightGuard(OwnFiles):
 
     def describe(self) -> dict[str, Any]:
         """Return what `resume` needs, for a checkpoint."""
-        withheld, files = [*map(os.path.relpath, self._written)], self._earlier.describe(self._written)
-        return {"began at": self._began_at, "home": self._home, "withheld": withheld, "files": files}
+        unsaved, files = [*map(os.path.relpath, self._written)], self._earlier.describe(self._written)
+        return {"began at": self._began_at, "home": self._home, "withheld": unsaved, "files": files}
 
     def expect(self, described: Mapping[str, Any]) -> None:
         """Keep the files of the interrupted run until `resume`. A script that keeps only its newest ones would delete them."""

@@ -161,7 +161,7 @@ def test_text_and_older_checkpoints_are_written_moved_and_deleted_as_usual(
     assert capsys.readouterr().err == ""
 
 
-def test_a_folder_is_renamed_and_deleted_with_its_withheld_files(
+def test_a_folder_is_renamed_and_deleted_with_its_unsaved_files(
     script: Script, capsys: pytest.CaptureFixture[str]
 ) -> None:
     script.fall_behind()
