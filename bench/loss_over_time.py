@@ -30,7 +30,7 @@ from support.results_page import insert
 from support.runs import HERE, ROOT, Result, Run, commands, kill, started
 from workloads.dense import Device, make_network, read
 
-STEPS, KILLED_AT, MAX_SECONDS = 240, 50.0, 170.0
+STEPS, KILLED_AT, MAX_SECONDS = 240, 50.0, 200.0
 SCRIPT = f"snapshots.py --steps {STEPS}"
 DDP = Run("DDP", f"{SCRIPT} --straggler 1", "ddp, slow links", 4)
 #: Each run with its colour and the style of its line. The first one is the reference.
@@ -38,8 +38,14 @@ RUNS = {
     Run("one machine", SCRIPT, "alone"): ("#5c6470", "-"),
     DDP: ("#d55e00", "-"),
     replace(DDP, name="DDP with PowerSGD", script=f"{DDP.script} --power-rank 16"): ("#e69f00", "-"),
-    replace(DDP, name="the same without the straggler", script=f"{SCRIPT} --power-rank 16", machines=3): ("#e69f00", ":"),
-    Run("Grapevine --compress", f"{DDP.script} --machine {{peer}}", "slow links", 4, options="--compress"): ("#0072b2", "-"),
+    replace(DDP, name="the same without the straggler", script=f"{SCRIPT} --power-rank 16", machines=3): (
+        "#e69f00",
+        ":",
+    ),
+    Run("Grapevine --compress", f"{DDP.script} --machine {{peer}}", "slow links", 4, options="--compress"): (
+        "#0072b2",
+        "-",
+    ),
 }
 
 
@@ -115,7 +121,9 @@ def draw(results: Mapping[str, Result], path: Path) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--out", type=Path, default=HERE / "results" / "loss_over_time.json", help="a new file measures anew")
+    parser.add_argument(
+        "--out", type=Path, default=HERE / "results" / "loss_over_time.json", help="a new file measures anew"
+    )
     parser.add_argument("--insert", action="store_true")
     given = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that the processes of the current run are killed too

@@ -36,7 +36,9 @@ def read(name: str, header: int) -> Tensor:
 
 
 def make_network(device: Device) -> nn.Module:
-    return nn.Sequential(nn.Linear(784, WIDTH), nn.GELU(), nn.Linear(WIDTH, WIDTH), nn.GELU(), nn.Linear(WIDTH, 10), device)
+    return nn.Sequential(
+        nn.Linear(784, WIDTH), nn.GELU(), nn.Linear(WIDTH, WIDTH), nn.GELU(), nn.Linear(WIDTH, 10), device
+    )
 
 
 def with_ddp(network: nn.Module, power_rank: int | None) -> tuple[nn.Module, slice]:

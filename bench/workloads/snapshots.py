@@ -41,7 +41,7 @@ def main() -> None:
         rows = slice(step * BATCH, (step + 1) * BATCH)
         optimizer.param_groups[0]["lr"] = 3e-4 * (1 - (step - 1) / given.steps)
         optimizer.zero_grad()
-        nn.functional.cross_entropy(model(images[rows][own] / 255 - 0.29), labels[rows][own]).backward()
+        nn.functional.cross_entropy(model(images[rows][own] / 255 - 0.29), labels[rows][own]).backward()  # type: ignore[no-untyped-call]
         optimizer.step()
         if step % SAVED_EVERY == 0 and not given.machine:
             save((time.monotonic(), network.state_dict()), Path(f"step-{step}.pt"))
