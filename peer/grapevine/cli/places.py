@@ -117,7 +117,7 @@ def check_place(given: Mapping[str, Any], *, has_hosts: bool, has_tasks: bool) -
         raise ConfigError("--listen: this option needs --join, with the address that the other machines use")
     for name in ONLY_WITH_HOSTS:
         if given[name] and not has_hosts:
-            raise ConfigError(f"--{name}: this option needs --hosts or --hostfile")
+            raise ConfigError(f"--{name}: this option needs --hosts or --hostfile, before the script {given['script']}")
     if has_hosts or has_tasks:
         return
     if given["port"] is not None:

@@ -195,7 +195,8 @@ class DaemonConnection:
                     self.on_frozen(message)
                 case Others(num_others):
                     if num_others != self.num_others:
-                        print_notice(f"connected to {_peers(num_others)} now")
+                        cause = "a peer has left or is lost; " * (num_others < self.num_others)
+                        print_notice(f"{cause}connected to {_peers(num_others)} now")
                     self.num_others = num_others
                 case _:
                     if self._is_far_behind and isinstance(message, Start | Summed):

@@ -120,6 +120,26 @@ async def test_hosts_with_one_home_install_once_and_a_changed_source_needs_no_in
     assert {path.name for path in world.home.glob("*/*")} == {"pip", "grapevine-environments"}
 
 
+async def test_a_changed_environment_installs_only_the_difference(world: World) -> None:
+    world.add("rare", "1")
+    world.publish("rare", "1")
+    first = await world.install()
+    shutil.rmtree(world.site / "rare-1.dist-info")
+    world.add("rare", "2")
+    world.variables["PIP_FIND_LINKS"] = "wheels"
+    with pytest.raises(ConfigError, match="no folder wheels"):
+        await world.install()
+    os.mkdir("wheels")
+    shutil.move(world.publish("rare", "2"), "wheels")
+    os.symlink("can't be sent", "wheels/heavy-1-py3-none-any.whl")
+    shutil.rmtree(world.index)
+    second = await world.install()
+    assert values(first, "heavy", "rare") == ["1", "1"]
+    shutil.rmtree(Path(first).parents[2])
+    assert values(second, "heavy", "rare") == ["1", "2"]
+    assert output(Path(second).with_name("heavy")) == ["first"]
+
+
 async def test_each_kind_of_package_arrives(world: World, tmp_path: Path) -> None:
     shutil.rmtree(world.site / "grapevine_train-1.dist-info")
     world.add("grapevine_train", "3")  # from a wheel

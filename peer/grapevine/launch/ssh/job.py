@@ -72,7 +72,7 @@ class Job:
             return "add --install, which gives it the packages of this machine"
         if self.install.message.requirements:
             return "add its package to the file of --requirements"
-        return "install its package on this machine, or list the packages with --requirements FILE"
+        return "a line above names its package if the host can't install it; otherwise install it on this machine"
 
     @cached_property
     def folders(self) -> list[Path]:

@@ -178,7 +178,7 @@ class Supervisor:
                     await self._run_once(host, connection, ready, is_late=is_late)
             except Lost as lost:
                 if self._states[host] != "lost" and not self.is_ending:
-                    self._terminal.notify(f"can't reach {host.name}: {lost}; trying again while the others train")
+                    self._terminal.notify(f"can't reach {host.name}: {lost}; trying again as long as the run lasts")
                 self._states[host] = "lost"
             except Unusable as unusable:
                 self._terminal.notify(f"{host.name} takes no part: {unusable}")

@@ -64,9 +64,9 @@ class Installations:
 
     async def _upload(self, name: str, connection: Connection, files: Sequence[str]) -> None:
         try:
-            for file in filter(self._plan.files.__contains__, files):
+            for number, file in enumerate(filter(self._plan.files.__contains__, files), 1):
                 for part, data in _parts(file, self._plan.files[file]):
-                    self._show(name, f"receiving {pip_runs.name_of(Path(file).name)}")
+                    self._show(name, f"receiving file {number} of {len(files)}")
                     await connection.send(part, data)
         except OSError as error:
             raise Unusable(f"can't copy {error.filename} to it: {error.strerror}") from None

@@ -2,7 +2,7 @@
 
 An environment has two layers, and each is named by a hash of its content. The base has the packages from an index. A small layer inside it
 has Grapevine and the other packages from the launcher, so a change of these does not install torch again. Neither replaces a package that
-a running script may use."""
+a running script may use. A new base gets the unchanged packages of earlier ones as hard links."""
 
 from __future__ import annotations
 
@@ -64,6 +64,20 @@ def _building(layer: Path, packages: list[str]) -> Iterator[list[str]]:
             shutil.rmtree(layer, ignore_errors=True)
 
 
+def _share(file: Path, old: Path, new: Path) -> None:
+    """Give a layer the file of another one, unless it has its own. A script gets the Python of its layer."""
+    if (own := new / file.relative_to(old)).exists():
+        return
+    own.parent.mkdir(parents=True, exist_ok=True)
+    if file.parent == old / "bin" and (data := file.read_bytes()).startswith(b"#!"):
+        own.write_bytes(data.replace(bytes(old / "bin"), bytes(new / "bin")))
+        own.chmod(0o755)
+    elif new.is_relative_to(old):
+        own.symlink_to(file)
+    else:
+        own.hardlink_to(file)
+
+
 class Environment:
     """The environment of a plan on this host. Raises OSError."""
 
@@ -78,7 +92,8 @@ class Environment:
                 fcntl.flock(probe, fcntl.LOCK_SH)
             except OSError:
                 kind.append(platform.node())
-        self._base = cache / hashlib.sha256(repr((plan.key, kind)).encode()).hexdigest()[:12]
+        self._kind = hashlib.sha256(repr(kind).encode()).hexdigest()[:8]
+        self._base = cache / f"{self._kind}-{plan.key}"
         self._top, self._work = self._base / plan.wheels_key, self._base.with_suffix(".tmp")
 
     def make(self) -> Path:
@@ -108,11 +123,12 @@ class Environment:
     def _make_base(self, pip: Pip) -> None:
         plan, base = self._plan, self._base
         with _building(base, plan.pins) as lacking:
+            self._link_earlier(lacking)
             what = "the requirements" if plan.requirements else f"{len(lacking)} package{'s' * (len(lacking) != 1)}"
             self._link.send(Progress(f"installing {what} in {base}", is_notice=True))
             is_new, names = not (base / STATE).exists(), tuple(map(name_of, lacking))
             if is_new or any(name_of(Path(each).name).startswith(names) for each in plan.files):
-                self._link.fetch(plan.files, self._work)
+                self._link.fetch(self._archives_for(lacking), self._work)
             if plan.requirements:
                 self._install_requirements(pip)
                 return
@@ -121,6 +137,26 @@ class Environment:
             failed = pip.install_each(base, pins, "--no-deps", "--ignore-installed")
             if is_new or {*failed} != {*lacking}:
                 lacking[:] = failed + self._install_for_platform(pip)
+
+    def _link_earlier(self, lacking: list[str]) -> None:
+        """Take the packages that an earlier base has in the same version, and remove them from the list."""
+        for earlier in self._base.parent.glob(f"{self._kind}-*"):
+            if earlier == self._base or _left_out(earlier) is None:
+                continue
+            for package in distributions(path=[str(site_of(earlier))]):
+                pin = f"{name_of(package.name)}=={package.version}"
+                if pin in lacking and package.files and not package.read_text("direct_url.json"):
+                    with suppress(OSError, ValueError):  # then pip installs it
+                        for file in package.files:
+                            _share(Path(os.path.normpath(file.locate())), earlier, self._base)
+                        lacking.remove(pin)
+
+    def _archives_for(self, lacking: list[str]) -> list[str]:
+        """Return the files to fetch from the launcher. A package that is built from its source may need any of them."""
+        files, present = self._plan.files, {*map(name_of, {*self._plan.pins} - {*lacking})}
+        if all(name.endswith(".whl") for name in files):
+            return [name for name in files if name_of(Path(name).name) not in present]
+        return files
 
     def _install_requirements(self, pip: Pip) -> None:
         lines, constraints = self._plan.requirements, self._file("constraints", self._plan.constraints)
@@ -149,12 +185,8 @@ class Environment:
             lacking[:] = pip.install_each(top, lacking, "--no-deps", "--ignore-installed", "--no-index")
             (site_of(top) / "base.pth").write_text(f"import site; site.addsitedir({str(site_of(base))!a})\n")
             for program in (base / "bin").iterdir():  # commands such as `accelerate` must see both layers
-                if program.is_file() and not (own := top / "bin" / program.name).exists():
-                    if (data := program.read_bytes()).startswith(b"#!"):
-                        own.write_bytes(data.replace(bytes(base / "bin"), bytes(top / "bin")))
-                        own.chmod(0o755)
-                    else:
-                        own.symlink_to(program)
+                if program.is_file():
+                    _share(program, base, top)
 
     def _file(self, name: str, lines: Sequence[str]) -> str:
         (self._work / name).write_text("\n".join(lines))
