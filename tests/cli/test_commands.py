@@ -211,6 +211,7 @@ def test_lines_are_not_wrapped_without_a_terminal(grapevine: Grapevine) -> None:
         (["top", "127.0.0.1:1"], 4, "no peer answers at 127.0.0.1:1"),
         (["top", "127.0.0.1:70000"], 2, "'127.0.0.1:70000' is not an address of a peer"),
         (["up", "--config", "missing.toml"], 2, "grapevine init"),
+        (["run", "--instal", "train.py"], 2, "there is no option --instal; did you mean --install?"),
         (["run", "--epochs", "3", "train.py"], 2, "there is no option --epochs; write the options of the script after"),
         (["run", "--certificates", "nowhere", "train.py"], 2, "--certificates"),
         (["run", "--local", "33", "train.py"], 2, "--local: a cluster has at most 32 machines, not 33"),

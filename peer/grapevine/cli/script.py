@@ -7,6 +7,7 @@ import re
 import secrets
 import shutil
 from collections.abc import Mapping, Sequence
+from difflib import get_close_matches
 from itertools import takewhile
 from pathlib import Path
 from typing import Annotated, Any
@@ -219,6 +220,10 @@ def _check_words(words: Sequence[str], typed: Mapping[str, Any], hosts: str | No
                 raise ConfigError(
                     f"{why_not(name)}, or write it after the name of the script if it is one of its options"
                 )
+        if close := get_close_matches(option, map(flag, (*SCRIPT_OPTIONS, *ONLY_OF_SCRIPTS, *OF_LAUNCHERS)), 1, 0.85):
+            raise ConfigError(
+                f"there is no option {script}; did you mean {close[0]}? Options of the script follow its name"
+            )
         raise ConfigError(f"there is no option {script}; write the options of the script after its name")
     names = list(takewhile(lambda word: not (os.path.exists(word) or word.startswith("-")), words))
     if hosts and names and not shutil.which(script) and any(map(_is_script, words[len(names) :][:1])):

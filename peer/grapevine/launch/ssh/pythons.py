@@ -62,7 +62,9 @@ def agent_search(pythons: Sequence[str]) -> Search:
     with suppress(ValueError, RuntimeError):
         same.append(f"~/{Path(sys.executable).relative_to(Path.home())}")
     script = _script(pythons, same, "-P -c 'import grapevine.launch.ssh'", "-P -m grapevine.launch.ssh.agent")
-    return Search(script, pythons, f"Grapevine {__version__}; add --install, which makes or reuses an environment in its cache")
+    return Search(
+        script, pythons, f"Grapevine {__version__}; add --install, which makes or reuses an environment in its cache"
+    )
 
 
 def installer_search(pythons: Sequence[str], program: str) -> Search:

@@ -39,7 +39,9 @@ def make_plan(file: Path | None, variables: Mapping[str, str]) -> Plan:
     if links := variables.get("PIP_FIND_LINKS"):
         for each in links.split():
             if not (re.match(r"[/~]|\w+:", each) or Path(each).is_dir()):
-                raise ConfigError(f"--env PIP_FIND_LINKS: there is no folder {each} here; a folder of the hosts needs an absolute path")
+                raise ConfigError(
+                    f"--env PIP_FIND_LINKS: there is no folder {each} here; a folder of the hosts needs an absolute path"
+                )
         variables["PIP_FIND_LINKS"] = " ".join(wanted.send_folder(each, Path()) or each for each in links.split())
     if file is None:
         pins = {name: pin for name in sorted(installed.keys() - {GRAPEVINE}) if (pin := _pin(installed[name]))}
