@@ -27,8 +27,28 @@ pygments_dark_style = "github-dark"
 #: The navigation of the site. Sphinx needs it in a page, where GitHub would show it as code.
 NAVIGATION = {
     "": ["getting-started"],
-    "Guides": ["own-script", "own-task", "several-machines", "docker", "monitoring", "comparing"],
-    "Reference": ["options", "algorithms", "results", "metrics", "report", "log-events", "exit-codes", "glossary"],
+    "Guides": [
+        "own-script",
+        "speed",
+        "gossip",
+        "start-a-cluster",
+        "own-task",
+        "several-machines",
+        "docker",
+        "monitoring",
+        "comparing",
+    ],
+    "Reference": [
+        "options",
+        "limits",
+        "algorithms",
+        "results",
+        "metrics",
+        "report",
+        "log-events",
+        "exit-codes",
+        "glossary",
+    ],
     "Contributing": ["architecture", "add-an-algorithm", "benchmarks"],
 }
 

@@ -1,4 +1,4 @@
-"""Grapevine: peer-to-peer data-parallel training for PyTorch that does not wait for stragglers.
+"""Grapevine: peer-to-peer data-parallel training for PyTorch on unlike and unreliable machines.
 
 `grapevine.join` connects a training loop of the user to a cluster (grapevine/script/own_loop.py). `grapevine.part` returns this machine's
 shard of a batch that the loop makes itself (grapevine/script/cluster.py).

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from grapevine.script.file_access import functions
 from tests.conftest import Grapevine
 from tests.ports import free_address
 
@@ -26,7 +27,7 @@ COMMANDS = [
 #: All options on these pages must be options of `grapevine` or of a benchmark. Other pages also mention options of other programs.
 PAGES = [
     *("getting-started.md", "guides/own-task.md", "guides/several-machines.md", "guides/comparing.md"),
-    *("reference/algorithms.md", "reference/results.md"),
+    *("reference/algorithms.md", "reference/results.md", "reference/limits.md", "guides/speed.md"),
 ]
 MOST_WORDS = 900
 #: The time limit of an example in seconds. Most examples need only a few seconds, but a busy machine can be much slower.
@@ -60,6 +61,17 @@ def test_the_readme_is_short() -> None:
     """The limit is for all words, including those in code and tables."""
     text = re.sub(r"<!--.*?-->|\]\([^)]*\)", " ", README, flags=re.DOTALL)
     assert len(re.findall(r"\w[\w.,:'/=-]*", text)) <= MOST_WORDS
+
+
+def test_the_page_of_limits_names_all_that_is_patched() -> None:
+    page = (ROOT / "docs/reference/limits.md").read_text().partition("## What Grapevine patches")[2]
+    code = "".join(path.read_text() for path in (ROOT / "peer/grapevine/script").rglob("*.py"))
+    names = set(re.findall(r'patched\([\w.]+, "(\w+)"', code))
+    names |= {
+        name for key, group in vars(functions).items() if key.isupper() and key != "SAVE_ARGUMENTS" for _, name in group
+    }
+    assert {"__call__", "rmtree"} <= names
+    assert names <= set(re.findall(r"\w+", page))
 
 
 def test_the_page_of_the_package_needs_no_other_file() -> None:
@@ -100,17 +112,39 @@ def test_the_two_machines_of_the_guide_train_together(folder: Path) -> None:
         assert "all 2 peers are ready" in output
 
 
+def output_of_survivor(commands: str, folder: Path, sign: str) -> str:
+    """Run two commands of the README, with free ports. The first is killed when the second prints the sign, instead of after its time."""
+    addresses = {old: free_address() for old in ("127.0.0.1:7000", "127.0.0.1:7001")}
+    commands = re.sub("|".join(addresses), lambda old: addresses[old[0]], commands)
+    lines = [re.sub(r"timeout -s KILL \d+ | &$", "", line) for line in commands.splitlines()]
+    killed, survivor = (start(f". .venv/bin/activate\nexec env {line}", folder) for line in lines)
+    with killed, survivor:
+        try:
+            assert survivor.stdout is not None
+            assert any(re.search(sign, line) for line in survivor.stdout)
+            assert killed.poll() is None
+            killed.kill()
+            output: str = survivor.stdout.read()
+            assert survivor.wait() == 0, output
+        finally:
+            killed.kill()
+            survivor.kill()
+    return output
+
+
+@pytest.mark.scripts
+@pytest.mark.timeout(400)
+def test_the_script_of_the_readme_survives_with_the_stated_loss(folder: Path) -> None:
+    commands = block(README, "sh", "forecast.py").replace("--join", "--min-peers 2 --join")
+    (loss,) = re.findall(r"loss of plain `python`, ([\d.]+)", README)
+    assert f"validation loss {loss}" in output_of_survivor(commands, folder, "one other peer")
+
+
 @pytest.mark.slow
 @pytest.mark.processes
-def test_the_standalone_peers_of_the_readme_train_together(folder: Path) -> None:
-    """The commands are those of the README, except for ports and duration."""
-    script = block(README, "sh", "grapevine peer").replace("--max-seconds 20", "--max-seconds 2")
-    addresses = {old: free_address() for old in ("127.0.0.1:7000", "127.0.0.1:7001")}
-    script = re.sub("|".join(addresses), lambda old: addresses[old[0]], script)
-    done = start(f". .venv/bin/activate\n{script}wait $!", folder)
-    output, _ = done.communicate(timeout=MAX_SECONDS)
-    assert done.returncode == 0, output
-    assert output.count("all 2 peers are ready") == 2
+def test_a_standalone_peer_of_the_readme_survives_the_other_one(folder: Path) -> None:
+    commands = block(README, "sh", "grapevine peer").replace("--max-seconds 30", "--max-seconds 5")
+    assert "lost its link to peer 1" in output_of_survivor(commands, folder, "all 2 peers are ready")
 
 
 def test_every_option_in_the_documentation_exists() -> None:
@@ -119,10 +153,16 @@ def test_every_option_in_the_documentation_exists() -> None:
     from grapevine.cli.app import app
 
     commands = get_command(app).commands.values()  # type: ignore[attr-defined]
-    known = {"--help"} | {
+    known = {"--help", "--detach", "--wait"} | {
         option for command in commands for each in command.params for option in (*each.opts, *each.secondary_opts)
     }
-    for source in ("bench/race.py", "bench/agreement.py", "bench/soak.py", "bench/scripts.py", "examples/sites.py"):
+    for source in (
+        "bench/race.py",
+        "bench/agreement.py",
+        "bench/soak.py",
+        "bench/support/tables.py",
+        "examples/sites.py",
+    ):
         known |= set(re.findall(r'"(--[a-z-]+)"', (ROOT / source).read_text()))
     for document in ("README.md", *(f"docs/{page}" for page in PAGES)):
         named = set(re.findall(r"(?<![\w-])--[a-z-]+[a-z]", re.sub(r"<!--.*?-->", "", (ROOT / document).read_text())))

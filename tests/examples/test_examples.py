@@ -92,7 +92,7 @@ def test_a_site_alone_learns_only_its_own_classes(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.processes
-def test_the_first_example_of_the_readme_learns_in_a_cluster(tmp_path: Path) -> None:
+def test_the_forecast_learns_in_a_cluster(tmp_path: Path) -> None:
     """A prediction of zero has the loss 1.5."""
     words = ["examples/forecast.py", "--epochs", "1"]
     with machines(tmp_path) as machine:

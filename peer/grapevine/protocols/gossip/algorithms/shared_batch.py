@@ -1,5 +1,5 @@
 """Shared batches: each peer computes a part of every batch, in proportion to its speed. Then all make the same step with the gradient of
-the whole batch (He & Dube 2022, arXiv 2211.00889).
+the whole batch.
 
 The protocol is in protocols/shared_batches. With common data, the others compute the rows of a straggler, so the result is that
 of one machine.
