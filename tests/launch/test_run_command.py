@@ -38,7 +38,7 @@ async def test_if_the_first_copy_fails_the_others_end_and_leave_no_files(
         lambda number, request, words: [sys.executable, "-I", "-S", "-c", PROGRAM, str(number), FILES],
     )
     request = ClusterRequest([free_address()], {"metrics_port": -1}, num_loops=2)
-    assert await launcher.launch(request, [], is_module=False, log_dir=None) == 3
+    assert await launcher.launch(request, ["train.py"], is_module=False, log_dir=None) == 3
     assert os.listdir(tmp_path) == []
 
 

@@ -3,25 +3,29 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 import stat
 import time
 from collections.abc import Iterator, Sequence
 from functools import partial
+from importlib import resources
 from pathlib import Path
 from typing import Final
 
-from grapevine.launch.ssh import messages, transfer
+from grapevine.launch.ssh import transfer
 from grapevine.launch.ssh.connection import Connection, Unusable, connect
-from grapevine.launch.ssh.install import installer, link, pip_runs
 from grapevine.launch.ssh.install.plan import Plan
 from grapevine.launch.ssh.messages import Installed, Message, Output, Part, Progress
 from grapevine.launch.ssh.pythons import installer_search
 from grapevine.launch.ssh.terminal import Terminal
-from grapevine.system import version
 
-#: The modules that a host gets as text, each after those that it imports.
-MODULES: Final = (version, messages, transfer, link, pip_runs, installer)
+#: The modules that a host gets as text, each after those that it imports. This machine may be unable to import them.
+MODULES: Final = (
+    "system.version",
+    *(
+        f"launch.ssh.{name}"
+        for name in ("messages", "transfer", "install.link", "install.pip_runs", "install.installer")
+    ),
+)
 LOADER: Final = """
 import sys, types
 for name, source in {sources!a}:
@@ -39,7 +43,7 @@ class Installations:
 
     def __init__(self, plan: Plan, pythons: Sequence[str], terminal: Terminal) -> None:
         self._plan, self._terminal = plan, terminal
-        sources = [(module.__name__, inspect.getsource(module)) for module in MODULES]
+        sources = [(f"grapevine.{name}", _source(name)) for name in MODULES]
         self._search = installer_search(pythons, LOADER.format(sources=sources))
         self._states: dict[str, str] = {}  # of the hosts that install now
         self._shown, self._shown_at = "", time.monotonic()
@@ -90,6 +94,10 @@ class Installations:
         if time.monotonic() >= self._shown_at + (SAME_SECONDS if line == self._shown else PROGRESS_SECONDS):
             self._shown, self._shown_at = line, time.monotonic()
             self._terminal.notify(line)
+
+
+def _source(module: str) -> str:
+    return resources.files("grapevine").joinpath(f"{module.replace('.', '/')}.py").read_text("utf-8")
 
 
 def _parts(name: str, file: bytes | Path) -> Iterator[tuple[Part, bytes]]:
