@@ -86,4 +86,4 @@ def test_a_small_device_needs_memory_only_for_its_own_rows(machine: Start) -> No
     output = machine(*RUN, "--local", "2", DEEP, *words, "memory={peer}").finish()
     assert_as_alone(machine, [output], *words, "memory=1")
     assert "the device has no memory for 48 samples of Model" in output
-    assert printed("sums", output)["done"], output
+    assert printed("sums", output).get("done"), output

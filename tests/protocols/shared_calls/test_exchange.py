@@ -12,7 +12,18 @@ from hypothesis import strategies as st
 
 from grapevine.protocols.shared_calls.exchange import GRACE, Exchange, is_valid
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
-from grapevine.protocols.shared_calls.messages import Division, Entry, Shards, Status, join, split
+from grapevine.protocols.shared_calls.leader import Leader, Options
+from grapevine.protocols.shared_calls.messages import (
+    Compute,
+    Division,
+    Entry,
+    Message,
+    Plan,
+    Shards,
+    Status,
+    join,
+    split,
+)
 
 RIGHT, WRONG = Fingerprint(weights=(1.0,)), Fingerprint(weights=(2.0,))
 EQUAL = {0: 4, 1: 4, 2: 4}
@@ -135,3 +146,13 @@ def test_further_processes_do_not_outvote_the_first_one() -> None:
         exchange.add(machine, computed(EQUAL, [machine], mark), 0.0)
     statuses = {machine: Status(is_secondary=machine > 0) for machine in EQUAL}
     assert [(machine, each.shards) for machine, each in exchange.assign(statuses, 0.0)] == [(0, (0, 1, 2))]
+
+
+@pytest.mark.parametrize("lacks_memory", [False, True])
+def test_a_secondary_computes_the_rows_of_its_first_process_only_if_that_lacks_memory(lacks_memory: bool) -> None:
+    sent, division = list[tuple[int, Message]](), {0: 4, 1: 4}
+    leader = Leader(0, Options(), lambda machine, message: sent.append((machine, message)))
+    leader.follow(Plan({0: {0: 1.0, 1: 1.0}}))
+    leader.add(1, computed(division, [1]), 0.0)
+    leader.proceed({0: Status((1, 0), lacks_memory=lacks_memory), 1: Status((1, 0), is_secondary=True)}, 0.0)
+    assert sent == [(1, Compute((1, 0), division, (1, 0)))] * lacks_memory

@@ -131,6 +131,9 @@ class Leader:
     def _proceed(self, position: Position, statuses: Mapping[int, Status], now: float) -> float:
         exchange = self._open[position]
         able = {slot for slot, status in statuses.items() if status.position <= position and not status.has_ended}
+        # A machine without the memory for this call waits for its entry, so the entry must not wait for that machine.
+        waiters = {slot for slot in able if statuses[slot].lacks_memory and statuses[slot].position == position}
+        able -= waiters - exchange.received.keys()
         for machine in exchange.received.keys() - able:
             exchange.give_up(machine)
             exchange.received.pop(machine, None)
@@ -143,9 +146,8 @@ class Leader:
         if lacks_machines and now < exchange.opened_at + START_SECONDS:
             return exchange.opened_at + START_SECONDS
         if (_essential(statuses) & able) - exchange.received.keys():
-            return (
-                math.inf
-            )  # a machine holds for a limited time, and secondaries are useless without their first process
+            # A machine holds for a limited time, and secondaries are useless without their first process.
+            return math.inf
         joining = self._agreement.awaited(exchange.received, statuses)
         deadlines = {
             machine: exchange.deadline(machine, self._extra(machine, statuses[machine], machine in joining))
@@ -208,7 +210,10 @@ class Leader:
         for machine in exchange.received:
             self._standing(machine).on_time = entry.position
         # A machine that has computed the call whole is ahead. It waits at its next one, so it must keep its rows.
-        behind = {slot for slot, status in statuses.items() if status.position <= entry.position}
+        # So must one that lacks memory, because it could not compute the whole calls of a plan without it.
+        behind = {
+            slot for slot, status in statuses.items() if status.position <= entry.position and not status.lacks_memory
+        }
         for machine in (exchange.late | exchange.faulty) & behind:
             self._standing(machine).miss(now)
         for machine in exchange.faulty:
