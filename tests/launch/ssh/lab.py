@@ -17,6 +17,8 @@ from typing import Final
 import torch
 from support import slow_links
 
+from grapevine.launch.ssh.messages import SILENT_SECONDS
+
 PATIENCE_SECONDS: Final = 240.0
 ROOT: Final = Path(__file__).parents[3]
 GUIDE: Final = (ROOT / "docs/guides/start-a-cluster.md").read_text()
@@ -129,7 +131,19 @@ class Lab:
             self.kill(name)
 
     def leftovers(self) -> list[object]:
-        """Return the processes and the files of Grapevine on the hosts."""
+        """Return the processes and the files of Grapevine on the hosts.
+
+        The command does not wait for an agent that is still starting. That one has no files and no script, and ends by itself."""
+        end = time.monotonic() + SILENT_SECONDS / 2
+        while (
+            (found := self._on_hosts())
+            and all("grapevine.launch.ssh" in str(each) for each in found)
+            and time.monotonic() < end
+        ):
+            time.sleep(0.1)
+        return found
+
+    def _on_hosts(self) -> list[object]:
         return [
             each
             for name in NAMES[1:]
