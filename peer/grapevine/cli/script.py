@@ -104,6 +104,15 @@ KeepTraining = Annotated[
         rich_help_panel=GOSSIP,
     ),
 ]
+TrustOptimizer = Annotated[
+    bool | None,
+    switch(
+        "--trust-optimizer",
+        "With --partition own: declare that a custom optimizer adds no clipping or noise, so that the sites may exchange the "
+        "gradients that it gets.",
+        rich_help_panel=GOSSIP,
+    ),
+]
 MixGradients = Annotated[
     bool | None,
     switch(
@@ -149,6 +158,7 @@ def run(
     resume_changed: ResumeChanged = None,
     site_steps: SiteSteps = None,
     keep_training: KeepTraining = None,
+    trust_optimizer: TrustOptimizer = None,
     mix_gradients: MixGradients = None,
 ) -> None:
     """Run an unmodified PyTorch script, which trains its model together with the same script on other machines."""

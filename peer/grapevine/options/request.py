@@ -49,6 +49,7 @@ class ClusterRequest(NamedTuple):
     torchrun: bool = False
     site_steps: int = 0
     keeps_training: bool = False
+    trusts_optimizer: bool = False
     mix_gradients: bool | None = None
     run: str | None = None
     script: str = ""

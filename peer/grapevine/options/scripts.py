@@ -54,7 +54,7 @@ OF_GOSSIP: Final = (
     *(name for name, option in CHOICE_OPTIONS.items() if option.choice in ("topology", "closing")),
 )
 SCRIPT_OPTIONS: Final = tuple(name for name in OPTIONS if name in (*OF_ALL, *OF_GOSSIP))
-_OF_SITES: Final = ("site_steps", "keep_training")
+_OF_SITES: Final = ("site_steps", "keep_training", "trust_optimizer")
 
 _OWN_STEP: Final = "needs the gradients and makes the step itself, but a script has its own optimizer; use dpsgd"
 #: The algorithms that can't work with the optimizer of a script, and why.
@@ -146,6 +146,7 @@ class ScriptOptions:
             site_steps=given.get("site_steps", 0),
             mix_gradients=given.get("mix_gradients"),
             keeps_training=given.get("keep_training", False),
+            trusts_optimizer=given.get("trust_optimizer", False),
         )
 
     def _size(self, total: int | None, *, is_open: bool) -> dict[str, int]:
@@ -239,11 +240,12 @@ def _implied(given: Mapping[str, Any]) -> dict[str, Any]:
     else:
         implied = {**LOCAL_STEPS} if str(given.get("local_steps", 1)) != "1" else {"algorithm": SHARED_BATCH}
     if implied["algorithm"] != SHARED_BATCH:
-        implied["weighting"] = "peers" if has_own_data or implied["algorithm"] == "relay" else "samples"
+        implied["weighting"] = "peers" if implied["algorithm"] == "relay" else "samples"
         is_needed = has_own_data or ("min_peers" in given and implied["algorithm"] not in OPEN_SIZE)
         implied["start_timeout"] = PATIENT_SECONDS if is_needed else START_SECONDS
     has_local_steps = str(given.get("local_steps", 1)) != "1" or implied["algorithm"] in ("slowmo", "diloco", "noloco")
-    if has_own_data and has_local_steps:  # in a single round without a site, the model can forget it
+    # In a single round without a site, the model can forget it.
+    if has_own_data and (has_local_steps or implied["algorithm"] == "ring-all-reduce"):
         implied["closing"] = "barrier"
     return implied
 
@@ -263,7 +265,7 @@ def _refusals(config: Config, given: Mapping[str, Any]) -> Iterator[str]:
         yield f"--partition: {config.partition} needs the labels of a task; use iid, or own with a data set on each machine"
     if given.get("split") not in (None, "calls", "loader"):
         yield f"--split: use calls or loader, not {given['split']!r}"
-    for name in ("full_precision", "resume_changed", "torchrun", "keep_training", "mix_gradients"):
+    for name in ("full_precision", "resume_changed", "torchrun", "keep_training", "trust_optimizer", "mix_gradients"):
         if not isinstance(given.get(name, False), bool):
             yield f"{flag(name)}: use true or false, not {given[name]!r}"
     for name in ("min_batch_norm", "site_steps"):
