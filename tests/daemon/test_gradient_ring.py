@@ -38,9 +38,9 @@ class Site:
         for slot, part in zip(SLOTS, self.pending.parts(SLOTS, values), strict=True):
             self.pending.add(slot, part, weight, is_present=True)
 
-    def wait(self, step: int, rate: float = 0.1, mark: float = 1.0) -> None:
-        offer = Offer((step, 0), True, (0, 0), 1.0, settings=f"rate {rate}", rate=rate, marks=(mark,) * NUM_MARKS)
-        self.ring.request = offer, SLOTS
+    def wait(self, step: int, rate: float = 0.1, mark: float = 1.0, stride: float = 1.0) -> None:
+        offer = Offer((step, 0), (0, 0), 1.0, settings=f"rate {rate}", rate=rate, marks=(mark,) * NUM_MARKS)
+        self.ring.request = offer._replace(stride=stride), SLOTS
 
 
 def run_round(sites: list[Site], lost_at: int = -1) -> None:
@@ -89,6 +89,18 @@ def test_a_straggler_contributes_what_it_has_finished(weighting: str, lost_at: i
     torch.testing.assert_close(entry.mean.values, weights @ values / weights.sum())
     assert entry.settings == "rate 0.3"
     assert [each.ring.source for each in sites[:4]] == [None, 0, None, None]
+
+
+@pytest.mark.parametrize("has_largest", [True, False])
+def test_the_largest_present_site_sets_the_divisor_and_the_settings(has_largest: bool) -> None:
+    sites, values, strides = [Site(peer) for peer in range(3)], gradients(3), (20.0, 10.0, 1.0)
+    for site, own, stride in zip(sites, values, strides, strict=True):
+        site.add(own, 8.0)
+        site.wait(1, rate=stride, stride=stride)
+    run_round(sites, -1 if has_largest else 0)
+    entry = common(sites[:2], 1)
+    torch.testing.assert_close(entry.mean.values, values.sum(0) / 1.15 if has_largest else values[:2].sum(0) / 1.5)
+    assert entry.settings == ("rate 1.0" if has_largest else "rate 10.0")
 
 
 @pytest.mark.parametrize("count", [2, 3, 5])

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple, TypeAlias
 from grapevine.allreduce.contribution import Shapes, Sum
 from grapevine.balancing.shards import Share
 from grapevine.members.absence import Absence
+from grapevine.members.site_lengths import Lengths, SitePlan
 
 #: The `position` of a run that has ended the phase in which the loop is.
 LATER_PHASE: Final = 1 << 40
@@ -55,20 +56,8 @@ class Model(NamedTuple):
     shapes: Shapes = ()
 
 
-class Lengths(NamedTuple):
-    """The steps of a site's training loop, and the batches of its epoch; 0: unknown. The reply has the smallest ones of all sites."""
-
-    planned: int = 0
-    epoch: int = 0
-
-    def over(self, shortest: Lengths) -> float:
-        """Return how many gradients this site accumulates for a step."""
-        ratios = (max(own / least, 1.0) for own, least in zip(self, shortest, strict=True) if least)
-        return next(ratios, 1.0)
-
-
-#: The reply in a run whose checkpoints have the format 1 of `ScriptOptimizer`.
-OLD_RUN: Final = Lengths(-1, -1)
+#: The reply to `Lengths` in a run whose checkpoints have the format 1 of `ScriptOptimizer`.
+OLD_RUN: Final = SitePlan(former_steps=-1)
 #: The number of a step, from 1, and that of a sum in this step.
 SumKey: TypeAlias = tuple[int, int]
 #: The flag of a slot whose optimizer makes a step: without a gradient, and with one.
@@ -87,13 +76,12 @@ class MixGradient(NamedTuple):
 
 
 class Offer(NamedTuple):
-    """The loop has written a gradient for the sum `key`. applies: it waits for this sum; otherwise it accumulates.
+    """The loop has written a gradient for the sum `key`, and waits for this sum. stride: that of its `SitePlan`.
 
     applied: the last sum in its weights. overflows: its GradScaler must skip the step. settings: as in `Contribution`, with this
     learning `rate`. marks: half of NUM_MARKS are weights, and the others are norms of tensors."""
 
     key: SumKey
-    applies: bool
     applied: SumKey
     weight: float
     is_finite: bool = True
@@ -101,6 +89,7 @@ class Offer(NamedTuple):
     settings: str = ""
     rate: float = 0.0
     marks: tuple[float, ...] = ()
+    stride: float = 1.0
 
 
 class Gain(NamedTuple):
@@ -160,7 +149,6 @@ class Mixed(NamedTuple):
     the optimizers after `state_steps` steps, or empty. num_stepped: as in `Moved`, at this position. began_at: when the run has begun.
 
     For sites: last: after so many steps, another one has ended its loop. rates: as in `Rates.highest`. work: this site's fraction of all.
-    largest: how many gradients the largest one accumulates.
     For gradients: sum: the answer to an `Offer`. applied: the last sum in the new model. moments: a file with the common state of the
     optimizers after it. has_drifted: as in `GradientRing`."""
 
@@ -177,7 +165,6 @@ class Mixed(NamedTuple):
     last: int | None = None
     rates: tuple[float, ...] = ()
     work: float = 1.0
-    largest: float = 1.0
     sum: Sum | None = None
     applied: SumKey | None = None
     moments: str = ""
@@ -188,4 +175,4 @@ class Opened(NamedTuple):
     """The daemon needs a report after the present step, for instance because a round has opened."""
 
 
-GossipMessage: TypeAlias = Frozen | Ended | Model | Lengths | MixGradient | Moved | Mixed | Opened
+GossipMessage: TypeAlias = Frozen | Ended | Model | Lengths | SitePlan | MixGradient | Moved | Mixed | Opened

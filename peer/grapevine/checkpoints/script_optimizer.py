@@ -14,17 +14,18 @@ class ScriptOptimizer:
 
     names: as in `channel.Model`. state: the packed state of the optimizers after `steps` steps, or None. began_at: when the run
     has begun. reached: `steps` and `num_stepped` of the last `Moved` in a closed round.
-    format: 2; or 1 for a run in which large sites do not accumulate, so that its position counts all steps of each script."""
+    format: 3 counts the steps of the largest site. 1 counts all steps of each script, and such a run stays in this format.
+    Format 2 counted those of the smallest site. It becomes format 3, which keeps the number of these steps in `former_steps`."""
 
     def __init__(self, names: str) -> None:
         self.names = names
         self.state: Tensor | None = None
         self.steps, self.began_at, self.reached = 0, time.time(), (0, 0)
-        self.format = 2
+        self.format, self.former_steps = 3, 0
 
     def state_dict(self) -> dict[str, Any]:
         run = {"began at": self.began_at, "reached": [*self.reached], "format": self.format}
-        return {"names": self.names, "state": self.state, "steps": self.steps, **run}
+        return {"names": self.names, "state": self.state, "steps": self.steps, "former steps": self.former_steps, **run}
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
         state, steps = saved.get("state"), saved.get("steps")
@@ -34,12 +35,18 @@ class ScriptOptimizer:
             saved.get("began at", 0.0),
             saved.get("reached", (0, 0)),
             saved.get("format", 1),
+            saved.get("former steps", 0),
         ):  # older checkpoints lack them
-            case float(began_at), [int(position), int(num_stepped)], (1 | 2) as number:
-                self.format = number
+            case float(began_at), [int(position), int(num_stepped)], (1 | 2 | 3) as number, int(former):
+                self.format, self.former_steps = number, former
                 self.state, self.steps, self.began_at, self.reached = state, steps, began_at, (position, num_stepped)
             case _:
                 raise ValueError("the state of the script is invalid")
+
+    def migrate(self, position: int) -> None:
+        """Turn format 2 into format 3. position: the steps that the saved run has made."""
+        if self.format == 2:
+            self.format, self.former_steps = 3, position
 
     def step(self, gradient: Tensor, samples_clock: int, scale: float = 1.0) -> None:
         raise RuntimeError("this algorithm makes the steps itself, so it can't train a script")

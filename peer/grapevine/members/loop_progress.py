@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from grapevine.members.digest import MAX_COUNT
+from grapevine.members.site_lengths import Lengths
 
 MAX_RATES: Final = 4
 
@@ -24,7 +25,10 @@ class LoopProgress(NamedTuple):
     measured: int = 0
     planned: int = 0
     epoch: int = 0
-    accumulation: float = 0.0
+    counts_epochs: bool = False
+    stride: float = 0.0
+    size: float = 0.0
+    max_stride: float = 0.0
     rates: tuple[float, ...] = ()
     num_left: int = 0
     frozen: int = 0
@@ -34,6 +38,10 @@ class LoopProgress(NamedTuple):
     trained: int = 0
     untrained: int = 0
     keeps_training: bool = False
+
+    @property
+    def lengths(self) -> Lengths:
+        return Lengths(self.planned, self.epoch, self.counts_epochs)
 
     @property
     def is_valid(self) -> bool:

@@ -48,7 +48,7 @@ _urgent_fields = attrgetter(
         "loop.mean",
         "loop.rounds",
         "loop.measured",
-        "loop.accumulation",
+        "loop.stride",
         "loop.num_left",
     ),
 )

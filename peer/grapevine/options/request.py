@@ -63,6 +63,11 @@ class ClusterRequest(NamedTuple):
         return self.options.get("partition") == "own"
 
     @property
+    def weights_samples(self) -> bool:
+        """Whether each sample has the same weight, rather than each peer."""
+        return self.options.get("weighting") != "peers"
+
+    @property
     def sums_gradients(self) -> bool:
         """Whether a gossip algorithm all-reduces the gradients before the step of the script's optimizer."""
         return self.options.get("algorithm") == "ring-all-reduce" and self.local_steps == 1

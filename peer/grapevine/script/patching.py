@@ -84,7 +84,7 @@ def _as_list(tensors: Any) -> Any:
 def outside_compiler(hook: Method) -> Method:
     """Return a hook that `torch.compile` calls instead of tracing it. It does not import the compiler."""
 
-    def new(*args: Any) -> Any:
-        return (torch.compiler.disable(hook) if torch.compiler.is_compiling() else hook)(*args)  # type: ignore[no-untyped-call]
+    def new(*args: Any, **options: Any) -> Any:
+        return (torch.compiler.disable(hook) if torch.compiler.is_compiling() else hook)(*args, **options)  # type: ignore[no-untyped-call]
 
     return new

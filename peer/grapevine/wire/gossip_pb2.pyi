@@ -889,7 +889,10 @@ class LoopProgress(_message.Message):
     MEASURED_FIELD_NUMBER: _builtins.int
     PLANNED_FIELD_NUMBER: _builtins.int
     EPOCH_FIELD_NUMBER: _builtins.int
-    ACCUMULATION_FIELD_NUMBER: _builtins.int
+    COUNTS_EPOCHS_FIELD_NUMBER: _builtins.int
+    STRIDE_FIELD_NUMBER: _builtins.int
+    SIZE_FIELD_NUMBER: _builtins.int
+    MAX_STRIDE_FIELD_NUMBER: _builtins.int
     RATES_FIELD_NUMBER: _builtins.int
     NUM_LEFT_FIELD_NUMBER: _builtins.int
     FROZEN_FIELD_NUMBER: _builtins.int
@@ -902,7 +905,7 @@ class LoopProgress(_message.Message):
     round: _builtins.int
     """The round of the member at this time; 0 without common rounds."""
     steps: _builtins.int
-    """How many steps the script has made or skipped. Those in which a large site only accumulates do not count."""
+    """How many steps the script has made or skipped. Those in which a small site only follows count too."""
     speed: _builtins.float
     """Whole batches per second, from which all members size their parts. Lower while the script is behind; 0: unknown."""
     is_skipping: _builtins.bool
@@ -918,12 +921,18 @@ class LoopProgress(_message.Message):
     rounds: _builtins.int
     """The other fields are for sites with their own data. `steps`, divided by the steps of a round."""
     measured: _builtins.int
-    """The number of the training loop to which the next three fields belong."""
+    """The number of the training loop to which the next six fields belong."""
     planned: _builtins.int
-    """The steps of this loop, and the batches of an epoch; 0: unknown. With `accumulation`, they are the smallest of all sites."""
+    """The steps of this loop, and the batches of an epoch; 0: unknown. With a `stride`, they are the largest of all sites."""
     epoch: _builtins.int
-    accumulation: _builtins.float
-    """How many gradients the script accumulates for a step; 0: it waits for the lengths of other sites."""
+    counts_epochs: _builtins.bool
+    """Whether the script loops over epochs, rather than counting steps."""
+    stride: _builtins.float
+    """The site contributes a batch to one in this many steps; 0: it waits for the lengths of other sites."""
+    size: _builtins.float
+    """Its batches, as a fraction of those of the largest site."""
+    max_stride: _builtins.float
+    """The stride of the smallest site."""
     num_left: _builtins.int
     """How many training loops the script has left. Unlike with `num_ended`, their last steps may be in no round yet."""
     frozen: _builtins.int
@@ -959,7 +968,10 @@ class LoopProgress(_message.Message):
         measured: _builtins.int = ...,
         planned: _builtins.int = ...,
         epoch: _builtins.int = ...,
-        accumulation: _builtins.float = ...,
+        counts_epochs: _builtins.bool = ...,
+        stride: _builtins.float = ...,
+        size: _builtins.float = ...,
+        max_stride: _builtins.float = ...,
         rates: _abc.Iterable[_builtins.float] | None = ...,
         num_left: _builtins.int = ...,
         frozen: _builtins.int = ...,
@@ -972,7 +984,7 @@ class LoopProgress(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accumulation", b"accumulation", "began", b"began", "checksum", b"checksum", "epoch", b"epoch", "frozen", b"frozen", "goes_on", b"goes_on", "has_finished", b"has_finished", "is_skipping", b"is_skipping", "keeps_training", b"keeps_training", "mean", b"mean", "measured", b"measured", "num_ended", b"num_ended", "num_left", b"num_left", "planned", b"planned", "private", b"private", "rates", b"rates", "round", b"round", "rounds", b"rounds", "speed", b"speed", "steps", b"steps", "trained", b"trained", "untrained", b"untrained"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["began", b"began", "checksum", b"checksum", "counts_epochs", b"counts_epochs", "epoch", b"epoch", "frozen", b"frozen", "goes_on", b"goes_on", "has_finished", b"has_finished", "is_skipping", b"is_skipping", "keeps_training", b"keeps_training", "max_stride", b"max_stride", "mean", b"mean", "measured", b"measured", "num_ended", b"num_ended", "num_left", b"num_left", "planned", b"planned", "private", b"private", "rates", b"rates", "round", b"round", "rounds", b"rounds", "size", b"size", "speed", b"speed", "steps", b"steps", "stride", b"stride", "trained", b"trained", "untrained", b"untrained"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

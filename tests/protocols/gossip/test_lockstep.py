@@ -8,8 +8,9 @@ from collections.abc import Callable
 import pytest
 
 from grapevine.members.loop_progress import LoopProgress
+from grapevine.members.site_lengths import Lengths, SitePlan
 from grapevine.protocols.gossip.scripts.ending import RETURN_SECONDS
-from grapevine.protocols.gossip.scripts.lockstep import LEAD, Lockstep, last_step
+from grapevine.protocols.gossip.scripts.lockstep import LEAD, Lockstep, displacement_weight, last_step
 from grapevine.protocols.gossip.scripts.rates import Rates
 
 AT_TEN = LoopProgress(steps=10, rounds=10)
@@ -34,12 +35,29 @@ def test_a_site_that_is_cut_off_from_the_majority_waits_for_a_while() -> None:
     assert rule.may_go_on(1, 10, {}, 2 + RETURN_SECONDS)
 
 
-def test_the_shortest_length_needs_all_sites_and_stays() -> None:
-    rule, own = Lockstep(100), LoopProgress(measured=1, planned=500, epoch=50)
-    small = own._replace(planned=0, epoch=5)
-    assert rule.shortest(own, {1: small, 2: LoopProgress()}, 0) is None
-    assert rule.shortest(own, {1: small, 2: own}, 0) == (0, 5)
-    assert rule.shortest(small, {0: own._replace(accumulation=1.0), 2: LoopProgress()}, 0) == (500, 50)
+def test_the_longest_length_needs_all_sites_and_stays() -> None:
+    rule, large = Lockstep(100), LoopProgress(measured=1, planned=500, epoch=50, counts_epochs=True)
+    small = large._replace(planned=0, epoch=5)
+    assert rule.plan(small, {1: large, 2: LoopProgress()}, 0) is None
+    assert rule.plan(small, {1: large}, 0) == SitePlan(Lengths(0, 50, True), 10, 0.1, 10)
+    assert rule.plan(large, {1: small}, 0) == SitePlan(Lengths(0, 50, True), 1, 1, 10)
+    running = small._replace(stride=1.0)
+    assert rule.plan(large, {0: running, 2: LoopProgress()}, 0) == SitePlan(Lengths(0, 5, True), 1, 10, 1)
+
+
+@pytest.mark.parametrize("planned", [0, 300])
+def test_scripts_that_count_steps_make_all_of_them_and_are_weighted_by_size(planned: int) -> None:
+    large = LoopProgress(measured=1, planned=planned, epoch=50)
+    assert Lockstep(100).plan(large._replace(epoch=5), {1: large}, 0) == SitePlan(large.lengths, 1, 0.1, 1)
+
+
+def test_averaged_models_make_one_step_in_each_round() -> None:
+    sites = [LoopProgress(stride=stride, size=1 / stride) for stride in (1.0, 4.0, 25.0)]
+    others = [{j: each for j, each in enumerate(sites) if each is not own} for own in sites]
+    weights = [displacement_weight(own, rest, 100) for own, rest in zip(sites, others, strict=True)]
+    assert weights == pytest.approx([3 / (1 + 1 / 4 + 1 / 25)] * 3)
+    assert displacement_weight(sites[0], others[0], 2) == 2
+    assert displacement_weight(sites[2], {}, 100) == pytest.approx(1)
 
 
 def test_only_a_site_that_has_trained_ends_the_others() -> None:

@@ -9,6 +9,7 @@ from typing import Final
 from tests.script.machines import Start
 
 TRAIN: Final = str(Path(__file__).with_name("train.py"))
+RECORDING: Final = str(Path(__file__).parents[1] / "scripts" / "recording.py")
 QUIET: Final = ("--metrics-port", "-1")
 
 
@@ -19,6 +20,15 @@ def run_local(
     words = ["run", *QUIET, "--local", str(count), "--log-dir", "logs", *options.split()]
     machine(*words, script, "site={peer}", *arguments.split()).finish(code)
     return [(folder / "logs" / f"peer-{number}.log").read_text() for number in range(count)]
+
+
+def recorded(path: Path) -> dict[str, list[bytes]]:
+    """Return the messages that RECORDING has written to a file, by their kind."""
+    sent: dict[str, list[bytes]] = {"control": [], "vector": [], "snapshot": []}
+    for line in path.read_text().splitlines():
+        kind, _, data = line.partition(" ")
+        sent[kind].append(bytes.fromhex(data))
+    return sent
 
 
 def printed(name: str, output: str) -> float:

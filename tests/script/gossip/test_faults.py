@@ -149,7 +149,7 @@ def test_a_run_continues_from_its_checkpoints_as_without_the_interruption(
 @RARE
 @pytest.mark.parametrize("algorithm", ["dpsgd", "ring-all-reduce"])
 def test_unequal_sites_continue_from_checkpoints_of_format_1(algorithm: str, machine: Start, tmp_path: Path) -> None:
-    """A release without accumulation has written them, with these options and steps=8."""
+    """A release that treated all sites as equally large has written them, with these options and steps=8."""
     here = Path(__file__).parent
     shutil.copytree(here / "format-1" / algorithm, tmp_path / "saved")
     machine(script := str(here.parent / "scripts" / "twin_sites.py"), "site=0", "steps=16").finish()
@@ -157,8 +157,23 @@ def test_unequal_sites_continue_from_checkpoints_of_format_1(algorithm: str, mac
     options = f"--partition own --closing barrier --whole-batches --algorithm {algorithm} --checkpoint saved"
     for output in run_local(machine, tmp_path, 2, options, "steps=16", script):
         assert "the run is at step 8" in output
-        assert "an earlier release does not accumulate" in output
+        assert "an earlier release treats all sites as equally large" in output
     torch.testing.assert_close(torch.load(tmp_path / "weights.pt"), expected)
+
+
+@RARE
+@pytest.mark.parametrize("algorithm", ["dpsgd", "ring-all-reduce"])
+def test_unequal_sites_continue_from_checkpoints_of_format_2(algorithm: str, machine: Start, tmp_path: Path) -> None:
+    """Release 0.2.0 has written them after two epochs, and has counted the 5 batches of the small site. The large one has 15."""
+    shutil.copytree(Path(__file__).parent / "format-2" / algorithm, tmp_path / "saved")
+    options = f"--partition own --algorithm {algorithm} --checkpoint saved"
+    for epochs, position in (3, 10), (4, 25):
+        outputs = run_local(machine, tmp_path, 2, options, f"batches=5 more=10 epochs={epochs}")
+        check_same_model(outputs)
+        for output, batches in zip(outputs, (5, 15), strict=True):
+            assert f"the run is at step {position};" in output
+            assert f"grapevine: {batches} steps in" in output
+            assert "left out" not in output
 
 
 @RARE

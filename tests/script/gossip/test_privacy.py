@@ -10,41 +10,9 @@ import pytest
 from grapevine.daemon.mean_model import PREFIX
 from grapevine.transport.handshake import parse_control
 from tests.ports import free_address
-from tests.script.gossip.runs import QUIET
+from tests.script.gossip.runs import QUIET, RECORDING, recorded
 from tests.script.machines import Start
 
-#: Runs the command, and records all that its daemon writes to other machines, before TLS: control messages, vectors and snapshots.
-RECORDING = """
-import os
-import runpy
-import sys
-
-from grapevine.daemon.snapshots import Snapshots
-from grapevine.transport.control import ControlSender
-from grapevine.transport.grpc import GrpcTransport
-
-def record(kind, data):
-    with open(os.environ["RECORD"], "a") as file:
-        print(kind, bytes(data).hex(), file=file)
-
-put, exchange, snapshot = ControlSender.put, GrpcTransport.exchange, Snapshots.for_other_peer
-
-def recording_put(sender, message):
-    record("control", message.SerializeToString())
-    put(sender, message)
-
-def recording_exchange(transport, peer, key, vector, *rest, **options):
-    record("vector", vector.numpy().tobytes())
-    return exchange(transport, peer, key, vector, *rest, **options)
-
-async def recording_snapshot(snapshots):
-    if (packed := await snapshot(snapshots)) is not None:
-        record("snapshot", packed.numpy().tobytes())
-    return packed
-
-ControlSender.put, GrpcTransport.exchange, Snapshots.for_other_peer = recording_put, recording_exchange, recording_snapshot
-runpy.run_module("grapevine", run_name="__main__")
-"""
 #: Its learning rate is 0, so the model says nothing about the data. All samples, results, losses, gradients and momenta are one number.
 SECRET = 1234.5
 SCRIPT = f"""
@@ -72,7 +40,6 @@ while not os.path.exists(os.environ["END"]):
 
 def record(machine: Start, tmp_path: Path, script: str, partition: str, algorithm: str) -> dict[str, list[bytes]]:
     """Return what two machines send, of which one is late."""
-    (tmp_path / "recording.py").write_text(RECORDING)
     words = ["run", *QUIET, "--join", free_address(), "--peers", "2", "--min-peers", "1", "--partition", partition]
     variables = {"RECORD": str(tmp_path / "sent"), "END": str(tmp_path / "end"), "PARTITION": partition}
     sites = []
@@ -81,7 +48,7 @@ def record(machine: Start, tmp_path: Path, script: str, partition: str, algorith
         (folder / "train.py").write_text(script)
         sites.append(
             machine(
-                str(tmp_path / "recording.py"),
+                RECORDING,
                 *words,
                 "--algorithm",
                 *algorithm.split(),
@@ -95,12 +62,7 @@ def record(machine: Start, tmp_path: Path, script: str, partition: str, algorith
     (tmp_path / "end").touch()
     for each in sites:
         each.finish()
-
-    sent: dict[str, list[bytes]] = {"control": [], "vector": [], "snapshot": []}
-    for line in (tmp_path / "sent").read_text().splitlines():
-        kind, _, data = line.partition(" ")
-        sent[kind].append(bytes.fromhex(data))
-    return sent
+    return recorded(tmp_path / "sent")
 
 
 @pytest.mark.processes

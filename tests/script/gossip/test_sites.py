@@ -1,4 +1,4 @@
-"""Tests sites with their own data against one machine that joins their batches."""
+"""Tests sites with their own data against one process that calculates their steps."""
 
 from __future__ import annotations
 
@@ -34,7 +34,8 @@ def run_with_pause(machine: Start, folder: Path, options: str, arguments: str = 
         (folder / "logs" / "go").touch()
         return command
 
-    return run(start, folder, f"{options} --log-level debug", f"{arguments} pause={step} hold=1")
+    closing = "" if "--algorithm" in options else "--closing first"
+    return run(start, folder, f"{options} {closing} --log-level debug", f"{arguments} pause={step} hold=1")
 
 
 def lines(name: str, output: str) -> list[str]:
@@ -44,19 +45,19 @@ def lines(name: str, output: str) -> list[str]:
 @pytest.mark.parametrize(
     ("options", "arguments"),
     [
-        ("", "clip=1 schedule=1"),
-        ("--weighting samples", "larger=2 clip=1 optimizers=2"),
-        pytest.param("--weighting samples", "larger=1 scaler=1", marks=RARE),
-        pytest.param("", "scaler=1 overflow=3", marks=RARE),
-        pytest.param("", "optimizers=2 closure=1", marks=RARE),
+        ("", "larger=2 clip=1 schedule=1 sgd=1"),
+        ("--weighting peers", "larger=1 optimizers=2 equal=1"),
+        pytest.param("", "larger=1 scaler=1 clip=1 overflow=3", marks=RARE),
+        pytest.param("", "scaler=1 fused=1 overflow=1", marks=RARE),
+        pytest.param("", "larger=1 optimizers=2 closure=1", marks=RARE),
     ],
 )
-def test_sites_get_the_weights_of_one_machine_with_the_joined_batches(
+def test_sites_get_the_weights_that_one_process_calculates(
     options: str, arguments: str, machine: Start, tmp_path: Path
 ) -> None:
     machine(SITE, "sites=3", *arguments.split()).finish()
     first, expected = torch.load(tmp_path / "weights.pt")
-    outputs = run(machine, tmp_path, f"--closing barrier {options}", arguments, 3)
+    outputs = run(machine, tmp_path, options, arguments, 3)
     assert (torch.load(tmp_path / "weights.pt")[1] - expected).norm() < 1e-3 * (expected - first).norm()
     assert not any("left out" in each or "disagree" in each or "other weights" in each for each in outputs), outputs
 
@@ -110,11 +111,32 @@ def test_a_round_of_local_steps_after_the_end_of_a_site_does_not_count(machine: 
 
 
 @RARE
-def test_a_loop_over_epochs_that_counts_steps_is_an_error(machine: Start, tmp_path: Path) -> None:
-    words = f"--local 2 --partition own {SITE} site={{peer}} sites=2 larger=13 limit=24".split()
-    output = machine("run", *QUIET, *words).finish(ExitCode.INCOMPLETE)
-    assert "--site-steps 24" in output
-    assert "14 times fewer" in output
+def test_the_largest_site_makes_all_steps_of_a_loop_that_breaks(machine: Start, tmp_path: Path) -> None:
+    small, large = run(machine, tmp_path, "", "larger=4 limit=22")
+    assert len({*lines("step", large)}) == 22
+    assert lines("step", large)[-1] == lines("final", small)[0]
+
+
+@RARE
+def test_losing_most_steps_to_an_unknown_length_is_an_error(machine: Start) -> None:
+    words = f"--local 2 --partition own {SITE} site={{peer}} sites=2 larger=3 manual=1".split()
+    assert "--site-steps (96 here)" in machine("run", *QUIET, *words).finish(ExitCode.INCOMPLETE)
+
+
+@RARE
+def test_a_small_site_gets_the_changes_that_the_script_makes_to_its_weights(machine: Start, tmp_path: Path) -> None:
+    small, large = run(machine, tmp_path, "", "larger=1 clamp=1")
+    assert lines("step", large)[-1] == lines("final", small)[0]
+    assert "other weights" not in large
+
+
+@RARE
+@pytest.mark.parametrize("options", ["--compress", "--local-steps 4", "--algorithm dpsgd", "--algorithm relay"])
+def test_the_largest_site_updates_the_model_in_each_step(options: str, machine: Start, tmp_path: Path) -> None:
+    small, large = run(machine, tmp_path, options, "larger=3")
+    assert len({*lines("step", large)}) == 96
+    assert "left out" not in small + large
+    assert float(lines("error", large)[0]) < 0.3
 
 
 @RARE

@@ -13,25 +13,45 @@ from torch.optim import Optimizer
 from torch.optim import lr_scheduler as schedules
 from torch.utils.data import DataLoader, TensorDataset
 
-from grapevine.channel.gossip import Lengths
+from grapevine.channel.gossip import SumKey
+from grapevine.members.site_lengths import SitePlan
 from grapevine.script.gossip.step_count import StepCount
 from grapevine.script.gossip.training_length import planned_steps
 from grapevine.script.loader.batches import Batches
 
 
+def make_step(count: StepCount, plan: SitePlan, num_optimizers: int = 1) -> list[SumKey]:
+    """Count a step of the script and those that it then follows. Return their keys."""
+    keys: list[SumKey] = []
+    if count.in_loop == 1:
+        count.plan = plan
+    while not keys or count.must_follow:
+        count.is_following = bool(keys)
+        for parameter in range(num_optimizers):
+            count.add_gradient([parameter])
+            keys.append(count.key)
+            count.add_step([parameter])
+    return keys
+
+
 @pytest.mark.parametrize("seed", range(20))
 def test_each_epoch_ends_with_the_same_sum_at_all_sites(seed: int) -> None:
     chance = random.Random(seed)
-    shortest, num_optimizers = chance.randint(2, 20), chance.randint(1, 3)
-    length, count, keys = chance.randint(shortest, 200), StepCount(), []
-    count.accumulation = Lengths(0, length).over(Lengths(0, shortest))
+    length, num_optimizers = chance.randint(2, 20), chance.randint(1, 3)
+    longest, count, keys = chance.randint(length, 200), StepCount(), []
     for epoch in (1, 2, 3):
-        for parameter in [*range(num_optimizers)] * length:
-            count.add_gradient([parameter])
-            keys += [count.key] * count.applies
-            count.add_step([parameter])
-        assert count.applies
-        assert keys == [(step + 1, index) for step in range(epoch * shortest) for index in range(num_optimizers)]
+        for _ in range(length):
+            keys += make_step(count, SitePlan(stride=longest / length), num_optimizers)
+        assert keys == [(step + 1, index) for step in range(epoch * longest) for index in range(num_optimizers)]
+
+
+@pytest.mark.parametrize("length", [5, 12, 50])
+def test_a_checkpoint_of_format_2_has_counted_the_steps_of_the_smallest_site(length: int) -> None:
+    count, plan = StepCount(), SitePlan(stride=50 / length, max_stride=10, former_steps=10)
+    for expected in (5, 10, 60, 110):
+        for _ in range(length):
+            make_step(count, plan)
+        assert count.steps == expected
 
 
 def warm_up_and_decay(optimizer: Optimizer) -> schedules.LRScheduler:
@@ -68,8 +88,8 @@ def test_only_a_for_statement_makes_an_epoch() -> None:
     with batches.active(has_seed=True):
         for _ in enumerate(each for each in loader):
             batches.samples_of_step()
-            assert batches.epoch == 5
+            assert (batches.epoch, batches.is_looped) == (5, True)
         next(stream := endless(loader))
         next(stream)
         batches.samples_of_step()
-        assert batches.epoch == 0
+        assert (batches.epoch, batches.is_looped) == (5, False)

@@ -55,7 +55,7 @@ class GradientLink(ScriptLink):
         self._reach(moved)
         if moved.leaves:
             return await self._end_loop()
-        if offer is not None and offer.applies:
+        if offer is not None:
             await self._keep_in_step(lambda: trainer.local_optimizer.is_new or offer.key[0] <= trainer.log.newest[0])
             self._ring.request = offer, slots
             self._host.control.state_changed.set()
@@ -73,7 +73,7 @@ class GradientLink(ScriptLink):
     def _try_to_answer(self, offer: Offer | None) -> Mixed | None:
         trainer, saved = self._trainer, self._trainer.local_optimizer
         position = trainer.log.newest[0] if trainer.log.is_stale else trainer.position
-        if not saved.is_new and (offer is None or not offer.applies):
+        if not saved.is_new and offer is None:
             return Mixed(position=position)
         if not trainer.is_open or (self._ring.is_awaited and not saved.is_new):
             return None

@@ -67,7 +67,7 @@ _FACTORS: Final = _Factors(WireDtype("int8"))
 
 
 class _Header(NamedTuple):
-    """high, low: the digits of the step for which a script waits; 0: none. length: of its settings. marks: as in `Offer`."""
+    """high, low: the digits of the step for which a script waits; 0: none. length: of its settings. stride, marks: as in `Offer`."""
 
     is_stale: float
     high: float = 0
@@ -76,6 +76,7 @@ class _Header(NamedTuple):
     overflows: float = 0
     rate: float = 0
     length: float = 0
+    stride: float = 1
     marks: Sequence[float] = (0.0,) * NUM_MARKS
 
     @property
@@ -100,6 +101,7 @@ class GradientRing(RingAllReduce):
         self.request: tuple[Offer, list[int]] | None = None
         self.source: int | None = None
         self.has_drifted = False
+        self._stride = 1.0  # of the last offer
         self._shapes, self._ratio, self._pending, self._log = shapes, ratio, pending, log
         self._view, self._num_sums = View(-1, ()), 0
         self._ring, self._codec = lru_cache(4 * NUM_KEPT)(self._make_ring), lru_cache(NUM_KEPT)(self._make_codec)
@@ -135,7 +137,7 @@ class GradientRing(RingAllReduce):
         key = min((each.key for each in headers.values() if each.key[0]), default=None)
         waiting = {j: each for j, each in headers.items() if each.key == key}
         if key is not None:
-            chosen = max(waiting, key=lambda j: waiting[j].rate)
+            chosen = max(waiting, key=lambda j: (-waiting[j].stride, waiting[j].rate))
             if not 0 <= (length := int(waiting[chosen].length)) <= MAX_SETTINGS or not slots:
                 raise RoundBroken(chosen, "corrupt")
             text = request[0].settings.encode() if request and chosen == self.state.peer else bytes(length)
@@ -158,7 +160,9 @@ class GradientRing(RingAllReduce):
         if request is not None:
             offer, slots = request
             digits, wanted[slots] = divmod(offer.key[0], MAX_FLOAT32_INTEGER), 1.0
-            header = _Header(0, *digits, offer.key[1], offer.overflows, offer.rate, len(offer.settings), offer.marks)
+            header = _Header(0, *digits, offer.key[1], offer.overflows, offer.rate, len(offer.settings))
+            header = header._replace(stride=offer.stride, marks=offer.marks)
+            self._stride = offer.stride
         own = torch.tensor([*header[:-1], *header.marks]).nan_to_num_().clamp_(-1e30, 1e30)
         rows = zeros(len(members) * len(own)).view(len(members), -1)
         rows[members.index(self.state.peer)] = own
@@ -167,8 +171,8 @@ class GradientRing(RingAllReduce):
         return dict(zip(members, headers, strict=True)), wanted.nonzero()[:, 0].tolist(), int(count)
 
     def _compare(self, headers: dict[int, _Header], waiting: dict[int, _Header]) -> None:
-        """Set `source` if the script has missed sums, or has other weights than the first one."""
-        peer, first = self.state.peer, next(iter(waiting), None)
+        """Set `source` if the script has missed sums, or has other weights than the first of the largest sites."""
+        peer, first = self.state.peer, min(waiting, key=lambda j: waiting[j].stride, default=None)
         if headers[peer].is_stale and self.request is not None:
             self.source = next((j for j in (*waiting, *headers) if not headers[j].is_stale), None)
             if self.source is None:  # nobody has better weights
@@ -177,14 +181,20 @@ class GradientRing(RingAllReduce):
             self.source, self.has_drifted = first, True
 
     def _average(self, own: Gradient, text: bytes) -> Effects[tuple[Gradient, str]]:
-        """Return the weighted mean of all members, and the text that one of them has."""
+        """Return the weighted mean of all members, and the text that one of them has.
+
+        A site with the stride k has a batch in every k-th round, but adds 1/k of its samples to the divisor in each round. So a sample
+        has the same weight whichever other sites contribute to its round."""
         values, weights = own.values.clone(), own.weights if self.state.weighting == "samples" else own.weights.sign()
         parts = self._pending.parts(own.slots, values)
         for part, weight in zip(parts, weights.tolist(), strict=True):
             if weight != 1:
                 part.mul_(weight)
         gradients, buffers = values[: len(values) - len(parts[-1])], parts[-1]
-        exact = [weights.clone(), own.present.clone(), torch.tensor([*text], dtype=torch.float32), buffers]
+        stride = self._stride if self.state.weighting == "samples" else 1.0
+        strides = zeros(len(self._view.members))
+        strides[self._view.members.index(self.state.peer)] = stride * bool(weights.any())
+        exact = [weights / stride, strides, own.present.clone(), torch.tensor([*text], dtype=torch.float32), buffers]
         if self._ratio and len(self._view.members) > 1:
             yield from self._sum_factors(own.slots[:-1], parts[:-1], exact)
         elif self.state.wire.name.kind == "fp32":
@@ -192,7 +202,9 @@ class GradientRing(RingAllReduce):
         else:
             yield from self._sum([gradients], self.state.wire)
             yield from self._sum(exact)
-        weights, present, letters, _ = exact
+        weights, strides, present, letters, _ = exact
+        # Without the largest site, the next one takes its place. Otherwise its gradient would be multiplied by its stride.
+        weights *= min((each for each in strides.tolist() if each >= 1), default=1.0)
         for part, weight in zip(parts, weights.tolist(), strict=True):
             part.mul_(1 / weight if weight > 0 else 0.0)
         return Gradient(own.slots, values, weights, present), bytes(letters.byte().tolist()).decode(errors="replace")

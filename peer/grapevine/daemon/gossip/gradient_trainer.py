@@ -81,7 +81,7 @@ class GradientTrainer(ScriptTrainer):
         slots = [slot for slot, flag in enumerate(flags) if flag]
         saved.made = moved.steps
         if not saved.is_new:
-            log.reach(offer.key if offer.applies else log.applied, offer.applied)
+            log.reach(offer.key, offer.applied)
         is_fresh = offer.key > saved.copied and log.newest[0] < offer.key[0] + MAX_STALENESS
         for slot in slots if offer.weight and is_fresh and not (log.is_stale or saved.is_new) else ():
             self.pending.add(slot, self._slots[slot], offer.weight, is_present=flags[slot] == PRESENT)
@@ -108,6 +108,7 @@ class GradientTrainer(ScriptTrainer):
     def seek(self, position: int) -> None:
         if position != self.local_optimizer.key[0]:
             self.local_optimizer.begin((position, AFTER), [])
+        self.local_optimizer.migrate(position)
         self.steps = position
 
     @property

@@ -13,6 +13,10 @@ from grapevine.daemon.gossip.script_link import ScriptLink
 class NeighborLink(ScriptLink):
     _trainer: NeighborTrainer
 
+    def _site_weight(self) -> float:
+        """Return 1, because the mixed gradients are weighted already."""
+        return 1.0
+
     async def _request(self) -> Message | None:
         trainer, off_loop = self._trainer, self._host.runner.off_loop
         while isinstance(request := await self._script.request(), MixGradient):

@@ -99,7 +99,7 @@ class ScriptEnd:
             return min(loops)
         least = max(ended.values()) - (LEAD + 1) * self._has_own_data  # the end of a site releases a waiting step
         least = max(least, *(steps * loops[j].keeps_training for j, steps in ended.items()))
-        return min((steps, j) for j, steps in ended.items() if steps >= least)[1]
+        return min((steps, loops[j].stride, j) for j, steps in ended.items() if steps >= least)[-1]
 
     async def _follow(self, others: Mapping[int, LoopProgress], round: int) -> None:
         """Try to get the newest mean that another peer has."""

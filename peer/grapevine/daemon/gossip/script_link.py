@@ -18,7 +18,7 @@ from torch import Tensor
 
 from grapevine.balancing.shards import Part, Share
 from grapevine.channel.connection import Message
-from grapevine.channel.gossip import OLD_RUN, Lengths, Mixed, Moved, Opened
+from grapevine.channel.gossip import OLD_RUN, Mixed, Moved, Opened
 from grapevine.channel.messages import Finish, Save
 from grapevine.channel.shared_memory import make_file
 from grapevine.daemon.control_links import Change
@@ -28,8 +28,9 @@ from grapevine.daemon.gossip.script_trainer import ScriptTrainer
 from grapevine.daemon.peer import Peer
 from grapevine.members.digest import publish_every
 from grapevine.members.loop_progress import LoopProgress
+from grapevine.members.site_lengths import Lengths, SitePlan
 from grapevine.protocols.gossip.ring import RingAlgorithm
-from grapevine.protocols.gossip.scripts.lockstep import Lockstep, last_step
+from grapevine.protocols.gossip.scripts.lockstep import Lockstep, displacement_weight, last_step
 from grapevine.protocols.gossip.scripts.pacing import Pacing
 from grapevine.protocols.gossip.scripts.rates import Rates
 
@@ -43,8 +44,8 @@ STATE_SECONDS, WAITING_STATE_SECONDS = 1.0, 60.0
 IDLE_SECONDS: Final = 0.1
 #: The step of a site counts as so long until it is measured. A round may take so many seconds more, because the processor is busy.
 FIRST_STEP_SECONDS, JITTER_SECONDS = 1.0, 0.05
-#: A site with shorter steps leaves out no samples, because noise decides which one is slower.
-SHORT_SECONDS: Final = 0.02
+#: On a graph, a site applies its weighted steps to its own model, as if it had a larger learning rate. So their weight is limited.
+MAX_OWN_WEIGHT: Final = 2.0
 
 
 def as_file(packed: Tensor | None) -> str:
@@ -67,7 +68,7 @@ class ScriptLink:
         self.last, self.share = Moved(), Share()
         self._script, self._host, self._trainer, self._is_stopped = script, host, trainer, is_stopped
         self._is_site = config.partition == "own"
-        self._pacing = Pacing(host.peer, config.local_steps, has_own_data=self._is_site)
+        self._pacing = Pacing(host.peer, config.local_steps)
         self._lockstep, self._rates = Lockstep(max(config.round_timeout, STUCK_SECONDS)), Rates()
         self._changed, self._saved = Change(), asyncio.Event()
         self._saved.set()  # no request is open
@@ -95,7 +96,7 @@ class ScriptLink:
     @property
     def round_seconds(self) -> float:
         """How long a site usually needs for its part of a round; 0 with common data."""
-        num_steps = math.ceil(max(self.progress.accumulation, 1) * self._host.config.local_steps)
+        num_steps = self._host.config.local_steps
         return self._is_site * (num_steps * (self._pacing.step_seconds or FIRST_STEP_SECONDS) + JITTER_SECONDS)
 
     @property
@@ -107,7 +108,7 @@ class ScriptLink:
         while isinstance(moved := await self._request(), Moved | Lengths):
             self._trainer.is_computing, self._is_notified, self._is_waiting = False, False, True
             self._is_between_loops = False
-            self._script.send(await (self._reply(moved) if isinstance(moved, Moved) else self._shortest(moved)))
+            self._script.send(await (self._reply(moved) if isinstance(moved, Moved) else self._plan(moved)))
             self._trainer.is_computing, self._is_waiting = not self._is_between_loops, False
         self._is_waiting = True
         return isinstance(moved, Finish)
@@ -115,22 +116,21 @@ class ScriptLink:
     async def _request(self) -> Message | None:
         return await self._script.request()
 
-    async def _shortest(self, own: Lengths) -> Lengths:
-        """Return the lengths of the smallest site. A restarted script can be in a loop that the others have left."""
-        control, loop = self._host.control, self._num_left + 1
-        own = own if self._trainer.local_optimizer.format > 1 else Lengths(1, 1)
+    async def _plan(self, own: Lengths) -> SitePlan:
+        """Agree with the other sites on the stride of this one. A restarted script can be in a loop that the others have left."""
+        control, loop, saved = self._host.control, self._num_left + 1, self._trainer.local_optimizer
+        own = own if saved.format > 1 else Lengths(1, 1)
         self._trainer.in_flight = False
-        self._publish(measured=loop, accumulation=0.0, **own._asdict())
+        self._publish(measured=loop, stride=0.0, max_stride=0.0, **own._asdict())
         control.state_changed.set()
         while not self._is_over:
             others = other_loops(control)
-            found = self._lockstep.shortest(self.progress, others, time.monotonic())
-            if found is not None and not (self.is_skipping and any(each.mean >= loop for each in others.values())):
-                shortest = Lengths(*found)
-                self._publish(accumulation=own.over(shortest), **shortest._asdict())
-                return shortest if self._trainer.local_optimizer.format > 1 else OLD_RUN
+            plan = self._lockstep.plan(self.progress, others, time.monotonic())
+            if plan is not None and not (self.is_skipping and any(each.mean >= loop for each in others.values())):
+                self._publish(stride=plan.stride, size=plan.size, max_stride=plan.max_stride, **plan.longest._asdict())
+                return plan._replace(former_steps=saved.former_steps) if saved.format > 1 else OLD_RUN
             await control.state_changed.next()
-        return own
+        return SitePlan(own)
 
     async def _keep_in_step(self, unless: Callable[[], bool]) -> None:
         """Wait while this site is too far ahead of another one."""
@@ -160,8 +160,7 @@ class ScriptLink:
             return reply
         if self._is_site:
             last, rates = last_step(self._num_left + 1, others), self._rates.highest(self.progress, others)
-            largest = max(each.accumulation for each in (self.progress, *others.values()))
-            reply = reply._replace(last=last, rates=rates, largest=largest)
+            reply = reply._replace(last=last, rates=rates)
         work = self._divide(others)
         return reply._replace(share=self.share, work=work, averaged=self.end.averaged)
 
@@ -188,11 +187,11 @@ class ScriptLink:
         config, trainer = self._host.config, self._trainer
         self._pacing.measure(moved.fraction, moved.step_seconds)
         weight = 1.0
-        if config.weighting == "samples":
-            weight = moved.fraction
-            if config.partition != "own":  # the weights of all peers together must be their number
-                num_peers = 1 + len(other_loops(self._host.control))
-                weight = num_peers * (weight if weight < 1 else 1 / self.share.num_machines)
+        if config.weighting == "samples" and self._is_site:
+            weight = self._site_weight()
+        elif config.weighting == "samples":  # the weights of all peers together must be their number
+            num_peers = 1 + len(other_loops(self._host.control))
+            weight = num_peers * (moved.fraction if moved.fraction < 1 else 1 / self.share.num_machines)
             # A mean over all peers can take any weights. A peer that applies its own displacement would get a larger learning rate.
             weight = weight if self._host.parts.algorithm.sums_gradients else min(weight, 1.0)
 
@@ -201,6 +200,10 @@ class ScriptLink:
             return trainer.add(moved, weight, is_last=is_full)
 
         return await self._host.runner.off_loop(add)
+
+    def _site_weight(self) -> float:
+        limit = math.inf if self._host.parts.algorithm.sums_gradients else MAX_OWN_WEIGHT
+        return displacement_weight(self.progress, other_loops(self._host.control), limit)
 
     async def _wait_for_round(self, before: int) -> int:
         """Give the script the model of a round after this one. Return its number as in `ScriptTrainer.give`; 0: the loop is over."""
@@ -248,22 +251,14 @@ class ScriptLink:
         if not self._pacing.speed:
             self._publish()
         speeds, peer = self._pacing.speeds(others), self._host.peer
-        sizes = {j: max(others.get(j, self.progress).accumulation, 1.0) for j in speeds}
-        largest, is_whole = max(sizes.values()), self._is_site and self._takes_whole(sizes[peer] / speeds[peer])
-        batch_size = 0 if is_whole else moved.batch_size
-        part = self._pacing.part(speeds, moved.steps, batch_size, moved.min_samples, largest / sizes[peer])
+        part = self._pacing.part(speeds, 0 if self._is_site else moved.batch_size, moved.min_samples)
         if not (moved.batch_size or self._is_site):  # where it begins to read whole batches
             part = Part([*speeds].index(peer) / len(speeds), 1.0)
         fastest = max(speeds.values())
         lacking = len(speeds) - sum(speeds.values()) / fastest
         self.share = Share(part, 0, speeds[peer] / fastest, len(speeds), (), lacking)
-        work = sizes if is_whole else {j: min(sizes[j], largest * speeds[j] / fastest) for j in speeds}
+        work = {j: 1 / max(others.get(j, self.progress).stride, 1.0) for j in speeds} if self._is_site else speeds
         return work[peer] / sum(work.values())
-
-    def _takes_whole(self, seconds: float) -> bool:
-        """Return whether a site takes whole batches, however slow it is. seconds: of a step with them."""
-        config = self._host.config
-        return seconds < SHORT_SECONDS or (config.closing == "barrier" and config.local_steps == 1)
 
     def see_records(self) -> None:
         """Call this when the record of another peer has changed."""

@@ -155,6 +155,7 @@ class ScriptTrainer:
         return self.is_full or self.is_idle()
 
     def seek(self, position: int) -> None:
+        self.local_optimizer.migrate(position)
         self.steps = self._position = position
 
     @property

@@ -10,11 +10,12 @@ from contextlib import suppress
 import torch
 from torch import Tensor
 
-from grapevine.channel.gossip import LATER_PHASE, Averaged, Ended, Lengths, Mixed, Moved
+from grapevine.channel.gossip import LATER_PHASE, Averaged, Ended, Mixed, Moved
 from grapevine.channel.messages import Left
 from grapevine.daemon.gossip.script_connection import ScriptConnection
 from grapevine.daemon.gossip.script_requests import REQUESTS, SendPhase
 from grapevine.launch.slots.start import Slot
+from grapevine.members.site_lengths import Lengths, SitePlan
 from grapevine.protocols.gossip.algorithm import is_finite
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.transport.client import PeerClient, PeerUnreachable
@@ -50,7 +51,7 @@ async def skip_phase(script: ScriptConnection) -> Left:
     script.on_ended = ends.append
     while isinstance(moved := await script.request(), Moved | Lengths):
         if isinstance(moved, Lengths):
-            script.send(moved)
+            script.send(SitePlan(moved))
             continue
         has_model, averaged = moved.leaves or not moved.steps, Averaged(is_premature=True)
         script.send(Mixed(has_model=has_model, position=LATER_PHASE, averaged=averaged))

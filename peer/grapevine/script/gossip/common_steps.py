@@ -16,7 +16,7 @@ from grapevine.script.gossip.saved_state import packed_apart
 from grapevine.script.step_gradients.gradient_vector import GradientVector
 
 DRIFTED: Final = (
-    "this script had other weights than the first machine, and has got those of that one; load or change weights, and call the "
+    "this script had other weights than the common model, and has copied that model; load or change weights, and call the "
     "optimizers, in the same way on all machines"
 )
 
@@ -44,15 +44,16 @@ class CommonSteps(Participant):
         while not self.skips:
             self._catch_up()
             weight, self._is_outdated = 0.0 if self._is_outdated else own.weight, False
-            offer = Offer(count.key, count.applies, self._applied, weight, own.is_finite, overflows)
-            if count.applies:
-                settings, rate = self._settings(optimizer, own)
-                offer = offer._replace(settings=settings, rate=rate, marks=slots.marks(count.key[0]))
+            if self._request.has_own_data and not (own.present or count.is_following):  # GradScaler has dropped it
+                weight = 0.0
+            # A site that passes over its data more often than the largest one gets no more weight for that.
+            weight *= count.plan.size * count.plan.stride
+            settings, rate = self._settings(optimizer, own)
+            offer = Offer(count.key, self._applied, weight, own.is_finite, overflows, settings, rate)
+            offer = offer._replace(marks=slots.marks(count.key[0]), stride=count.plan.stride)
             self._report(offer=offer)
             if not self._daemon.is_open:
                 return Sum(own.weight, own.present, own.is_finite, "")
-            if not count.applies:
-                return SKIPPED._replace(is_finite=own.is_finite)
             if (total := self.mixed.sum) is not None:
                 return total._replace(present=slots.read(gradient)) if total.weight else total
         return SKIPPED

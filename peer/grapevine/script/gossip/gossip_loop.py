@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
-from torch.optim import LBFGS, Optimizer
+from torch.optim import Optimizer
 
 from grapevine.allreduce.contribution import SKIPPED, Contribution, Sum
 from grapevine.balancing.shards import WHOLE
@@ -21,7 +21,7 @@ from grapevine.options.request import ClusterRequest
 from grapevine.script import stop_signals
 from grapevine.script.daemon_connection import ClusterError, DaemonConnection
 from grapevine.script.gossip.common_steps import CommonSteps
-from grapevine.script.gossip.gradient_mixing import CURE_OF_MIXING, mixes_gradients
+from grapevine.script.gossip.gradient_mixing import CURE_OF_MIXING, exchanges_gradients
 from grapevine.script.gossip.gradient_slots import GradientSlots
 from grapevine.script.gossip.kept_files import KeptFiles
 from grapevine.script.gossip.loop_end import LoopEnd
@@ -30,12 +30,12 @@ from grapevine.script.gossip.outcome import Outcome
 from grapevine.script.gossip.own_steps import OwnSteps
 from grapevine.script.gossip.participant import Participant, trained_ids
 from grapevine.script.gossip.phases import Phases
-from grapevine.script.gossip.site_rules import SiteRules, has_line_search
+from grapevine.script.gossip.site_rules import SiteRules
 from grapevine.script.gossip.step_times import StepTimes
 from grapevine.script.loader.batches import Batches
 from grapevine.script.patching import Method, patched
 from grapevine.script.step_gradients.hooks import Gradients
-from grapevine.system.exit_codes import ExitCode
+from grapevine.script.step_gradients.site_hooks import SiteGradients
 from grapevine.system.own_process import print_notice, print_warning
 
 #: After the end of the others, a loop skips steps until it has twice as many as they had, plus so many. It may wait for a certain loss.
@@ -45,11 +45,6 @@ UNTRAINED: Final = (
     "this process has not trained, because its loop has ended in the steps that the run had made already; the script has got the mean "
     "model, but no file from inside its loop has it"
 )
-LEFT_OUT: Final = (
-    "this site has left out its last {} steps, so that the model does not forget a site that had ended. If no script has stopped early, "
-    "set --site-steps; --keep-training allows such steps"
-)
-NO_GRADIENTS: Final = "--compress: LBFGS needs exact gradients; leave the option out"
 OTHER_MODEL: Final = (
     "gossip can't mix new tensors that are no nn.Parameter, nor weights whose shapes change inside the loop"
 )
@@ -69,21 +64,28 @@ class GossipLoop:
     ) -> None:
         self._on_first_step = on_first_step
         self.batches = Batches(seed, self._divide, are_whole=request.whole_batches)
-        self.gradients = gradients = Gradients(
+        make: Callable[..., Gradients] = Gradients
+        if request.has_own_data:
+            make = partial(SiteGradients, trusts_optimizer=request.trusts_optimizer)
+        self.gradients = gradients = make(
             self,
-            self.batches.samples_of_step,
+            self._samples_of_step,
             print_warning,
             keeps_own=self._before_step,
             on_step=self._after_step,
             on_refusal=daemon.lose,
-            num_whole=lambda: self.batches.num_whole,
+            num_whole=lambda: 0 if request.has_own_data else self.batches.num_whole,
         )
         self.batches.random.accelerators = gradients.accelerators
-        gradients.losses.is_idle, gradients.sums_buffers = not request.sums_gradients, False
+        # The weight of a site's gradient must not reveal the tokens or the class weights in its loss.
+        gradients.losses.is_idle = request.has_own_data or not request.sums_gradients
+        gradients.sums_buffers = False
         self._daemon, self._request, daemon.on_lost = daemon, request, self._continue_alone
         self._pid, self._patches, self._end = os.getpid(), ExitStack(), LoopEnd(self.end_loop)
         self._files, self._times = KeptFiles(self._is_behind), StepTimes(request, self.batches)
-        self._sites = SiteRules(request, gradients, self.batches, self.end_loop)
+        self._sites: SiteRules | None = None
+        if isinstance(gradients, SiteGradients):
+            self._sites = SiteRules(request, gradients, self.batches, self.end_loop)
         self._phases, self._outcome = Phases(daemon, has_own_data=request.has_own_data), Outcome(request)
         self._script: Participant | None = None
         self._earlier_steps, self._divides = 0, False
@@ -142,7 +144,9 @@ class GossipLoop:
 
     @property
     def failure(self) -> ClusterError | None:
-        return None if self._script is None else self._outcome.failure(self._script) or self._sites.failure
+        if self._script is None:
+            return None
+        return self._outcome.failure(self._script) or (self._sites.failure if self._sites else None)
 
     def summary(self) -> list[str]:
         if (script := self._script) is None:
@@ -160,7 +164,6 @@ class GossipLoop:
         if (script := self._script) is None or os.getpid() != self._pid:
             return
         if script.is_stopped:
-            self._sites.end_stopped_loop()
             script.leave_loop()
             self._phases.end_loop(script.model)
             self._use_part()
@@ -182,10 +185,10 @@ class GossipLoop:
         if is_complete and self._script is not None:
             self._finish(self._script)
         # At the very end, so that no output of the script hides them.
-        for sentence in filter(None, (self._sites.warning, self._phases.difference)):
-            print_warning(sentence)
-        if self._sites.num_left_out:
-            print_warning(LEFT_OUT.format(self._sites.num_left_out))
+        if self._phases.difference:
+            print_warning(self._phases.difference)
+        if self._sites:
+            self._sites.close()
         self._patches.close()
         self._daemon.close()
 
@@ -217,6 +220,11 @@ class GossipLoop:
 
     # steps
 
+    def _samples_of_step(self) -> float:
+        if self._sites is None:
+            return self.batches.samples_of_step()
+        return self._sites.samples_of_step(is_following=self._script is not None and self._script.count.is_following)
+
     def _before_step(self, samples: float, *_: object) -> bool:
         """As `Participant.before_step`."""
         if self._daemon.is_open and (self._script is None or self._end_phase(self._script)):
@@ -226,8 +234,8 @@ class GossipLoop:
         if not self._daemon.is_open:
             self._outcome.was_alone |= not script.is_over
             return samples > 0 and not script.is_over
-        if self._request.has_own_data and script.count.is_new(trained_ids(optimizer)):
-            self._sites.before_step(script, self._phases.planned)
+        if self._sites and script.count.is_new(trained_ids(optimizer)):
+            self._sites.before_step(script, samples, self._phases.planned)
         return script.before_step(optimizer, samples)
 
     def _after_step(self, optimizer: Optimizer) -> None:
@@ -241,7 +249,7 @@ class GossipLoop:
                 self.end_loop()
                 self._daemon.finish(script.save)
             self._daemon.lose(OTHER_MODEL)
-        elif script.is_stopped:
+        elif self._sites and script.is_stopped:
             self._sites.leave_out(script, optimizer)
         elif is_endless and not self._request.has_own_data:
             self._daemon.finish(script.save)
@@ -249,6 +257,8 @@ class GossipLoop:
         else:
             self._outcome.has_replaced = False
             script.after_step(optimizer)
+            if self._sites:
+                self._sites.after_step(script, optimizer)
             if self.gradients.is_between_steps:
                 self._use_part()
 
@@ -256,11 +266,13 @@ class GossipLoop:
 
     def _end_phase(self, script: Participant) -> bool:
         """End the phase if the present step trains other parameters, or needs its own gradient. Return whether a new one must begin."""
+        if script.count.is_following:
+            return False
         model = script.model
-        needs_own = isinstance(self.gradients.summing, LBFGS) and script.slots is not None
+        needs_own = self.gradients.is_opaque and script.slots is not None
         if not (needs_own or model.lacks(self.gradients.optimizers) or (script.has_mean and not model.fits)):
             return False
-        planned = self._sites.planned if script.count.in_loop else 0
+        planned = self._sites.planned if self._sites and script.count.in_loop else 0
         if model.fits:
             self.end_loop()
         if not script.has_mean:
@@ -290,23 +302,21 @@ class GossipLoop:
 
     def _join(self) -> Participant:
         request, optimizers = self._request, self.gradients.optimizers
-        sums, mixes = request.sums_gradients and not has_line_search(optimizers), mixes_gradients(request, optimizers)
-        if request.compress_ratio and not sums:
-            raise ClusterError(NO_GRADIENTS, ExitCode.CONFIG)
-        if mixes and not request.has_own_data:
+        exchanges = exchanges_gradients(request, optimizers, self.gradients.find_opaque())
+        if exchanges and not (request.sums_gradients or request.has_own_data):
             self._times.pace.cure = CURE_OF_MIXING
         earlier = self._script.model.parameters if self._script else ()
         with ExitStack() as files:
             try:
                 model = ModelVector(optimizers, earlier, has_own_data=request.has_own_data)
                 files.callback(remove_file, Path((message := model.message).path))
-                if slots := GradientSlots(model) if sums or mixes else None:
+                if slots := GradientSlots(model) if exchanges else None:
                     files.callback(remove_file, slots.path)
                     message = message._replace(gradient_path=str(slots.path), shapes=slots.shapes)
             except OSError as error:
                 raise ClusterError(f"can't share the model with the daemon: {error.strerror}") from None
             parts = self._daemon, request, self.gradients, self._times, model
-            self._script = CommonSteps(slots, *parts) if slots and sums else OwnSteps(slots, *parts)
+            self._script = CommonSteps(slots, *parts) if slots and request.sums_gradients else OwnSteps(slots, *parts)
             self._phases.begin(model, message)
         return self._script
 
@@ -323,10 +333,11 @@ class GossipLoop:
             or not (self._divides or self.batches.problem is not None)
         ):
             return
-        part = WHOLE if self._request.has_own_data and self._request.whole_batches else script.mixed.share.part
+        part = WHOLE if self._request.has_own_data else script.mixed.share.part
         self.batches.use_part(part, 0, self._daemon.join().peer)
         # A loader requests batches in advance, and the first one after the skipped steps must have its samples.
-        if script.is_over or script.count.steps + self.batches.num_ahead + 2 < script.mixed.position:
+        lead = (self.batches.num_ahead + 2) * script.count.plan.stride
+        if script.is_over or script.count.steps + lead < script.mixed.position:
             self.batches.skip()
 
     def _continue_alone(self, reason: str) -> None:

@@ -1,4 +1,4 @@
-"""Decides whether a script averages its gradients with those of its neighbours. bench/mixed_gradients.py measures the cases."""
+"""Decides whether a script exchanges gradients, or only models. bench/mixed_gradients.py measures the cases for graphs."""
 
 from __future__ import annotations
 
@@ -10,19 +10,40 @@ from torch.optim import ASGD, LBFGS, SGD, Optimizer
 from grapevine.options.request import MIXING_GRADIENTS, ClusterRequest
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.system.exit_codes import ExitCode
+from grapevine.system.own_process import print_warning
 
 CURE_OF_MIXING: Final = "a faster link, --no-mix-gradients, --local-steps, or --wire-dtype int8"
+NEEDS_LOSS: Final = "{option}: LBFGS needs the exact gradient of its own loss; leave the option out"
+MAY_ADD_NOISE: Final = (
+    "{option}: the optimizer {name} changes the weights in its own code, which may clip or add noise for privacy, so its gradients "
+    "must not leave this site. Leave out {option} to average models instead, or add --trust-optimizer if {name} adds no noise"
+)
+ONLY_MODELS: Final = (
+    "the optimizer {name} changes the weights in its own code, which may clip or add noise for privacy. So the sites average their "
+    "models instead of their gradients, which costs accuracy if their data differ; add --trust-optimizer if {name} adds no noise"
+)
+
+
+def exchanges_gradients(request: ClusterRequest, optimizers: Sequence[Optimizer], opaque: str | None) -> bool:
+    """Return whether gradients leave this machine. Raises ClusterError if an option needs gradients that must stay.
+
+    opaque: the name of an optimizer that must make its steps with local gradients, or None."""
+    is_wanted = request.sums_gradients or mixes_gradients(request, optimizers)
+    if opaque is None or not is_wanted:
+        return is_wanted
+    needs_loss = any(isinstance(each, LBFGS) for each in optimizers)
+    if request.compress_ratio or request.mix_gradients:
+        option = "--compress" if request.compress_ratio else "--mix-gradients"
+        sentence = NEEDS_LOSS if needs_loss else MAY_ADD_NOISE
+        raise ClusterError(sentence.format(option=option, name=opaque), ExitCode.CONFIG)
+    if not needs_loss:
+        print_warning(ONLY_MODELS.format(name=opaque))
+    return False
 
 
 def mixes_gradients(request: ClusterRequest, optimizers: Sequence[Optimizer]) -> bool:
-    """Return the value of --mix-gradients, or else its default. Raises ClusterError."""
+    """Return the value of --mix-gradients, or else its default."""
     if request.options.get("algorithm") not in MIXING_GRADIENTS or request.local_steps > 1:
-        return False
-    if any(isinstance(each, LBFGS) for each in optimizers):
-        if request.mix_gradients:
-            raise ClusterError(
-                "--mix-gradients: LBFGS needs the gradient of its own loss; leave it out", ExitCode.CONFIG
-            )
         return False
     if request.mix_gradients is not None:
         return request.mix_gradients

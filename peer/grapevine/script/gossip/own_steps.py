@@ -8,13 +8,11 @@ from __future__ import annotations
 import math
 import time
 from typing import Any, Final
-from weakref import WeakKeyDictionary
 
 from torch import Tensor
 from torch.optim import Optimizer
 
 from grapevine.allreduce.contribution import SKIPPED, Contribution, Sum
-from grapevine.allreduce.pending import Pending
 from grapevine.channel.gossip import MixGradient
 from grapevine.script.gossip.gradient_slots import GradientSlots
 from grapevine.script.gossip.participant import Participant
@@ -33,26 +31,24 @@ class OwnSteps(Participant):
     def __init__(self, slots: GradientSlots | None, *parts: Any) -> None:
         super().__init__(*parts)
         self.slots, self._report_seconds = slots, 0.0
-        self._pending = WeakKeyDictionary[GradientVector, Pending]()
         self._has_moved = False  # since the last report
         self._is_stale = False  # whether the model is not that of the run, because the loop has skipped steps
 
     @property
     def _keeps_gradient(self) -> bool:
-        return (
-            self.slots is None and self.count.accumulation == 1 and not (self.mixed.rates or self._gradients.has_scaler)
-        )
+        needs_vector = self.mixed.rates or self._gradients.has_scaler or self._repeats_gradient
+        return self.slots is None and not needs_vector
+
+    @property
+    def _repeats_gradient(self) -> bool:
+        """Also with mixed gradients, because a graph can lack the edge to a neighbour in the round with the batch."""
+        return super()._repeats_gradient or (self.slots is not None and self.count.plan.stride > 1)
 
     def _replace(self, optimizer: Optimizer, gradient: GradientVector, own: Contribution) -> Sum:
-        if gradient not in self._pending:
-            self._pending[gradient] = Pending([*map(len, gradient.flat_parts)])
-        for slot, part in enumerate(gradient.flat_parts if own.weight else ()):
-            self._pending[gradient].add(slot, part, own.weight, is_present=bool(own.present >> slot & 1))
-        if not (self.count.applies and own.is_finite):
-            return SKIPPED._replace(is_finite=own.is_finite)
-        mean = self._pending[gradient].take([*range(len(gradient.flat_parts))])
-        gradient.flat.copy_(mean.values)
-        weight, present = float(mean.weights[0]), sum(int(bit) << at for at, bit in enumerate(mean.present.tolist()))
+        if not own.is_finite:
+            return SKIPPED._replace(is_finite=False)
+        weight = own.weight * self.count.plan.size
+        present = own.present if weight else 0
         if self.slots is not None and weight:
             self._finish_request()
             self.slots.write(gradient, present)
@@ -62,7 +58,7 @@ class OwnSteps(Participant):
 
     def after_step(self, optimizer: Optimizer) -> None:
         self._is_stale |= self.skips
-        self._has_moved |= self.samples > 0 and self.count.applies
+        self._has_moved |= self.samples > 0
         super().after_step(optimizer)
 
     def _between_steps(self) -> None:
@@ -76,10 +72,6 @@ class OwnSteps(Participant):
             self._report(is_full=True)
         elif (is_asked and not self.skips) or time.monotonic() >= self._report_at:
             self._report()
-
-    def leave_loop(self) -> None:
-        self._pending.clear()
-        super().leave_loop()
 
     def _report(self, since: float | None = None, **fields: Any) -> None:
         self._finish_request()

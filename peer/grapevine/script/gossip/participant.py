@@ -8,15 +8,17 @@ import time
 from abc import ABC, abstractmethod
 from functools import cache
 from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 from torch import Tensor
 from torch.optim import Optimizer
 
 from grapevine.allreduce.contribution import SKIPPED, Contribution, Sum
 from grapevine.channel.connection import Message
-from grapevine.channel.gossip import Lengths, Mixed, MixGradient, Moved, Opened
+from grapevine.channel.gossip import Mixed, MixGradient, Moved, Opened
 from grapevine.channel.messages import Save
 from grapevine.members.loop_progress import MAX_RATES
+from grapevine.members.site_lengths import Lengths, SitePlan
 from grapevine.options.request import ClusterRequest
 from grapevine.script.daemon_connection import DaemonConnection
 from grapevine.script.gossip.gradient_slots import GradientSlots
@@ -70,6 +72,7 @@ class Participant(ABC):
         self._rates: dict[int, float] = {}  # by the number of a sum in its step
         self._state: Received | None = None
         self._report_at, self._in_round = 0.0, 0
+        self._last_gradients = WeakKeyDictionary[GradientVector, tuple[Tensor, int]]()
 
     @property
     def skips(self) -> bool:
@@ -80,6 +83,10 @@ class Participant(ABC):
     def is_over(self) -> bool:
         """Whether the loop skips all its further steps."""
         return self.mixed.is_over or self.is_stopped
+
+    @property
+    def takes_part(self) -> bool:
+        return self._daemon.is_open and not self.is_over
 
     @property
     def is_current(self) -> bool:
@@ -97,8 +104,10 @@ class Participant(ABC):
         """Return whether the optimizer makes its step with its own gradient; otherwise `add_up` follows."""
         self.count.add_gradient(trained_ids(optimizer))
         self.samples = 0.0 if self.skips else samples
-        if self.samples and self.count.applies and (number := self.count.key[1]) < MAX_RATES:
+        if self.samples and (number := self.count.key[1]) < MAX_RATES:
             self._rates[number] = rate_of(optimizer.param_groups)
+        if self.count.is_following:
+            return self.skips or (self.slots is None and not self._repeats_gradient)
         return self.samples > 0 and self._keeps_gradient
 
     def add_up(self, optimizer: Optimizer, own: Contribution) -> Sum:
@@ -108,6 +117,8 @@ class Participant(ABC):
         if self.skips:
             self.model.write_buffers()
             return SKIPPED
+        if self._repeats_gradient:
+            own = self._repeat(gradient, own)
         if (total := self._replace(optimizer, gradient, own)).is_finite:
             return total
         if not self._gradients.has_scaler:
@@ -115,12 +126,21 @@ class Participant(ABC):
         self.count.add_step(trained_ids(optimizer))  # the scaler skips the step
         return Sum(0.0, (1 << len(gradient.parameters)) - 1, False, "")
 
+    def _repeat(self, gradient: GradientVector, own: Contribution) -> Contribution:
+        """Store the gradient of a batch, or load it again in a step without one."""
+        if not self.count.is_following:
+            self._last_gradients[gradient] = gradient.flat.clone(), own.present if own.weight else 0
+            return own
+        values, present = self._last_gradients.get(gradient, (gradient.flat, 0))
+        gradient.flat.copy_(values)
+        return own._replace(present=present, weight=own.weight if present else 0.0)
+
     def after_step(self, optimizer: Optimizer) -> None:
         self.has_mean = False
         if self.count.add_step(trained_ids(optimizer)):
-            self._in_round += self.count.applies and self.samples > 0
-            self._times.add_step(self.samples, self.mixed)
-        if self._gradients.is_between_steps and self.count.applies:
+            self._in_round += self.samples > 0
+            self._times.add_step(0.0 if self.count.is_following else self.samples, self.mixed)
+        if self._gradients.is_between_steps:
             self._between_steps()
 
     def end_loop(self) -> None:
@@ -136,10 +156,17 @@ class Participant(ABC):
             self.count.steps = self.mixed.averaged.began
 
     def _settings(self, optimizer: Optimizer, own: Contribution) -> tuple[str, float]:
-        """Return the settings for the present step, with the highest learning rate of all sites, and this rate."""
+        """Return the settings for the present step, with the common learning rate of the sites, and this rate."""
         groups, number = optimizer.param_groups, self.count.key[1]
         rate = max(self.mixed.rates[number : number + 1], default=0.0)
-        return (with_rate(groups, rate), rate) if rate > rate_of(groups) else (own.settings, rate_of(groups))
+        if rate > rate_of(groups) or (rate and self.count.plan.stride > 1):
+            return with_rate(groups, rate), rate
+        return own.settings, rate_of(groups)
+
+    @property
+    def _repeats_gradient(self) -> bool:
+        """Whether a small site uses its last gradient again while it follows. That gives all sites the same weight."""
+        return self.count.plan.stride > 1 and not (self._request.weights_samples or self._gradients.is_opaque)
 
     @property
     @abstractmethod
@@ -189,7 +216,7 @@ class Participant(ABC):
             if self._is_silent(SLOW_SECONDS):
                 self.say_once(SLOW_SITE)
             message = self._daemon.receive()
-            self._awaits_reply = not isinstance(message, Mixed | Lengths | MixGradient | None)
+            self._awaits_reply = not isinstance(message, Mixed | SitePlan | MixGradient | None)
             if isinstance(message, Save):
                 self.save()
             elif isinstance(message, Mixed):
@@ -221,7 +248,7 @@ class Participant(ABC):
         moved = moved._replace(steps=self.count.steps, num_stepped=self.count.num_stepped, opened=self.mixed.opened)
         self.ask(moved._replace(rates=() if self.skips else tuple(self._rates.values())), since)
         self._report_at = time.monotonic() + REPORT_SECONDS
-        self._times.print_news(self.mixed)
+        self._times.print_news(self.mixed, self.count.plan)
 
     def _load(self, reply: Mixed) -> None:
         was_over, self.mixed = self.mixed.is_over, reply
@@ -231,7 +258,7 @@ class Participant(ABC):
             self.model.write()
         if reply.has_model or reply.sum is not None:
             self._in_round = 0
-        if reply.rates:
+        if reply.rates and self.count.plan.stride == 1:
             self.say_once(ONE_RATE)
         if reply.is_over and not was_over:
             print_notice(

@@ -1,46 +1,61 @@
-"""The script's part of the rules by which sites end together (grapevine/protocols/gossip/scripts/lockstep.py)."""
+"""The script's part of the rules by which sites of any size train and end together (grapevine/protocols/gossip/scripts/lockstep.py)."""
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
+from functools import cache
 from typing import Final
+from weakref import WeakKeyDictionary
 
-from torch.optim import LBFGS, Optimizer
+from torch.optim import Optimizer
 
-from grapevine.channel.gossip import OLD_RUN, Lengths
+from grapevine.channel.gossip import OLD_RUN
+from grapevine.members.site_lengths import Lengths, SitePlan
 from grapevine.options.request import ClusterRequest
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.gossip.participant import Participant, trained_ids
-from grapevine.script.gossip.training_length import IGNORED, describe, planned_steps
+from grapevine.script.gossip.training_length import planned_steps
 from grapevine.script.loader.batches import Batches
-from grapevine.script.step_gradients.hooks import Gradients
+from grapevine.script.step_gradients.site_hooks import SiteGradients
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice, print_warning
 
-#: A site leaves out at most so many times the steps that it has made, unless it has planned more.
+#: A site skips at most this many times the steps that it has made, unless it has planned more.
 SPARE_FACTOR: Final = 100
-#: A script may begin or cease to use an optimizer so many times inside a loop.
+#: A script may begin or cease to use an optimizer this many times inside a loop.
 MAX_CHANGES: Final = 2
+#: A gradient of at most this many samples gets a warning.
+FEW_SAMPLES: Final = 4
+
+TINY_BATCH: Final = (
+    "this site is about to send an update from only {:.0f} sample(s), which the other sites may be able to reconstruct; use larger "
+    "batches or gradient accumulation, and drop_last=True"
+)
+FOLLOWS: Final = (
+    "the largest site makes {0:.3g} times as many steps, so this site contributes a batch to one in {0:.3g} steps and follows the "
+    "common model in between"
+)
 INTERMITTENT: Final = (
-    "an optimizer makes only some of the steps, so a large site can't accumulate; give all sites equally many batches, with "
+    "an optimizer makes only some of the steps, so a small site can't follow a large one; give all sites equally many batches, with "
     "RandomSampler(data, num_samples=N) or with other batch sizes"
 )
 OLD_CHECKPOINT: Final = (
-    "a run of an earlier release does not accumulate; if the sites differ in size, use a new --checkpoint"
+    "a run of an earlier release treats all sites as equally large; if they differ in size, use a new --checkpoint"
 )
-#: If a site accumulates more gradients than MANY, all get a warning. Sizes that differ by a smaller factor than UNEQUAL hardly matter.
-MANY, UNEQUAL = 12, 1.2
-FEW_STEPS: Final = (
-    "the smallest site sets the number of steps, so the model gets {:.0f} times fewer than the largest site makes alone, and may learn too "
-    "little; give the smallest site smaller batches, or repeat its data with RandomSampler(data, num_samples=N)"
+IGNORED: Final = (
+    "--site-steps has no effect, because another site does not know its number of steps; set it at all sites"
 )
-COUNTS_STEPS: Final = (
-    "the model has got too few steps: the large site has accumulated by the length of its epoch, but the script counts steps; repeat the "
-    "run with --site-steps {} at all sites"
+UNKNOWN: Final = "the length of the training is unknown; unless all sites make equally many steps, set --site-steps"
+CUT_SHORT: Final = (
+    "the model has got only {0} of this site's {1} steps, because another site ended first and the length of the training was "
+    "unknown; loop over a DataLoader, or give each site its own --site-steps ({1} here)"
 )
 STOPPED: Final = (
     "another site has ended after step {}, so this one skips its further steps, and its figures for them are wrong"
+)
+LEFT_OUT: Final = (
+    "this site has left out its last {} steps, so that the model does not forget a site that had ended. If no script has stopped early, "
+    "set --site-steps; --keep-training allows such steps"
 )
 NEVER_ENDS: Final = (
     "another site has ended, but this training loop does not end without further steps; end it after a number of steps, or add "
@@ -48,70 +63,100 @@ NEVER_ENDS: Final = (
 )
 
 
-def has_line_search(optimizers: list[Optimizer]) -> bool:
-    """Such an optimizer needs the loss of its gradient, so it makes its own steps."""
-    return any(isinstance(each, LBFGS) for each in optimizers)
-
-
 class SiteRules:
-    """end_loop: gets the common model. planned: the steps of the present loop, or 0. num_left_out: after other sites had ended.
+    """Keeps the script of a site in step with the other sites.
 
-    warning: for the summary, or empty. failure: why the script lacks the result of its training."""
+    Args:
+        end_loop: Ends the training loop, and loads the common model.
+
+    Attributes:
+        planned: The steps of the present loop, or 0 if they are unknown.
+        failure: Why the script lacks the result of its training, or None.
+    """
 
     def __init__(
-        self, request: ClusterRequest, gradients: Gradients, batches: Batches, end_loop: Callable[[], object]
+        self, request: ClusterRequest, gradients: SiteGradients, batches: Batches, end_loop: Callable[[], object]
     ) -> None:
-        self.planned = self.num_left_out = self._limit = 0
-        self.warning, self._largest = "", 1.0  # as in `Mixed`
+        self.planned = 0
         self.failure: ClusterError | None = None
-        self._by_epochs = False
-        self._num_own, self._of_largest = 0, math.inf  # the steps of two scripts in a loop that was cut short
         self._request, self._gradients, self._batches, self._end_loop = request, gradients, batches, end_loop
+        self._num_made = self._num_left_out = 0
+        self._knows_length = True
+        self._stepped = WeakKeyDictionary[Optimizer, None]()  # in the present step of the script, in order
+        self._samples = 1.0
+        self._warn_once = cache(print_warning)
 
-    def before_step(self, site: Participant, planned: int) -> None:
-        """Call this before each step of the script. planned: its steps, unless they can be found now. Raises ClusterError."""
+    def samples_of_step(self, *, is_following: bool) -> float:
+        """Return the number of samples that the other sites learn for this step. A step without a batch counts like the last one."""
+        if is_following:
+            return self._samples
+        samples = self._batches.samples_of_step()
+        is_skipped = not samples and self._batches.num_whole
+        if not is_skipped:  # the size of a Poisson batch must stay secret, also if it is 0
+            self._samples = samples = self._batches.expected_size or samples or self._samples
+        return samples
+
+    def before_step(self, site: Participant, samples: float, planned: int) -> None:
+        """Call this before each common step. planned: the steps of the loop, unless they can be found now. Raises ClusterError."""
         count, last = site.count, site.mixed.last
-        if site.mixed.largest > max(self._largest, MANY):
-            self.warning = FEW_STEPS.format(site.mixed.largest)
-            print_warning(self.warning)
-        self._largest = max(self._largest, site.mixed.largest)
-        if count.num_changes > MAX_CHANGES and self._largest > 1:
+        if count.num_changes > MAX_CHANGES and count.plan.max_stride > 1:
             raise ClusterError(INTERMITTENT, ExitCode.CONFIG)
         if last is not None and count.steps >= last and not (site.skips or self._request.keeps_training):
-            self._limit = max(SPARE_FACTOR * (count.in_loop + 1), 2 * self.planned)
-            if self._by_epochs and self._largest > UNEQUAL * count.accumulation:
-                self._num_own, self._of_largest = count.in_loop, (last + 0.5) * self._largest
+            self._num_made = round(count.in_loop * count.plan.stride)
             self._end_loop()
             site.is_stopped = True
             print_notice(STOPPED.format(last))
         elif count.in_loop == 1 and not site.is_over:
-            self._agree_on_length(site, planned)
+            self._agree_on_plan(site, planned)
+        if count.is_following:
+            return
+        self._stepped.clear()
+        samples *= max(self._request.local_steps // count.plan.stride, 1)
+        if 0 < samples <= FEW_SAMPLES and self._batches.knows_sizes and not site.skips:
+            self._warn_once(TINY_BATCH.format(samples))
+
+    def after_step(self, site: Participant, optimizer: Optimizer) -> None:
+        """Follow the common model until the next batch of this site is due. So the script computes each gradient at the newest weights."""
+        count = site.count
+        if count.is_following or count.plan.stride == 1:
+            return
+        self._stepped[optimizer] = None
+        count.is_following = True
+        try:
+            while count.must_follow and site.takes_part:
+                for each in self._stepped:
+                    self._gradients.step_without_batch(each)
+        finally:
+            count.is_following = False
 
     def leave_out(self, site: Participant, optimizer: Optimizer) -> None:
         """Handle a step after the end of another site. Raises ClusterError."""
-        if site.count.add_step(trained_ids(optimizer)):
-            self.num_left_out, self._num_own = self.num_left_out + 1, self._num_own + 1
+        if site.count.add_step(trained_ids(optimizer)) and not site.count.is_following:
+            self._num_left_out += 1
         self._batches.skip()
-        if site.count.in_loop > self._limit:
+        num_skipped = site.count.in_loop
+        if num_skipped > max(SPARE_FACTOR * (self._num_made + 1), 2 * self.planned):
             raise ClusterError(NEVER_ENDS, ExitCode.CONFIG)
+        if num_skipped > self._num_made and not self._knows_length:
+            sentence = CUT_SHORT.format(self._num_made, self._num_made + num_skipped)
+            self.failure = ClusterError(sentence, ExitCode.INCOMPLETE)
 
-    def end_stopped_loop(self) -> None:
-        """Set `failure` if the epochs were the wrong measure: this loop has broken off after as many steps as that of a larger site.
+    def close(self) -> None:
+        if self._num_left_out and self.failure is None:
+            print_warning(LEFT_OUT.format(self._num_left_out))
 
-        Equal numbers alone prove nothing, because a site of 4 times the size can stop early after a quarter of its epochs."""
-        if abs(self._num_own - self._of_largest) <= self._largest / 2 + 1 and self._batches.is_inside_epoch:
-            self.failure = ClusterError(COUNTS_STEPS.format(self._num_own), ExitCode.INCOMPLETE)
-        self._of_largest = math.inf
-
-    def _agree_on_length(self, site: Participant, planned: int) -> None:
-        optimizers, self._largest = self._gradients.optimizers, 1.0
-        self.planned = self._request.site_steps or planned_steps(optimizers) or planned
-        own = Lengths() if has_line_search(optimizers) else Lengths(self.planned, self._batches.epoch)
-        if (shortest := site.ask(own)) == OLD_RUN:
+    def _agree_on_plan(self, site: Participant, planned: int) -> None:
+        batches, given = self._batches, self._request.site_steps
+        self.planned = given or planned_steps(self._gradients.optimizers, has_epochs=batches.is_looped) or planned
+        plan = site.ask(Lengths(self.planned, batches.epoch, batches.is_looped))
+        if plan == OLD_RUN:
             site.say_once(OLD_CHECKPOINT)
-        elif isinstance(shortest, Lengths):
-            site.count.accumulation, self._by_epochs = own.over(shortest), not shortest.planned
-            if self._request.site_steps and not shortest.planned:
+        elif isinstance(plan, SitePlan):
+            site.count.plan = plan
+            self._knows_length = bool(plan.longest.steps)
+            if given and not plan.longest.planned:
                 print_warning(IGNORED)
-            if sentence := describe(own, shortest):
-                site.say_once(sentence)
+            if not self._knows_length:
+                site.say_once(UNKNOWN)
+            elif plan.stride > 1:
+                site.say_once(FOLLOWS.format(plan.stride))

@@ -1,4 +1,6 @@
-"""Counts the steps of a script as all sites do. A site whose training is k times as long as the shortest one accumulates k gradients."""
+"""Counts the common steps of all sites, which are those of the largest one.
+
+A site with 1/k of its batches has the stride k. After each step of its script, it follows the common model for k - 1 steps."""
 
 from __future__ import annotations
 
@@ -6,26 +8,34 @@ from collections.abc import Collection
 from typing import Final
 
 from grapevine.channel.gossip import SumKey
+from grapevine.members.site_lengths import SitePlan
 
 #: A rounding error must not move the common step at the end of an epoch.
-ROUNDING: Final = 1e-8
+ROUNDING: Final = 1e-6
 
 
 class StepCount:
-    """All optimizers of a GAN together make one step of the script.
+    """The position of a script. All optimizers of a GAN together make one step.
 
-    steps: how many common steps it has made or skipped. num_stepped: how many optimizers have made their part of the last one.
-    in_loop: the steps that the script has begun in its present training loop. applies: whether the last of them is a common one.
-    accumulation: how many of them make a common one. num_changes: how often one has had another number of optimizers than the last."""
+    Attributes:
+        steps: The common steps that it has made, followed or skipped.
+        num_stepped: How many optimizers have made their part of the last step.
+        in_loop: The steps that the script itself has begun in its present training loop.
+        is_following: Whether the present step has no batch of this site.
+        plan: The stride and the weight of this site in the present loop.
+        num_changes: How often a step has used another number of optimizers than the one before.
+    """
 
     def __init__(self) -> None:
         self.steps = self.num_stepped = 0
+        self.is_following = False
         self.begin_loop()
 
     def begin_loop(self) -> None:
-        self.in_loop, self.applies, self.accumulation = 0, True, 1.0
+        self.plan = SitePlan()
+        self.in_loop = self.num_changes = 0
+        self._loop_start = self._num_sums = 0
         self._trained: set[int] = set()  # the ids of the parameters that have had their step
-        self._num_sums = self.num_changes = 0
         self._num_optimizers = [0, 0]  # in the last step and in the present one
 
     def is_new(self, parameters: Collection[int]) -> bool:
@@ -34,14 +44,13 @@ class StepCount:
 
     def add_gradient(self, parameters: Collection[int]) -> None:
         if self.is_new(parameters):
+            if not self.in_loop:
+                self._loop_start = self.steps
             earlier, last = self._num_optimizers
-            self.num_changes, self._num_optimizers = self.num_changes + (0 < earlier != last), [last, 0]
-            self.in_loop, self._trained, self._num_sums = self.in_loop + 1, set(), 0
-            # The first step comes before the lengths are known, so it is a common one at all sites.
-            before, after = (
-                max(int(count / self.accumulation + ROUNDING), 1) for count in (self.in_loop - 1, self.in_loop)
-            )
-            self.applies = after > before or self.in_loop == 1
+            self.num_changes += 0 < earlier != last
+            self._num_optimizers = [last, 0]
+            self.in_loop += not self.is_following
+            self._trained, self._num_sums = set(), 0
         self._num_sums += 1
 
     def add_step(self, parameters: Collection[int]) -> bool:
@@ -49,11 +58,29 @@ class StepCount:
         is_first = not self._trained
         self._trained.update(parameters)
         self._num_optimizers[1] += 1
-        if self.applies:
-            self.steps, self.num_stepped = self.steps + is_first, 1 if is_first else self.num_stepped + 1
+        self.num_stepped = 1 if is_first else self.num_stepped + 1
+        self.steps += is_first
+        if self.steps <= self.plan.former_steps:
+            self.steps = min(self.steps, self._due)
         return is_first
 
     @property
     def key(self) -> SumKey:
         """Of the sum to which the last gradient belongs."""
-        return self.steps + (not (self.applies and self._trained)), self._num_sums - 1
+        return self.steps + (not self._trained), self._num_sums - 1
+
+    @property
+    def must_follow(self) -> bool:
+        """Whether all optimizers have made their step, and the next common step has no batch of this site."""
+        expected, made = self._num_optimizers
+        return self.plan.stride > 1 and made >= expected and self.steps < self._due
+
+    @property
+    def _due(self) -> int:
+        """The number of common steps before the next step of the script."""
+        plan = self.plan
+        steps = self.in_loop * plan.stride
+        # Each step of a checkpoint in format 2 stands for `max_stride` steps of the largest site.
+        former = max(plan.former_steps - self._loop_start, 0)
+        steps = max(steps / plan.max_stride, steps - former * (plan.max_stride - 1)) if former else steps
+        return self._loop_start + max(int(steps + ROUNDING), 1)

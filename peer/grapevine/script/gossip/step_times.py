@@ -9,6 +9,7 @@ from typing import Final
 from grapevine.balancing.pace import Pace, cure_for
 from grapevine.balancing.shards import Part
 from grapevine.channel.gossip import Gain, Mixed, Moved
+from grapevine.members.site_lengths import SitePlan
 from grapevine.options.request import ClusterRequest
 from grapevine.script.loader.batches import Batches
 from grapevine.system.own_process import print_notice
@@ -42,7 +43,8 @@ class StepTimes:
 
     def add_step(self, samples: float, mixed: Mixed) -> None:
         """If the machines have different batches, all of them together count as one batch in the summary."""
-        now, new, whole = time.monotonic(), self._new, max(self._batches.num_whole, samples)
+        now, new = time.monotonic(), self._new
+        whole = samples if self._has_own_batches else max(self._batches.num_whole, samples)
         if samples:
             new.num_steps, new.samples, new.whole = new.num_steps + 1, new.samples + samples, new.whole + whole
             seconds = now - self._stepped_at if self.pace.num_steps else 0.0
@@ -72,8 +74,8 @@ class StepTimes:
             gain=self._gain,
         )
 
-    def print_news(self, mixed: Mixed) -> None:
-        self.pace.has_unequal_sites |= mixed.largest >= 2
+    def print_news(self, mixed: Mixed, plan: SitePlan) -> None:
+        self.pace.has_unequal_sites |= plan.max_stride >= 2
         for sentence in self.pace.news():
             print_notice(sentence)
         is_needed = mixed.share.num_machines > 1 and not (self.pace.is_undivided or self._has_own_batches)

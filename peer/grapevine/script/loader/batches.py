@@ -147,11 +147,23 @@ class Batches:
     @property
     def epoch(self) -> int:
         """How many batches the loop of the last step reads; 0: unknown. Of several loaders, the longest one counts."""
-        return max((each.length or 0 for each in self._steps.latest if each.is_looped), default=0)
+        looped = [each for each in self._steps.latest if each.is_looped]
+        return max((each.length or 0 for each in looped or self._steps.latest), default=0)
 
     @property
-    def is_inside_epoch(self) -> bool:
-        return self._steps.is_inside_epoch
+    def is_looped(self) -> bool:
+        """Whether a `for` statement reads a loader of the last step, and its length is known."""
+        return any(each.is_looped and each.length for each in self._steps.latest)
+
+    @property
+    def knows_sizes(self) -> bool:
+        """Whether the batches of the last step have a known number of samples."""
+        return any(each.source.longest for each in self._steps.latest)
+
+    @property
+    def expected_size(self) -> float:
+        """The mean size of the last step's batches if their sampler varies it, and otherwise 0."""
+        return max((each.expected_size for each in self._steps.latest), default=0.0)
 
     @property
     def has_loader(self) -> bool:

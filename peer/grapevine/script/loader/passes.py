@@ -17,7 +17,7 @@ from typing import Any, Final
 from zlib import crc32
 
 from torch import nn
-from torch.utils.data import DataLoader, IterableDataset, Subset
+from torch.utils.data import BatchSampler, DataLoader, IterableDataset, Subset
 
 from grapevine.script.loader.random_order import (
     CommonRandom,
@@ -82,6 +82,17 @@ def _num_samples(dataset: Any) -> int | None:
     return None
 
 
+def _expected_size(loader: DataLoader[Any], num_batches: int | None) -> float:
+    """Return the mean size of the batches if their sampler has no fixed one, as with Poisson sampling. Otherwise return 0."""
+    sampler, num_samples = loader.batch_sampler, _num_samples(loader.dataset)
+    if sampler is None or not num_samples or type(sampler) is BatchSampler:
+        return 0.0
+    for each in (sampler, getattr(sampler, "sampler", None)):  # Opacus can split its batches with a second sampler
+        if isinstance(rate := getattr(each, "sample_rate", None), float) and rate <= 1:
+            return rate * num_samples
+    return float(getattr(sampler, "batch_size", None) or num_samples / (num_batches or 1))
+
+
 @dataclass(slots=True)
 class LoaderBatch:
     """A batch that a loop has received, or that a loader has requested.
@@ -116,6 +127,7 @@ class Progress:
         self.has_ended = self.is_looped = False
         self.place: int | None = None
         self.step_at = 0
+        self.expected_size = 0.0
 
     @property
     def is_training(self) -> bool:
@@ -148,6 +160,7 @@ class Pass(Progress):
         self.num_workers = loader.num_workers
         with suppress(TypeError, NotImplementedError):
             self.length = None if self.is_stream else len(loader)
+        self.expected_size = _expected_size(loader, self.length)
         self.order = (seed, number)
         self.draws_at_start = draws_at_start(loader)
         only_torch = self.draws_at_start and not self.is_stream

@@ -38,12 +38,6 @@ class StepSamples:
         return not self._has_used_part and any(batch.num_own < batch.num_samples for batch in self._received)
 
     @property
-    def is_inside_epoch(self) -> bool:
-        """Whether the loop has not reached the end of the last step's pass, or of a later one. A `break` at the last batch counts too."""
-        later = [batch.origin for batch in self._received if batch.origin.is_training]
-        return not any(each.has_ended for each in later or self.latest)
-
-    @property
     def _ends_epoch(self) -> bool:
         """Whether the last step has ended with the last batch of a pass."""
         return any(progress.num_used == progress.length for progress in self.latest)

@@ -223,4 +223,6 @@ def _shape(part: Tensor, parameter: Tensor) -> Tensor:
 def _to_sparse(part: Tensor) -> Tensor:
     """Return a sparse gradient with the rows that are not zero, as `nn.Embedding` makes it."""
     rows = part.flatten(1).any(1).nonzero().flatten()
-    return torch.sparse_coo_tensor(rows[None], part[rows], part.shape, device=part.device, is_coalesced=True)
+    return torch.sparse_coo_tensor(
+        rows[None], part[rows], part.shape, device=part.device, is_coalesced=True, check_invariants=False
+    )

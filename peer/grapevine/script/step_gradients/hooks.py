@@ -218,6 +218,15 @@ class Gradients:
     def has_scaler(self) -> bool:
         return any(each.is_enabled() for each in self._scalers)
 
+    def find_opaque(self) -> str | None:
+        """Return the class name of an optimizer that must make its steps with local gradients under gossip, or None."""
+        return next((type(each).__name__ for each in self.optimizers if isinstance(each, LBFGS)), None)
+
+    @property
+    def is_opaque(self) -> bool:
+        """Whether the present step is one of such an optimizer."""
+        return isinstance(self.summing, LBFGS)
+
     def moments(self) -> TrainingState:
         """Return the part of the state that follows from the gradients alone. Raises StateError."""
         return {str(self._trained[each].number): read_optimizer(each)["states"] for each in self.optimizers}
@@ -315,6 +324,14 @@ class Gradients:
         return new
 
     def _after_step(self, optimizer: Optimizer, _args: Any, _options: Any) -> None:
+        self._end_step(optimizer)
+        if self._outermost == id(optimizer):
+            self._outermost = None
+            # A fused optimizer gets this attribute from GradScaler and skips the step itself.
+            if not getattr(optimizer, "found_inf", False):
+                self._on_step(optimizer)
+
+    def _end_step(self, optimizer: Optimizer) -> None:
         trained = self._trained[optimizer]
         self._recent.append((optimizer, trained.modules))
         trained.settings.restore()
@@ -330,11 +347,6 @@ class Gradients:
             for other in others:
                 other.last = last
             self._summed.clear()
-        if self._outermost == id(optimizer):
-            self._outermost = None
-            # A fused optimizer gets this attribute from GradScaler and skips the step itself.
-            if not getattr(optimizer, "found_inf", False):
-                self._on_step(optimizer)
 
     # sums
 

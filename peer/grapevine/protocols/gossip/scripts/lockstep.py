@@ -1,6 +1,6 @@
 """Keeps sites with their own data at the same fraction of their training. Each site decides from the records of the others.
 
-A large site accumulates gradients, so all sites count the same steps. None gets far ahead of a live one, or goes on after its end."""
+All sites count the steps of the largest one. None gets far ahead of a live one, or goes on after its end."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from grapevine.members.loop_progress import LoopProgress
+from grapevine.members.site_lengths import SitePlan, longest_of
 from grapevine.protocols.gossip.scripts.ending import RETURN_SECONDS
 
 #: A site makes at most so many rounds more than a live one.
@@ -32,15 +33,17 @@ class Lockstep:
         behind = {j: each for j, each in others.items() if each.num_ended < loop and each.rounds + LEAD <= rounds}
         return not (self._is_cut_off(1 + len(others), now) or self._awaits(behind, now))
 
-    def shortest(self, own: LoopProgress, others: Loops, now: float) -> tuple[int, int] | None:
-        """Return the smallest `planned` and `epoch` of all sites, or None while one is missing. A late site takes those of the run."""
+    def plan(self, own: LoopProgress, others: Loops, now: float) -> SitePlan | None:
+        """Return the part of this site, or None while the lengths of another one are missing. A late site adapts to the run."""
         loop = own.measured
         known = [own, *(each for each in others.values() if each.measured == loop)]
-        agreed = [each for each in known if each.accumulation]
+        agreed = [each for each in known if each.stride]
         missing = {j: each for j, each in others.items() if max(each.measured, each.num_ended) < loop}
         if not agreed and self._awaits(missing, now):
             return None
-        return min(each.planned for each in agreed or known), min(each.epoch for each in agreed or known)
+        longest = longest_of([each.lengths for each in agreed or known])
+        max_stride = max(max(each.max_stride, each.lengths.stride(longest)) for each in known)
+        return SitePlan(longest, own.lengths.stride(longest), own.lengths.size(longest), max_stride)
 
     def _awaits(self, sites: Loops, now: float) -> bool:
         since = {j: at for j, (steps, at) in self._seen.items() if j in sites and sites[j].steps == steps}
@@ -52,6 +55,22 @@ class Lockstep:
         self._most = max(self._most, num_present)
         self._cut_off_at = min(self._cut_off_at, now) if 2 * num_present < self._most else math.inf
         return self._cut_off_at <= now < self._cut_off_at + RETURN_SECONDS
+
+
+def displacement_weight(own: LoopProgress, others: Loops, limit: float) -> float:
+    """Return the factor for a site's change of the model, so that the plain mean of all models weights the sites by their sizes.
+
+    limit: all factors are scaled down until none is larger."""
+    if not own.stride:
+        return 1.0
+    sites = []
+    for each in (own, *others.values()):
+        if each.stride:
+            sites.append((each.size, each.stride))
+        elif each.measured == own.measured:  # the record with its plan has not arrived yet
+            sites.append((each.lengths.size(own.lengths), each.lengths.stride(own.lengths)))
+    scale = len(sites) / (sum(size for size, _ in sites) * min(stride for _, stride in sites))
+    return own.size * own.stride * min(scale, limit / max(size * stride for size, stride in sites))
 
 
 def last_step(loop: int, others: Loops) -> int | None:

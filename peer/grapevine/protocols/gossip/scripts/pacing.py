@@ -14,18 +14,12 @@ from grapevine.members.loop_progress import LoopProgress
 
 #: The speed is the median of so many steps, so that an evaluation does not change it.
 RECENT: Final = 15
-#: The first steps are slow, so a site leaves out no samples before it has measured so many.
-FIRST_STEPS: Final = 5
 #: A new speed is published if it differs by more than this fraction.
 TOLERANCE: Final = 0.12
 #: A machine that is behind the others tries to catch up within so many seconds. For that, it at most halves its part.
 CATCH_UP_SECONDS: Final = 3.0
-#: With its own data, a machine takes whole batches if it has at least this fraction of the speed of the fastest one.
-ALMOST: Final = 0.85
 #: The steps of so many rounds are remembered, to compare them with older records of other peers.
 MAX_ROUNDS: Final = 4096
-#: The part of a machine with its own data moves by this fraction in each step, so that it reaches all rows of unshuffled batches.
-GOLDEN: Final = 0.6180339887
 
 
 class Pacing:
@@ -33,9 +27,9 @@ class Pacing:
 
     speed: the published one, in whole batches per second; 0: unknown."""
 
-    def __init__(self, peer: int, local_steps: int, *, has_own_data: bool) -> None:
+    def __init__(self, peer: int, local_steps: int) -> None:
         self.speed = 0.0
-        self._peer, self._local_steps, self._has_own_data = peer, local_steps, has_own_data
+        self._peer, self._local_steps = peer, local_steps
         self._recent: deque[tuple[float, float]] = deque(maxlen=RECENT)  # (the fraction of a batch, seconds)
         self._whole_seconds = 0.0
         self._steps_in: dict[int, int] = {}
@@ -55,7 +49,7 @@ class Pacing:
 
     def update_speed(self, steps: int, others: Mapping[int, LoopProgress]) -> None:
         """Calculate `speed`. It is lower than the measured one while this machine is behind."""
-        if len(self._recent) < (FIRST_STEPS if self._has_own_data else 1):
+        if not self._recent:
             return
         speed = median(fraction / seconds for fraction, seconds in self._recent)
         step_seconds = median(seconds for _, seconds in self._recent)
@@ -76,21 +70,10 @@ class Pacing:
     def step_seconds(self) -> float | None:
         return median(seconds for _, seconds in self._recent) if self._recent else None
 
-    def part(
-        self, speeds: Mapping[int, float], steps: int, batch_size: int, min_samples: int, slack: float = 1.0
-    ) -> Part:
-        """Return the part of this machine in its next batches. batch_size: 0 if they can't be divided.
-
-        slack: the largest site has so many times as many batches as this one."""
+    def part(self, speeds: Mapping[int, float], batch_size: int, min_samples: int) -> Part:
+        """Return the part of this machine in its next batches. batch_size: 0 if they can't be divided."""
         if batch_size < 2 * min_samples:
             return WHOLE
-        if self._has_own_data:
-            fraction = slack * speeds[self._peer] / max(speeds.values())
-            if fraction >= ALMOST or not self.speed:
-                return WHOLE
-            count = max(round(fraction * batch_size), min_samples)
-            first = int(steps * GOLDEN % 1 * (batch_size - count + 1))
-            return Part(first / batch_size, (first + count) / batch_size)
         parts = divide(speeds, batch_size, min_samples, to_measure=speeds)
         if (part := parts[self._peer]).size:
             return part

@@ -1,4 +1,6 @@
-"""Notices that the schedulers of sites disagree. From then on, all use the highest learning rate, so it falls when all have lowered it."""
+"""Gives all sites one learning rate: that of the largest site.
+
+If the schedulers of equally large sites disagree, all use the highest rate, so it falls when all have lowered it."""
 
 from __future__ import annotations
 
@@ -25,18 +27,19 @@ class Rates:
         self._unchecked: dict[int, LoopProgress] = {}
 
     def highest(self, own: LoopProgress, others: Mapping[int, LoopProgress]) -> tuple[float, ...]:
-        """Return the highest rate of the other sites for each optimizer of a step; nothing while the schedulers agree."""
+        """Return the highest rate of the largest other sites for each optimizer of a step; nothing while the own schedule holds."""
         if not own.rates:
             return ()
         if not self._own or self._own[-1][0] < own.steps:
             self._own.append((own.steps, own.rates))
         training = {j: each for j, each in others.items() if each.rates and each.num_ended == own.num_ended}
+        training = {j: each for j, each in training.items() if each.stride <= 1}
         self._unchecked = training | self._unchecked
         for j in [j for j, each in self._unchecked.items() if each.steps + 1 < own.steps]:
             self._in_a_row[j] = (self._in_a_row.get(j, 0) + 1) * self._differs(self._unchecked.pop(j))
             self._differ |= self._in_a_row[j] > 1  # a single rate can be the turning point of a schedule
         columns = zip_longest(*(each.rates for each in training.values()), fillvalue=0.0)
-        return tuple(map(max, columns)) if self._differ else ()
+        return tuple(map(max, columns)) if self._differ or own.stride > 1 else ()
 
     def _differs(self, other: LoopProgress) -> bool:
         around = []

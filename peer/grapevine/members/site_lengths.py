@@ -1,0 +1,57 @@
+"""How long the training of each site is, and the stride and weight that follow from it."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import NamedTuple
+
+
+class Lengths(NamedTuple):
+    """The length of a training loop. 0 means unknown.
+
+    Attributes:
+        planned: The steps of the whole loop.
+        epoch: The batches of its DataLoader.
+        counts_epochs: Whether a `for` statement reads this loader. With `next`, a script usually counts steps instead.
+    """
+
+    planned: int = 0
+    epoch: int = 0
+    counts_epochs: bool = False
+
+    @property
+    def steps(self) -> int:
+        """The best known measure for the number of steps."""
+        return self.planned or self.epoch * self.counts_epochs
+
+    def stride(self, longest: Lengths) -> float:
+        """Return how many common steps there are for each step of this site."""
+        own = self.planned if longest.planned else self.epoch
+        return max(longest.steps / own, 1.0) if own else 1.0
+
+    def size(self, longest: Lengths) -> float:
+        """Return the batches of this site as a fraction of those of the largest one."""
+        return self.epoch / longest.epoch if self.epoch and longest.epoch else 1 / self.stride(longest)
+
+
+def longest_of(sites: Collection[Lengths]) -> Lengths:
+    """Return the largest value of each field that all sites know."""
+    return Lengths._make(max(values) if all(values) else min(values) for values in zip(*sites, strict=True))
+
+
+class SitePlan(NamedTuple):
+    """The part of one site in a training loop.
+
+    Attributes:
+        longest: The lengths of the largest site.
+        stride: This site contributes a batch to one in this many steps.
+        size: Its batches, as a fraction of those of the largest site.
+        max_stride: The stride of the smallest site.
+        former_steps: The steps that the run has taken over from a checkpoint in format 2, which counts those of the smallest site.
+    """
+
+    longest: Lengths = Lengths()
+    stride: float = 1.0
+    size: float = 1.0
+    max_stride: float = 1.0
+    former_steps: int = 0
