@@ -17,6 +17,7 @@ from typing import Annotated
 import typer
 
 from grapevine.cli import script
+from grapevine.cli.certificates import app as certificates_app
 from grapevine.cli.options import (
     JOIN_OPTIONS,
     Certificates,
@@ -325,6 +326,9 @@ def secret(
         f"wrote {path}; copy it to every machine of the cluster, and start each peer with --secret-file FILE",
         soft_wrap=True,
     )
+
+
+app.add_typer(certificates_app, name="certificates")
 
 
 @app.command()

@@ -1,15 +1,16 @@
 """Create the certificates with which the peers of a cluster identify themselves to each other (mutual TLS). They are derived from the
 secret of the cluster.
 
-There is no separate certificate authority. Each peer derives the same key of an authority from the secret. With it, the peer issues its own
+By default, each peer derives the same key of a certificate authority from the secret. With it, the peer issues its own
 certificate, which contains its peer id (its slot). docs/guides/several-machines.md describes what this protects against.
+With per-site certificates, only the operator has the secret (authority_folder.py).
 """
 
 from __future__ import annotations
 
 import datetime
 import hashlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
 from cryptography import x509
@@ -17,6 +18,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from grapevine.security.revocation import RevocationList
 
 #: A DNS name in the certificate of every peer. A client that connects to an address checks this name if it does not know which peer has the
 #: address.
@@ -36,6 +39,14 @@ class Credentials:
     authorities: bytes
     certificate: bytes
     key: bytes = field(repr=False)
+    revocations: RevocationList | None = field(default=None, compare=False)
+
+    def has_revocation_list(self) -> bool:
+        return self.revocations is not None and self.revocations.exists()
+
+    def is_revoked(self, certificate: bytes | None) -> bool:
+        """Return whether a PEM certificate is known and on the revocation list."""
+        return self.revocations is not None and certificate is not None and self.revocations.is_revoked(certificate)
 
 
 def peer_name(slot: int) -> str:
@@ -49,16 +60,9 @@ def issue(accepted: Iterable[str], slot: int | None = None) -> Credentials:
 
     accepted: the secrets that this process accepts. The authority that is derived from the first secret signs the certificate. While a
     cluster changes its secret, its peers accept both the old and the new one."""
-    authorities = [_Authority(secret) for secret in accepted]
-    key = ec.generate_private_key(_CURVE)
-    certificate = authorities[0].sign(key.public_key(), slot)
-    return Credentials(
-        authorities=b"".join(authority.certificate() for authority in authorities),
-        certificate=certificate.public_bytes(serialization.Encoding.PEM),
-        key=key.private_bytes(
-            serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-        ),
-    )
+    authorities = [Authority(secret) for secret in accepted]
+    certificate, key = authorities[0].issue([] if slot is None else [slot])
+    return Credentials(b"".join(authority.certificate() for authority in authorities), certificate, key)
 
 
 def names_in(certificate: bytes) -> list[str]:
@@ -70,7 +74,7 @@ def names_in(certificate: bytes) -> list[str]:
         return []
 
 
-class _Authority:
+class Authority:
     """The certificate authority that is derived from the secret of a cluster. Its key is the same on every machine that has the secret."""
 
     def __init__(self, secret: str) -> None:
@@ -94,9 +98,34 @@ class _Authority:
         )
         return built.sign(self._key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
 
-    def sign(self, public: ec.EllipticCurvePublicKey, slot: int | None) -> x509.Certificate:
-        """Return a signed certificate for this public key. slot: see `issue`."""
-        names = [ANY_MEMBER] if slot is None else [peer_name(slot), ANY_MEMBER]
+    def issue(self, slots: Sequence[int]) -> tuple[bytes, bytes]:
+        """Return a new certificate for these peer ids and its private key, in PEM format."""
+        key = ec.generate_private_key(_CURVE)
+        pem = serialization.Encoding.PEM
+        certificate = self._sign(key.public_key(), slots).public_bytes(pem)
+        return certificate, key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+
+    def revocation_list(self, earlier: Iterable[x509.RevokedCertificate], certificates: Iterable[bytes]) -> bytes:
+        """Return a signed CRL with the earlier entries and these certificates, in PEM format."""
+        now = datetime.datetime.now(datetime.UTC)
+        entries = list(earlier)
+        for certificate in certificates:
+            serial = x509.load_pem_x509_certificate(certificate).serial_number
+            entries.append(x509.RevokedCertificateBuilder().serial_number(serial).revocation_date(now).build())
+        built = (
+            x509.CertificateRevocationListBuilder()
+            .issuer_name(self._name)
+            .last_update(now)
+            .next_update(_END)
+            .add_extension(x509.CRLNumber(len(entries)), critical=False)
+            .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key()), critical=False)
+        )
+        for entry in entries:
+            built = built.add_revoked_certificate(entry)
+        return built.sign(self._key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
+
+    def _sign(self, public: ec.EllipticCurvePublicKey, slots: Sequence[int]) -> x509.Certificate:
+        names = [*map(peer_name, slots), ANY_MEMBER]
         both_sides = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
         issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key())
         built = (

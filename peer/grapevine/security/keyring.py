@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from grapevine.security.certificates import Credentials, issue
+from grapevine.security.revocation import CRL_FILE, RevocationList
 from grapevine.security.secret import (
     VARIABLE,
     InvalidSecret,
@@ -88,7 +89,13 @@ def find_keyring(certificates: Path | None, secret_file: Path | None, environmen
         accepted = ()
     if certificates is not None:
         authorities, certificate, key = (_read(certificates / name, "--certificates").encode() for name in FILES)
-        return Keyring(accepted, Credentials(authorities, certificate, key))
+        # tls.crt may also contain the intermediate authority that signs the list.
+        revocations = RevocationList(certificates / CRL_FILE, authorities + b"\n" + certificate)
+        if revocations.is_revoked(certificate):
+            raise ConfigError(
+                f"--certificates: the certificate in {certificates} is revoked; ask the operator of the cluster for a new one"
+            )
+        return Keyring(accepted, Credentials(authorities, certificate, key, revocations))
     return Keyring(accepted) if accepted else None
 
 

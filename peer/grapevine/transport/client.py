@@ -17,7 +17,8 @@ from grapevine.security.keyring import Keyring
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.transport.codec import Assembly, DType, ExchangeKey, Malformed, decode
 from grapevine.transport.grpc_channel import open_channel, refusal_of
-from grapevine.transport.handshake import Identity
+from grapevine.transport.handshake import Identity, Refusal
+from grapevine.transport.pinning import certificate_to_pin, revoked_server
 from grapevine.transport.records import to_wire, valid_members
 from grapevine.wire import gossip_pb2 as wire
 
@@ -68,13 +69,17 @@ async def connect(
 class PeerClient:
     """Sends requests to one peer, all on the same event loop. It connects with the first one. All requests raise PeerUnreachable.
 
-    connect_seconds: how long an attempt to connect may take, at least CONNECT_SECONDS. Then a request fails, even if it has time left."""
+    connect_seconds: how long an attempt to connect may take, at least CONNECT_SECONDS. Then a request fails, even if it has time left.
+    on_revoked: called when a request fails because the certificate of either side is revoked."""
 
     def __init__(self, address: str, credentials: Credentials, connect_seconds: float = 0.0) -> None:
         self.credentials = credentials
+        self.on_revoked: Callable[[Refusal], None] = lambda refusal: None
         self._address = address
         self._connect_seconds = max(connect_seconds, CONNECT_SECONDS)
         self._channel: grpc.aio.Channel | None = None
+        self._pinned: bytes | None = None
+        self._opening = asyncio.Lock()
 
     async def status(self, timeout: float = REQUEST_SECONDS) -> wire.StatusReply:
         return await self._call("Status", wire.StatusRequest(), wire.StatusReply, timeout)
@@ -137,7 +142,8 @@ class PeerClient:
         await self.close()
 
     async def _call(self, method: str, request: Message, reply: type[Reply], timeout: float) -> Reply:
-        call: grpc.aio.UnaryUnaryMultiCallable[Message, Reply] = self._open_channel().unary_unary(
+        channel = await self._open_channel()
+        call: grpc.aio.UnaryUnaryMultiCallable[Message, Reply] = channel.unary_unary(
             f"/{PACKAGE_SERVICE}/{method}", type(request).SerializeToString, reply.FromString
         )
         try:
@@ -157,7 +163,8 @@ class PeerClient:
 
         allocate: returns a buffer for a number of bytes. timeout, frame_timeout: seconds for the whole snapshot and for each frame, or
         None."""
-        method: grpc.aio.UnaryStreamMultiCallable[wire.SnapshotRequest, bytes] = self._open_channel().unary_stream(
+        channel = await self._open_channel()
+        method: grpc.aio.UnaryStreamMultiCallable[wire.SnapshotRequest, bytes] = channel.unary_stream(
             f"/{PACKAGE_SERVICE}/Snapshot", wire.SnapshotRequest.SerializeToString
         )
         call = method(request, timeout=timeout)
@@ -168,6 +175,7 @@ class PeerClient:
                     message = await call.read()
                 if not isinstance(message, bytes):  # the end of the stream
                     raise PeerUnreachable(f"the peer at {self._address} sent an incomplete snapshot")
+                self._check_revocation()
                 frame = decode(message, request.tag)
                 if isinstance(frame, Malformed):
                     raise PeerUnreachable(f"the peer at {self._address} sent an invalid snapshot: {frame.reason}")
@@ -183,10 +191,32 @@ class PeerClient:
         finally:
             call.cancel()
 
-    def _open_channel(self) -> grpc.aio.Channel:
-        if self._channel is None:
-            self._channel = open_channel(self._address, self.credentials, timeout=self._connect_seconds)
-        return self._channel
+    async def _open_channel(self) -> grpc.aio.Channel:
+        """Return the channel. With a revocation list, first check the certificate of the peer, which may have a new one by now."""
+        async with self._opening:
+            is_ready = self._channel is not None and self._channel.get_state() is grpc.ChannelConnectivity.READY
+            if not (is_ready and self._pinned) and (pinned := await self._fetch_certificate()) != self._pinned:
+                await self.close()
+                self._pinned = pinned
+            self._check_revocation()
+            if self._channel is None:
+                self._channel = open_channel(
+                    self._address, self.credentials, timeout=self._connect_seconds, pinned=self._pinned
+                )
+            return self._channel
+
+    async def _fetch_certificate(self) -> bytes | None:
+        try:
+            return await certificate_to_pin(self._address, self.credentials, self._connect_seconds)
+        except OSError as error:
+            if (refusal := refusal_of(self._address, str(error))) is not None:
+                raise NotAdmitted(refusal.sentence) from error
+            raise PeerUnreachable(f"no peer answers at {self._address}") from error
+
+    def _check_revocation(self) -> None:
+        if self.credentials.is_revoked(self._pinned):
+            self.on_revoked(Refusal("revoked", revoked_server(self._address)))
+            raise NotAdmitted(revoked_server(self._address))
 
     def _explain(self, error: grpc.aio.AioRpcError, timeout: float) -> PeerUnreachable:
         code, address = error.code(), self._address
@@ -195,6 +225,8 @@ class PeerClient:
         if code is grpc.StatusCode.UNIMPLEMENTED:
             return PeerUnreachable(f"the server at {address} is not a Grapevine peer")
         if (refusal := refusal_of(address, error.details() or "")) is not None:
+            if refusal.field == "revoked":
+                self.on_revoked(refusal)
             return NotAdmitted(refusal.sentence)
         if code is grpc.StatusCode.UNAVAILABLE:
             return PeerUnreachable(f"no peer answers at {address}")

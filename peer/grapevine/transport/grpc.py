@@ -17,7 +17,8 @@ import logging
 import secrets
 import struct
 import sys
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from functools import partial
 from typing import Any, Final, NoReturn, Protocol, TypeAlias
 
 import grpc
@@ -33,9 +34,10 @@ from grapevine.transport.client import PACKAGE_SERVICE, PeerClient
 from grapevine.transport.codec import DType, ExchangeKey, encode_frames
 from grapevine.transport.exchange import byte_view
 from grapevine.transport.grpc_channel import listen_error, open_channel, refusal_of, server_credentials, server_options
-from grapevine.transport.handshake import Handshake, Identity
+from grapevine.transport.handshake import Handshake, Identity, Refusal
 from grapevine.transport.local import LocalConnection, LocalSocket, connect_local
 from grapevine.transport.message_stream import Bytes, SlowNetwork, StreamClosed
+from grapevine.transport.pinning import REVOKED, certificate_to_pin, revoked_server
 from grapevine.transport.records import to_wire, valid_members
 from grapevine.wire import gossip_pb2 as wire
 
@@ -51,6 +53,9 @@ SPARE_CALLS: Final = 1024
 
 SNAPSHOT_WRITE_SECONDS: Final = 60.0
 """The time limit for sending one frame of a snapshot, after which the call ends. A frame has up to 2 MiB, and connections can be slow."""
+
+REVOCATION_SECONDS: Final = 1.0
+"""How often the certificate of each open link is checked against the revocation list."""
 
 Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
@@ -140,7 +145,10 @@ class GrpcTransport(Transport):
         return f"{self._listen.rpartition(':')[0]}:{port}"
 
     def donor(self, address: str) -> PeerClient:
-        return PeerClient(address, self._credentials)
+        client = PeerClient(address, self._credentials)
+        peer = next((peer for peer, known in self._addresses.items() if address == known[0]), None)
+        client.on_revoked = partial(self._report_refusal, peer)
+        return client
 
     async def stop(self) -> None:
         await super().stop()
@@ -157,8 +165,16 @@ class GrpcTransport(Transport):
     # connecting
 
     async def _connect_once(self, peer: int, address: str) -> bool:
+        try:
+            pinned = await certificate_to_pin(address, self._credentials, self._handshake_seconds)
+        except OSError as error:
+            self._report_once(peer, refusal_of(address, str(error)))
+            return False
+        if self._credentials.is_revoked(pinned):
+            self._report_once(peer, Refusal("revoked", revoked_server(address)))
+            return False
         async with contextlib.AsyncExitStack() as cleanup:
-            channel = open_channel(address, self._credentials, peer_name(peer), self._timeout)
+            channel = open_channel(address, self._credentials, peer_name(peer), self._timeout, pinned)
             cleanup.push_async_callback(channel.close)
             try:
                 async with asyncio.timeout(self._handshake_seconds):
@@ -170,8 +186,13 @@ class GrpcTransport(Transport):
                         return False
                     frames = await self._open_frames(channel, session)
                     cleanup.callback(frames.close)
-                await self._run_streams(session, control, frames)
-            except (StreamClosed, TimeoutError):
+                self._tls_refused.discard(peer)
+                await self._run_streams(session, control, frames, pinned)
+            except StreamClosed:
+                if self._credentials.revocations is not None:  # the remote peer may have a newer list
+                    await self._report_tls_error(channel, peer, address)
+                return False
+            except TimeoutError:
                 return False
         return True
 
@@ -186,11 +207,33 @@ class GrpcTransport(Transport):
             raise StreamClosed("the remote peer refused the stream")
         return GrpcStream(call)
 
-    async def _run_streams(self, session: Handshake, control: GrpcStream, frames: GrpcStream | LocalConnection) -> None:
-        if isinstance(frames, LocalConnection):
-            await self._run_link(session, control, frames.frames, "local", local_control=frames)
-        else:
-            await self._run_link(session, control, frames, "grpc", frames.over)
+    async def _run_streams(
+        self, session: Handshake, control: GrpcStream, frames: GrpcStream | LocalConnection, certificate: bytes | None
+    ) -> None:
+        """Run a link until it ends. certificate: that of the remote peer, if it is known."""
+        with contextlib.ExitStack() as cleanup:
+            if self._credentials.revocations is not None:
+                cleanup.callback(self._spawn(self._close_when_revoked(session, certificate), "check revocation").cancel)
+            if isinstance(frames, LocalConnection):
+                await self._run_link(session, control, frames.frames, "local", local_control=frames)
+            else:
+                await self._run_link(session, control, frames, "grpc", frames.over)
+
+    async def _close_when_revoked(self, session: Handshake, certificate: bytes | None) -> None:
+        while True:
+            await asyncio.sleep(REVOCATION_SECONDS)
+            link = self._links.get(session.peer)
+            if link is None or link.session is not session:
+                continue
+            if self._credentials.is_revoked(certificate):
+                self._remove_link(link, "its certificate is revoked")
+                self._report_revoked(session.peer)
+            elif certificate is None and self._credentials.has_revocation_list():
+                self._remove_link(link, "reconnecting to check its certificate against the new revocation list")
+
+    def _report_revoked(self, peer: int | None) -> None:
+        owner = "a client" if peer is None else f"peer {peer}"
+        self._listener.on_refused(peer, "revoked", f"the certificate of {owner} is revoked")
 
     async def _wait_until_connected(self, channel: grpc.aio.Channel, peer: int, address: str) -> None:
         """Wait until the channel is connected. Meanwhile, report TLS errors, for instance because the remote peer has another secret."""
@@ -198,7 +241,6 @@ class GrpcTransport(Transport):
             if state is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
                 await self._report_tls_error(channel, peer, address)
             await channel.wait_for_state_change(state)
-        self._tls_refused.discard(peer)
 
     async def _report_tls_error(self, channel: grpc.aio.Channel, peer: int, address: str) -> None:
         """Notify the listener why TLS fails on a channel. gRPC reports the reason only as the error of a call, so make one."""
@@ -206,26 +248,41 @@ class GrpcTransport(Transport):
             status: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(STATUS)
             await status(b"", timeout=self._handshake_seconds)
         except grpc.aio.AioRpcError as error:
-            refusal = refusal_of(address, error.details() or "")
-            if refusal is not None and peer not in self._tls_refused:
-                self._tls_refused.add(peer)
-                self._listener.on_refused(peer, refusal.field, refusal.sentence)
+            self._report_once(peer, refusal_of(address, error.details() or ""))
+
+    def _report_once(self, peer: int, refusal: Refusal | None) -> None:
+        if refusal is not None and peer not in self._tls_refused:
+            self._tls_refused.add(peer)
+            self._listener.on_refused(peer, refusal.field, refusal.sentence)
 
     # accepting
 
     def _methods(self) -> grpc.GenericRpcHandler:
+        def checked(answer: Callable[[Any, Context], Awaitable[Any]]) -> Any:
+            async def check_and_answer(request: Any, context: Context) -> Any:
+                await self._refuse_if_revoked(context)
+                return await answer(request, context)
+
+            return check_and_answer
+
         def unary(answer: Any, request: type[Message], reply: type[Message]) -> grpc.RpcMethodHandler[Any, Any]:
-            return grpc.unary_unary_rpc_method_handler(answer, request.FromString, reply.SerializeToString)
+            return grpc.unary_unary_rpc_method_handler(checked(answer), request.FromString, reply.SerializeToString)
 
         methods: dict[str, grpc.RpcMethodHandler[Any, Any]] = {
-            "Control": grpc.stream_stream_rpc_method_handler(self._control),
-            "Exchange": grpc.stream_stream_rpc_method_handler(self._exchange),
+            "Control": grpc.stream_stream_rpc_method_handler(checked(self._control)),
+            "Exchange": grpc.stream_stream_rpc_method_handler(checked(self._exchange)),
             "Status": unary(self._status, wire.StatusRequest, wire.StatusReply),
             "Introduce": unary(self._introduce, wire.IntroduceRequest, wire.IntroduceReply),
             "Invite": unary(self._invite, wire.InviteRequest, wire.Invitation),
-            "Snapshot": grpc.unary_stream_rpc_method_handler(self._snapshot, wire.SnapshotRequest.FromString),
+            "Snapshot": grpc.unary_stream_rpc_method_handler(checked(self._snapshot), wire.SnapshotRequest.FromString),
         }
         return grpc.method_handlers_generic_handler(PACKAGE_SERVICE, methods)
+
+    async def _refuse_if_revoked(self, context: Context) -> None:
+        if self._credentials.is_revoked(_certificate(context)):
+            names = _certificate_names(context)
+            self._report_revoked(next((i for i in range(self.identity.num_peers) if peer_name(i) in names), None))
+            await end(context, grpc.StatusCode.PERMISSION_DENIED, REVOKED)
 
     async def _control(self, _requests: AsyncIterator[bytes], context: Context) -> None:
         """Handle a connection that a remote peer has opened: perform the handshake, and run the link until it ends."""
@@ -239,7 +296,7 @@ class GrpcTransport(Transport):
                 if session is None:
                     return
                 frames = await frame_stream
-            await self._run_streams(session, control, frames)
+            await self._run_streams(session, control, frames, _certificate(context))
         except StreamClosed:
             return
         except TimeoutError:
@@ -303,10 +360,16 @@ class GrpcTransport(Transport):
                         await end(context, grpc.StatusCode.FAILED_PRECONDITION, "its model is in a script")
                     (round_, vector), dtype = model, DType.FLOAT32
                 for message in encode_frames(ExchangeKey(round_, 0), request.tag, byte_view(vector), dtype):
+                    await self._refuse_if_revoked(context)
                     async with asyncio.timeout(SNAPSHOT_WRITE_SECONDS):
                         await context.write(message)
         except TimeoutError:
             await end(context, grpc.StatusCode.DEADLINE_EXCEEDED, "the client did not read the snapshot in time")
+
+
+def _certificate(context: Context) -> bytes:
+    """Return the TLS certificate of the client in PEM format."""
+    return b"".join(context.auth_context().get("x509_pem_cert", ()))
 
 
 def _certificate_names(context: Context) -> frozenset[str]:

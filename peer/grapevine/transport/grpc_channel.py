@@ -14,6 +14,7 @@ import grpc.aio
 from grapevine.security.certificates import ANY_MEMBER, Credentials
 from grapevine.transport.codec import FRAME_BYTES, MAX_MESSAGE_BYTES
 from grapevine.transport.handshake import Refusal
+from grapevine.transport.pinning import REVOKED
 
 FIRST_BACKOFF_SECONDS: Final = 0.05
 """The pause after the first failed attempt to connect to a peer. It doubles with each further failure."""
@@ -85,12 +86,13 @@ def server_options(timeout: float) -> list[tuple[str, int]]:
 
 
 def open_channel(
-    address: str, credentials: Credentials, name: str = ANY_MEMBER, timeout: float = 2.0
+    address: str, credentials: Credentials, name: str = ANY_MEMBER, timeout: float = 2.0, pinned: bytes | None = None
 ) -> grpc.aio.Channel:
     """Return a channel to the peer at an address. name: a name that the certificate of that peer must contain.
 
-    timeout: seconds for one attempt to connect, which needs at least three round trips. It also lengthens STALL_SECONDS."""
-    tls = grpc.ssl_channel_credentials(credentials.authorities, credentials.key, credentials.certificate)
+    timeout: seconds for one attempt to connect, which needs at least three round trips. It also lengthens STALL_SECONDS.
+    pinned: the only certificate that the peer may present (pinning.py). None: any certificate from a trusted authority."""
+    tls = grpc.ssl_channel_credentials(pinned or credentials.authorities, credentials.key, credentials.certificate)
     options = [
         # By default, gRPC would pause up to 120 s between two attempts.
         ("grpc.initial_reconnect_backoff_ms", int(FIRST_BACKOFF_SECONDS * 1000)),
@@ -130,6 +132,8 @@ def listen_error(address: str) -> OSError:
 
 def refusal_of(address: str, details: str) -> Refusal | None:
     """Return why a TLS connection failed, from the text of the gRPC error. Return None if TLS was not the reason."""
+    if details == REVOKED:
+        return Refusal("revoked", f"the peer at {address} refused the connection: {REVOKED}")
     if "Hostname Verification" in details:
         return Refusal("peer", f"the peer at {address} is not the expected one")
     if "CERTIFICATE_VERIFY_FAILED" in details:

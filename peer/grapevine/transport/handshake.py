@@ -66,7 +66,7 @@ class Refusal:
     """Why two peers can not connect. sentence: the explanation for the user.
 
     field: the setting that differs, or another reason: run, protocol, num_peers, fingerprint, peer, certificate, secret, hello, duplicate,
-    data, or the name of an option."""
+    data, revoked, or the name of an option."""
 
     field: str
     sentence: str

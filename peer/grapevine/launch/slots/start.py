@@ -182,7 +182,9 @@ class SlotSearch:
             seconds = time.monotonic() - began
             if is_own and seconds >= found.patience:
                 config = validated({**self.new_run, **own, "listen": here})
-                return Slot(0, config, keyrings_for(first, self.chosen)[0], {0: first})
+                keyring = keyrings_for(first, self.chosen)[0]
+                number = _first_slot(keyring, config.peers)
+                return Slot(number, config, keyring, {number: first})
             if seconds > SILENT_SECONDS and not has_advised:
                 has_advised = True
                 self.notify(found.sentence if found.patience else f"{found.sentence}. {_advice(first)}")
@@ -339,6 +341,8 @@ def take_slot(
     ]
     # A peer that has just started has no record of the first one yet. A second process with that slot would begin a run of its own.
     is_taken = is_script and 0 not in (*former, *answer.invitation.lost_slots)
+    if answer.keyring.certificates is not None and place is not None:  # then any id can begin the run
+        is_taken &= place.first not in addresses[1:] and (address != place.first or answer.status.peer == 0)
     number = _next_slot(address, answer, tried | {0} if is_taken else tried, [*former, *saved])
     tried.add(number)
     others = {i: each for i, each in enumerate(addresses) if each and i != number}
@@ -370,6 +374,22 @@ def _check_alike(address: str, run: Config, own: Mapping[str, object]) -> None:
         if is_alike(name) and own[name] != theirs[name]:
             what = f"has {flag(name)} {theirs[name]}, not {own[name]}; start all machines with the same options"
             raise Fatal(ExitCode.REFUSED, f"the run at {address} {what}")
+
+
+def _first_slot(keyring: Keyring, num_peers: int) -> int:
+    """Return the slot of the peer that begins a run: 0, or the lowest id in its certificate. Raise ConfigError."""
+    if keyring.certificates is None:
+        return 0
+    try:
+        names = names_in(keyring.certificates.certificate)
+    except ValueError:
+        raise ConfigError("--certificates: tls.crt is not a certificate in PEM format") from None
+    for slot in range(num_peers):
+        if peer_name(slot) in names:
+            return slot
+    raise ConfigError(
+        f"--certificates: the certificate is for {', '.join(names)}, but the run has the peer ids 0 to {num_peers - 1}; check --peers"
+    )
 
 
 def _next_slot(address: str, answer: InvitationAnswer, tried: set[int], former: Sequence[int]) -> int:
