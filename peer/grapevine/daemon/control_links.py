@@ -317,8 +317,8 @@ class ControlLinks:
             before = self.refusals.get(peer)
             if before is None or before.field != field:
                 refused = event("refused", neighbor=peer, reason=sentence)
-                # Scripts show only errors, and a peer with another version may not report the cause itself.
-                level = logging.ERROR if field == "protocol" else logging.WARNING
+                # Scripts show only errors, and a peer with another version or a revoked certificate may not report the cause itself.
+                level = logging.ERROR if field in ("protocol", "revoked") else logging.WARNING
                 log.log(level, "peer %d has no link to peer %d: %s", self.peer, peer, sentence, extra=refused)
             self.refusals[peer] = RefusedLink(field, sentence, self._now())
         self.state_changed.set()

@@ -43,7 +43,7 @@ LEAVE_SECONDS: Final = 10.0
 #: How long the refusal of a connection counts. A neighbour that still refuses the connection repeats its refusal sooner.
 REFUSAL_SECONDS: Final = 3.0
 #: If a connection was refused for one of these reasons, it may succeed later without a change of this peer's options.
-TEMPORARY: Final = ("secret", "duplicate", "peer", "data")
+TEMPORARY: Final = ("secret", "duplicate", "revoked", "peer", "data")
 
 
 class Joining:

@@ -139,6 +139,7 @@ DROPS: Final = (
 #: other texts are counted as "other".
 REFUSALS: Final = (
     *("run", "num_peers", "fingerprint", "peer", "hello", "protocol", "duplicate", "certificate", "data", "secret"),
+    "revoked",
     "other",
 )
 #: The labels that every value has. Without them, values of different peers could not be told apart: Prometheus itself adds only the
@@ -538,8 +539,9 @@ SECTIONS["Neighbours and membership"] = [
         "grapevine_refused_links_total",
         "Refused connections to other peers, by reason",
         {
-            "field": "run, num_peers, secret, protocol, fingerprint, peer, certificate, duplicate, hello, data, other, or the name of an "
-            "option. Run, num_peers, secret, protocol, options: the peers have different values. Fingerprint: they have different models. "
+            "field": "run, num_peers, secret, protocol, fingerprint, peer, certificate, revoked, duplicate, hello, data, other, "
+            "or the name of an option. "
+            "Run, num_peers, secret, protocol, options: the peers have different values. Fingerprint: they have different models. "
             "Peer, certificate: the id is wrong. Duplicate: another process has this id. Hello, data: the other peer sent invalid data"
         },
         first=REFUSALS,
