@@ -7,14 +7,20 @@ import json
 import os
 from collections.abc import Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final, NamedTuple
+
+#: The start of the notice for a script that has written its results, but whose run lacked a site at its end.
+ENDED_WITHOUT: Final = "the run ended without"
 
 
 class Reached(NamedTuple):
-    """How far the first script of a daemon is. unsaved: the files that it has not written, because it was fast-forwarding."""
+    """How far a script is. unsaved: the files that it has not written, because it was fast-forwarding.
+
+    missing_sites: the notice that starts with ENDED_WITHOUT, or an empty string."""
 
     steps: int = 0
     unsaved: Sequence[str] = ()
+    missing_sites: str = ""
 
     def save(self, folder: Path) -> None:
         with contextlib.suppress(OSError):

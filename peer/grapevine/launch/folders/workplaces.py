@@ -87,6 +87,20 @@ class Workplaces:
         has_succeeded &= not self._is_stopped()
         return not self._shared or self._shared.finish(self.copies[0], self._is_stopped, has_succeeded=has_succeeded)
 
+    def take_over(self, number: int) -> bool:
+        """Publish the files of a further worker if its run has ended without a site. Return whether they are now the results."""
+        copy = self.copies[number]
+        if copy is None or not (reached := Reached.load(copy.folder)).missing_sites:
+            return False
+        try:
+            copy.publish(reached.unsaved, has_ended=True)
+        except OSError as error:
+            print_notice(f"can't write the results: {error}")
+            return False
+        print_notice(f"the results are those of process {number}")
+        print_notice(reached.missing_sites)
+        return True
+
     def close(self) -> None:
         self._stop_following()
         if self._shared is not None:

@@ -19,7 +19,7 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Final
 
-from grapevine.channel.reached import Reached
+from grapevine.channel.reached import ENDED_WITHOUT, Reached
 from grapevine.channel.variables import CLUSTER, CORES, DAEMON, FILES, FIRST, PRIVATE, STARTED, WARNINGS
 from grapevine.launch.folders.workplaces import Workplaces, temporary_folder
 from grapevine.launch.local.gpus import Gpus, find_gpus
@@ -71,7 +71,7 @@ SAME_WARNING_SECONDS: Final = 1.0
 async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bool, log_dir: Path | None) -> int:
     """Run the workers of a script until all have ended. Return the exit code of the first one, which has the results. Raise ConfigError.
 
-    With private data, the failure of any other worker gives `ExitCode.INCOMPLETE`.
+    With private data, a missing site or the failure of any other worker gives `ExitCode.INCOMPLETE`.
     request: the cluster, and the number of workers. words: the script and its arguments. log_dir: the folder for the output of the workers.
     If it is None, the terminal shows the output of the first worker, and the last lines of each one that has failed."""
     events, workers, stopped = asyncio.get_running_loop(), list[Worker](), asyncio.Event()
@@ -128,10 +128,20 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
                 workers[-1].on_output = partial(warnings.see, number)
         stack.enter_context(handling(FOR_SCRIPT, partial(_pass_on, workers)))
         ended = [events.run_in_executor(threads, worker.wait) for worker in workers]
-        # Only the first worker writes results, so without it the others would train for nothing.
-        ended[0].add_done_callback(
-            lambda first: events.call_later(0 if first.result() else LINGER_SECONDS, stop, "SIGTERM")
-        )
+
+        def after_first(first: asyncio.Future[int]) -> None:
+            is_site_lost = _has_crashed(first.result()) and request.has_own_data and Reached.load(Path(files)).steps
+            if is_site_lost and request.seed is not None and not stopped.is_set():
+                # No other host can write the model, so a further worker must. If the script has a bug, they all fail soon.
+                events.call_later(SAME_ERROR_SECONDS, announce_survivors)
+            else:  # only the first worker writes results, so the others would train for nothing
+                events.call_later(0 if first.result() else LINGER_SECONDS, stop, "SIGTERM")
+
+        def announce_survivors() -> None:
+            if not all(each.done() for each in ended):
+                print_notice("process 0 has failed; the other sites finish the training without it (Ctrl-C stops them)")
+
+        ended[0].add_done_callback(after_first)
         if request.num_loops == 1:
             threads.submit(_print_gpus_of_single_worker)
         connections = _start_daemon(request._replace(script=words[0]), listener, ended, stopped)
@@ -144,9 +154,27 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
             connection.cancel()
         if not await asyncio.to_thread(places.finish, has_succeeded=not code):
             code = code or 1
-        if request.has_own_data and any(worker.has_failed for worker in workers):  # no other site has its data
-            code = code or ExitCode.INCOMPLETE
+        if _has_crashed(code) and request.seed is not None and 0 in others:
+            has_results = await asyncio.to_thread(places.take_over, 1 + others.index(0))
+            code = ExitCode.INCOMPLETE if has_results else code
+        if request.has_own_data and not code and (notice := _missing_sites(Path(files), workers)):
+            print_notice(notice)
+            code = ExitCode.INCOMPLETE
     return code if code >= 0 else 128 - code
+
+
+def _has_crashed(code: int) -> bool:
+    """Return whether a worker with this exit code has failed, and neither the user nor Grapevine has stopped it."""
+    is_stopped = any(code in (-sign, 128 + sign) for sign in (signal.SIGINT, *FOR_SCRIPT))
+    return not is_stopped and code not in (ExitCode.OK, ExitCode.CONFIG, ExitCode.INCOMPLETE)
+
+
+def _missing_sites(folder: Path, workers: Sequence[Worker]) -> str:
+    """Return the notice for a run that has ended without one of its sites, or an empty string."""
+    if notice := Reached.load(folder).missing_sites:
+        return notice
+    failed = [f"process {number}" for number, worker in enumerate(workers) if worker.has_failed]
+    return f"{ENDED_WITHOUT} {' and '.join(failed)}, whose script has failed" if failed else ""
 
 
 def _pass_on(workers: Sequence[Worker], sign: signal.Signals) -> None:

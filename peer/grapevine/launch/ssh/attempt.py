@@ -7,6 +7,7 @@ import re
 import time
 from typing import Final
 
+from grapevine.channel.reached import ENDED_WITHOUT
 from grapevine.launch.ssh.connection import Connection
 from grapevine.launch.ssh.messages import Ready
 from grapevine.launch.ssh.output import Lines, Notices
@@ -28,7 +29,8 @@ class Attempt:
     is_idle: whether its script has ended without a step. is_dropped: whether its output and files count no longer. steps: as in `Ping`.
     is_early: whether its script has ended normally while the training goes on. lacks_mean: whether it has ended without the mean
     model of gossip. is_stopped: whether it has ended normally after a signal, as Lightning does. is_silent: whether its agent has
-    stopped answering. page: the notice with the address of its web page."""
+    stopped answering. page: the notice with the address of its web page. lacks_site: whether its script has succeeded in a run that
+    ended without one of its sites."""
 
     def __init__(self, name: str, connection: Connection, ready: Ready, *, begins: bool, is_late: bool) -> None:
         self.name, self.connection, self.ready, self.begins = name, connection, ready, begins
@@ -39,6 +41,7 @@ class Attempt:
         self.is_idle, self.began_at = False, time.monotonic()
         self.steps, self.is_early, self.lacks_mean = 0, False, False
         self.is_stopped, self.is_silent, self.page = False, False, ""
+        self.lacks_site = False
         self._last = b""
 
     @property
@@ -79,6 +82,7 @@ class Attempt:
         self.was_behind |= bool(BEHIND.match(sentence))
         self.differs |= sentence.startswith(f"machine {self.peer} ") and LEFT in sentence
         self.is_stopped |= sentence.startswith(STOPPED)
+        self.lacks_site |= sentence.startswith(ENDED_WITHOUT)
         self.is_idle |= IDLE in sentence
         self.lacks_mean |= INSIDE in sentence
         if UNSAVED.match(sentence):

@@ -9,6 +9,7 @@ import time
 from contextlib import closing, suppress
 from typing import Final
 
+from grapevine.channel.reached import ENDED_WITHOUT
 from grapevine.launch.ssh.attempt import Attempt
 from grapevine.launch.ssh.connection import Lost, Unusable
 from grapevine.launch.ssh.job import Job
@@ -70,7 +71,7 @@ class Launcher:
                 for attempt in hosts.running:
                     attempt.is_dropped = True
                 if await self._bring_all():
-                    self.code = self.code or (ExitCode.INCOMPLETE if self._has_failed_site else ExitCode.OK)
+                    self.code = self.code or self._check_sites()
                     break
             elif hosts.is_hopeless:
                 hosts.is_ending = True
@@ -95,11 +96,15 @@ class Launcher:
     def _has_results(self) -> bool:
         return any(each.is_complete or not self.hosts.running for each in self.hosts.finished)
 
-    @property
-    def _has_failed_site(self) -> bool:
-        """Whether the last script of a host with private data has failed."""
-        has_own_data = self._job.options.given.get("partition") == "own"
-        return has_own_data and any(self.hosts.last_codes.values())
+    def _check_sites(self) -> ExitCode:
+        """Return the exit code of a run that has delivered its results. With private data, it needs all hosts."""
+        given = self._job.options.given
+        if given.get("partition") != "own":
+            return ExitCode.OK
+        if self.hosts.left_out and "min_peers" not in given:
+            self._terminal.notify(f"{ENDED_WITHOUT} the data of {', '.join(self.hosts.left_out)}")
+            return ExitCode.INCOMPLETE
+        return ExitCode.INCOMPLETE if any(self.hosts.last_codes.values()) else ExitCode.OK
 
     async def _wait_for_change(self) -> None:
         with suppress(TimeoutError):

@@ -55,6 +55,7 @@ class Supervisor:
         self._addresses: dict[Host, str] = {}
         self._sizes: dict[Host, int] = {}
         self._numbers: dict[Host, range] = {}  # for `{peer}`
+        self._joined: set[str] = set()
         self._peers: int | None = None  # the size of a gossip run
         self._errors: dict[str, list[str]] = {host.name: [] for host in job.hosts}  # the last line of each
         self._states = dict.fromkeys(job.hosts, "starting")  # or "lost", or "done"
@@ -78,6 +79,11 @@ class Supervisor:
         return sorted(
             (each for each in self.attempts if each.is_open and not each.is_dropped), key=lambda each: each.rank
         )
+
+    @property
+    def left_out(self) -> list[str]:
+        """The names of the hosts that have never joined the run."""
+        return [host.name for host in self._job.hosts if host.name not in self._joined]
 
     @property
     def is_hopeless(self) -> bool:
@@ -308,11 +314,15 @@ class Supervisor:
     def _see(self, attempt: Attempt, message: Message, data: bytes) -> None:
         if isinstance(message, Output):
             self._terminal.add(attempt, message.stream, data)
+            if attempt.peer:
+                self._joined.add(attempt.name)
             self._follow()
         elif isinstance(message, Ping | Ended) and not attempt.ended.done():
             attempt.steps = message.steps
             if isinstance(message, Ended):
-                attempt.ended.set_result(message.code)
+                # Such a host has the results. `last_codes` passes its exit code on.
+                has_results = attempt.lacks_site and message.code == ExitCode.INCOMPLETE
+                attempt.ended.set_result(ExitCode.OK if has_results else message.code)
                 self.last_codes[attempt.name] = message.code
             self._find_early_ends()
             self.changed.set()

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
-from grapevine.channel.gossip import LATER_PHASE
+from grapevine.channel.gossip import LATER_PHASE, Averaged
+from grapevine.channel.reached import ENDED_WITHOUT
+from grapevine.members.absence import CAUSES
 from grapevine.options.request import ClusterRequest
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.gossip.common_steps import CommonSteps
 from grapevine.script.gossip.participant import Participant
+from grapevine.system.deferred_exit import set_exit_code
 from grapevine.system.exit_codes import ExitCode
+from grapevine.system.own_process import print_notice
 
 PREMATURE: Final = (
     "the training has not continued: the script has ended after {} steps, but the run is at step {}. The model does not improve in "
@@ -35,6 +39,36 @@ class Outcome:
     request: ClusterRequest
     has_replaced: bool = False
     was_alone: bool = False
+    _lost_earlier: set[int] = field(default_factory=set)
+
+    def end_phase(self, averaged: Averaged) -> None:
+        """Remember the sites that this phase has lost. To the next phase, they look like sites that have never joined."""
+        self._lost_earlier.update(each.site for each in averaged.missing if each.cause == "lost")
+
+    def missing_sites(self, averaged: Averaged) -> str:
+        """Return the notice for a run that ends without one of its sites, or an empty string.
+
+        A site whose script has ended its training normally is not missing. With `--min-peers`, neither is one that has never joined."""
+        if not self.request.has_own_data:
+            return ""
+        allowed = {"", "ended"}
+        if self.request.min_peers < self.request.options["peers"]:
+            allowed.add("absent")
+        sites = []
+        for each in averaged.missing:
+            cause = "lost" if each.cause == "absent" and each.site in self._lost_earlier else each.cause
+            if cause not in allowed:
+                sites.append(f"peer {each.site} ({CAUSES[cause]})")
+        if not sites and not averaged.num_lost:
+            return ""
+        names = " and ".join(sites) or f"{averaged.num_lost} of its sites"
+        return f"{ENDED_WITHOUT} {names}; the script has the model of the remaining sites, and the exit code is {ExitCode.INCOMPLETE:d}"
+
+    def end_block(self, averaged: Averaged) -> None:
+        """Report missing sites at the end of `grapevine.join`. An exception would skip the code that saves the model."""
+        if notice := self.missing_sites(averaged):
+            print_notice(notice)
+            set_exit_code(ExitCode.INCOMPLETE)
 
     def sentences(self, script: Participant, *, is_common: bool) -> list[str]:
         """is_common: whether other machines have ended with the same model."""
