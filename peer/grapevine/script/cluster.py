@@ -250,7 +250,8 @@ class Cluster:
         return self._daemon.lend(self._connection, joins=not self._request.is_gossip)
 
     def reached(self) -> Reached:
-        return Reached(self.steps, self._files.originals())
+        missing_sites = self._split.missing_sites if isinstance(self._split, GossipLoop) else ""
+        return Reached(self.steps, self._files.originals(), missing_sites)
 
     # for the user
 

@@ -228,6 +228,8 @@ def main() -> NoReturn:
             if cluster is not None and cluster.has_trained and not int(number):
                 cluster.reached().save(folder)
                 count_steps(cluster.steps)
+            elif cluster is not None and cluster.has_trained and PRIVATE in own:
+                cluster.reached().save(Path(own[PRIVATE]))
 
     def hint(error: BaseException) -> None:
         if not ClusterRequest.from_json(request).torchrun and needs_torchrun(error):

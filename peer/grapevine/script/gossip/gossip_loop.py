@@ -148,6 +148,11 @@ class GossipLoop:
             return None
         return self._outcome.failure(self._script) or (self._sites.failure if self._sites else None)
 
+    @property
+    def missing_sites(self) -> str:
+        """The notice for a run that has ended without one of its sites, or an empty string."""
+        return "" if self._script is None else self._outcome.missing_sites(self._script.mixed.averaged)
+
     def summary(self) -> list[str]:
         if (script := self._script) is None:
             return []
@@ -190,6 +195,8 @@ class GossipLoop:
         if self._sites:
             self._sites.close()
         self._patches.close()
+        if self._script is not None and not self.gradients.is_whole_process:
+            self._outcome.end_block(self._script.mixed.averaged)
         self._daemon.close()
 
     def _finish(self, script: Participant) -> None:
@@ -279,6 +286,7 @@ class GossipLoop:
             return False
         self._phases.end_phase(partial(script.save, ends_phase=True))
         if self._daemon.is_open:
+            self._outcome.end_phase(script.mixed.averaged)
             self._phases.keep_missing(script.mixed.averaged)
             self._earlier_steps, self._phases.planned = self.steps, planned
             self.gradients.forget_dropped()
