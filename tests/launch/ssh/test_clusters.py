@@ -95,6 +95,27 @@ def test_the_failure_of_one_site_reaches_the_exit_code(lab: Lab, failure: str) -
     assert not lab.leftovers()
 
 
+def test_a_host_that_is_lost_until_the_end_gives_an_error_and_the_model(lab: Lab) -> None:
+    lab.start_sshd()
+    shutil.copy(TRAIN, lab.project / "train.py")
+    options = f"--partition own --log-dir ../logs --env END={lab.folder}/end"
+    run = lab.start(f"{RUN} {options} train.py site={{peer}} epochs=100000")
+    run.wait_for("step 20 ")
+    lab.kill("carol")
+    (lab.folder / "end").touch()
+    assert "the run ended without" in run.finish(ExitCode.INCOMPLETE).err
+    assert (lab.project / "model-0.pt").exists()
+
+
+def test_a_host_that_never_joins_gives_an_error_and_the_model(lab: Lab) -> None:
+    lab.start_sshd()
+    lab.kill("carol")
+    shutil.copy(TRAIN, lab.project / "train.py")
+    done = lab.start(f"{RUN} --partition own train.py site={{peer}}").finish(ExitCode.INCOMPLETE)
+    assert "the run ended without the data of carol" in done.err
+    assert (lab.project / "model-0.pt").exists()
+
+
 def test_a_warning_signal_without_a_handler_ends_the_command(lab: Lab) -> None:
     lab.start_sshd()
     run = lab.start(f"{RUN} --min-peers 3 --log-dir ../logs train.py --epochs 3 --until {lab.folder}/go")
