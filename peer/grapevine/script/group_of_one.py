@@ -6,7 +6,6 @@ stays idle, as inside `no_sync`. A DDP with a communication hook or a larger gro
 
 from __future__ import annotations
 
-import gc
 import re
 import weakref
 from collections.abc import Iterator
@@ -22,6 +21,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.patching import Method, patched
+from grapevine.script.state.heap import instances_of
 from grapevine.system import torch_internals
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.torch_internals import call_module, communication_hook_of
@@ -56,8 +56,8 @@ def group_of_one() -> Iterator[None]:
                 stack.enter_context(patched(owner, name, make))
             ddp.__call__ = call_module  # the call that machines share is that of the module inside
             stack.callback(delattr, ddp, "__call__")
-            for each in gc.get_objects() if dist.is_initialized() else ():  # `grapevine.join` comes after the model
-                if issubclass(type(each), ddp):
+            if dist.is_initialized():  # `grapevine.join` comes after the model
+                for each in instances_of(ddp):
                     _examine(each)
         yield
 

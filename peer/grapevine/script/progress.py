@@ -5,7 +5,6 @@ training: a Trainer of Hugging Face or Lightning, an Engine of Ignite, or else t
 
 from __future__ import annotations
 
-import gc
 import math
 import os
 import sys
@@ -22,6 +21,7 @@ from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
 from grapevine.channel.messages import Advanced
 from grapevine.script.patching import outside_compiler
+from grapevine.script.state.heap import referrers_of
 from grapevine.script.state.optimizer_state import parameters_of
 from grapevine.training.devices import accelerators_of
 
@@ -89,7 +89,7 @@ def _search() -> Iterator[tuple[str, Callable[[Any], float], object]]:
     for module, attribute, name, read in FRAMEWORKS:
         if isinstance(base := getattr(sys.modules.get(module), attribute, None), type):
             classes = set(_with_subclasses(base))
-            yield from ((name, read, each) for each in gc.get_referrers(*classes) if type(each) in classes)
+            yield from ((name, read, each) for each in referrers_of(*classes) if type(each) in classes)
 
 
 def running_frameworks() -> list[tuple[str, object]]:
