@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final, TypeVar
@@ -37,6 +37,7 @@ from grapevine.script.shared_calls.reduction.group import Group
 from grapevine.script.state.constants import forget_constants, record_constants
 from grapevine.script.state.generators import random_state, restore_random
 from grapevine.script.state.optimizer_state import parameters_of
+from grapevine.script.state.scope import JoinScope
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice
 from grapevine.training.devices import accelerators_of
@@ -64,9 +65,10 @@ def part(batch: T) -> T:
 class Cluster:
     """The connection of a training loop to its cluster. If it is lost, the loop continues alone.
 
-    variable: where the daemon is. number: that of this script among those of the daemon. optimizers: those of `grapevine.join`; None: the
-    whole process is the script. folder: one for all scripts of the daemon. num_cores: how many threads this process may use while all
-    others of the daemon rest; 0: their number stays. on_first_step: called when the training begins. Raises ClusterError."""
+    variable: where the daemon is. number: that of this script among those of the daemon. models, optimizers: those of `grapevine.join`.
+    Without optimizers, the whole process is the script. folder: one for all scripts of the daemon.
+    num_cores: how many threads this process may use while all others of the daemon rest; 0: their number stays.
+    on_first_step: called when the training begins. Raises ClusterError."""
 
     def __init__(
         self,
@@ -75,7 +77,9 @@ class Cluster:
         request: ClusterRequest,
         optimizers: list[Optimizer] | None = None,
         folder: Path | None = None,
+        models: Sequence[torch.nn.Module] = (),
     ) -> None:
+        self._scope = None if optimizers is None else JoinScope(models, optimizers)
         self.num_cores = 0
         self.began_at = time.monotonic()  # of the command
         self.on_first_step: Callable[[], object] = lambda: None
@@ -104,6 +108,8 @@ class Cluster:
         has_seed = torch.initial_seed() < 2**32  # torch's own first seed has 64 random bits
         self._builds_same_models = has_seed or self._optimizers is None
         self._patches.callback(forget_constants)
+        if self._scope is not None:
+            self._patches.enter_context(self._scope.active())
         self._patches.enter_context(group_of_one())
         report = outside_compiler(ProgressReporter(self._daemon.send).after_step)
         self._patches.callback(register_optimizer_step_post_hook(report).remove)
@@ -124,6 +130,8 @@ class Cluster:
             devices = accelerators_of(each for optimizer in self._optimizers for each in parameters_of(optimizer))
             first = self._agree(RANDOM, pack_tree(random_state(devices)).numpy().tobytes())
             restore_random(unpack_tree(first), devices)
+        if self._scope is not None:
+            self._sharing.enter_context(self._scope.tracking_followers())
         self._hooks.on_first_step = self._begin
         self._sharing.enter_context(seeded_numpy())
         self._sharing.enter_context(common_entropy(seed))
@@ -187,6 +195,8 @@ class Cluster:
 
     def _begin(self) -> None:
         self._before_first_step()
+        if self._scope is not None:
+            self._scope.record_tensors()
         if self._sources is not None:
             self._sources.update()
             forward = self._hooks.parts[2]

@@ -12,11 +12,11 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from torch import nn
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from grapevine.options.request import ClusterRequest
@@ -60,6 +60,17 @@ def _without_wrapper(optimizer: Any) -> Optimizer:
     return inner
 
 
+def _as_models(model: object) -> list[nn.Module]:
+    """Return the modules in the first argument of `join`. Tensors are accepted, because the optimizer has them. Raises ClusterError."""
+    if isinstance(model, nn.Module):
+        return [model]
+    if model is None or isinstance(model, Tensor):
+        return []
+    if isinstance(model, str) or not isinstance(model, Iterable):
+        raise ClusterError(f"model must be an nn.Module or a list of them, not {type(model).__name__}", ExitCode.CONFIG)
+    return [each for item in (model.values() if isinstance(model, Mapping) else model) for each in _as_models(item)]
+
+
 def _read_answer(line: str) -> tuple[str, ClusterRequest]:
     """Return the address of the daemon and the checked options from the line that it prints. Raises ClusterError."""
     if not line:
@@ -88,12 +99,16 @@ def join(
 ) -> Cluster:
     """Connect your training loop to a cluster. Use the result in a `with` statement.
 
+    model: the modules that all peers have in common. Other models in the process are neither sent nor overwritten, unless the block
+    trains them or they are copies of these, such as an EMA (docs/reference/limits.md).
+
     address: HOST:PORT of one machine of the cluster, or of several. The machine with the first address starts the cluster with its own
     model. All others load this model when they join. The machines need a common secret (docs/guides/several-machines.md), unless all
     processes run on one machine.
 
     config: a file with options. All other keywords are the options of `grapevine run` (docs/reference/options.md), by their Python names.
     For instance, `min_peers=2` waits for a second machine, and `algorithm="dpsgd", peers=4` selects gossip. Raises ClusterError."""
+    models = _as_models(model)
     options.update(min_peers=min_peers, secret_file=secret_file, certificates=certificates, metrics_port=metrics_port)
     options.update(preset=preset, listen=listen, whole_batches=whole_batches, local_steps=local_steps)
     optimizers = [*map(_without_wrapper, [optimizer] if hasattr(optimizer, "step") else optimizer)]
@@ -114,7 +129,7 @@ def join(
     try:
         with daemon.stdout:
             listener, request = _read_answer(daemon.stdout.readline())
-        cluster = JoinedCluster(listener, 0, request, optimizers)
+        cluster = JoinedCluster(listener, 0, request, optimizers, models=models)
         cluster.daemon = daemon
         cluster.activate()
     except BaseException:

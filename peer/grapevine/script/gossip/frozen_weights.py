@@ -24,7 +24,8 @@ from grapevine.script.daemon_connection import ClusterError, DaemonConnection
 from grapevine.script.devices.transfers import overwrite
 from grapevine.script.state.constants import checksum, has_checksum
 from grapevine.script.state.model_buffers import models_of
-from grapevine.script.state.weights import is_plain, outermost_modules
+from grapevine.script.state.scope import join_scope, select
+from grapevine.script.state.weights import is_plain
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_warning
 from grapevine.system.torch_internals import (
@@ -50,7 +51,7 @@ def checksum_of(tensors: Iterable[Tensor]) -> int:
 
 
 class FrozenWeights:
-    """is_whole_process: whether all modules of the process belong to the training, or only those with trained parameters."""
+    """is_whole_process: whether all modules of the process belong to the training, or only the passed and the trained ones."""
 
     def __init__(self, daemon: DaemonConnection, *, has_own_data: bool) -> None:
         self.is_whole_process = True
@@ -82,18 +83,19 @@ class FrozenWeights:
         return checksum_of(each for _, each in common) ^ (checksum_of(private) & SHORT)
 
     def models(self, mixed: Sequence[Tensor]) -> list[nn.Module]:
-        return outermost_modules(gc.get_objects()) if self.is_whole_process else models_of(mixed)
+        return select(mixed).models if self.is_whole_process or join_scope() else models_of(mixed)
 
     def _find(self, mixed: Sequence[Tensor]) -> tuple[list[tuple[str, Tensor]], list[Tensor]]:
         gc.collect()
         order = {id(module): number for number, module in self._made.items()}
         roots = self.models(mixed)
+        includes = select(mixed).includes if join_scope() else lambda _: True
         roots.sort(key=lambda root: min(order.get(id(each), math.inf) for each in root.modules()))
         seen, common, private = {*map(id, mixed)}, list[tuple[str, Tensor]](), list[Tensor]()
         for root in (getattr(each, ORIGINAL_MODULE, each) for each in roots):
             for path, module in root.named_modules(prefix=type(root).__name__):
                 for name, tensor in _saved_tensors(module).items():
-                    if id(tensor) in seen:
+                    if id(tensor) in seen or not includes(tensor):
                         continue
                     seen.add(id(tensor))
                     if self._has_own_data and name in own_buffers(module) and not isinstance(module, NormBase):

@@ -9,7 +9,6 @@ The daemon is another process (launch/sessions/loop_daemon.py), so the process o
 
 from __future__ import annotations
 
-import gc
 import math
 import os
 import time
@@ -32,6 +31,7 @@ from grapevine.channel.shared_memory import remove_file
 from grapevine.checkpoints.snapshot import BadSnapshot, digest_tree, pack_tree, unpack_tree
 from grapevine.script.daemon_connection import ClusterError, DaemonConnection
 from grapevine.script.loader.batches import Batches, TrainingComplete
+from grapevine.script.state.heap import instances_of
 from grapevine.script.state.optimizer_state import StateError, parameters_of
 from grapevine.script.step_gradients.agreement import Agreement
 from grapevine.script.step_gradients.hooks import Gradients
@@ -114,7 +114,7 @@ class SplitLoop:
 
     def activate(self) -> None:
         """Share the batches and the gradients of this process from now on. Models, optimizers and loaders may exist already."""
-        if any(issubclass(type(each), NormBase) for each in gc.get_objects()):
+        if instances_of(NormBase):
             self.batches.min_samples = 2
         has_seed = torch.initial_seed() < 2**32  # torch's own first seed has 64 random bits
         self._patches.enter_context(self.batches.active(has_seed=has_seed))

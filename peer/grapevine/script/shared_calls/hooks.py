@@ -43,7 +43,14 @@ from grapevine.script.shared_calls.reduction.group import Group
 from grapevine.script.shared_calls.tensors.call_context import is_transformed
 from grapevine.script.shared_calls.tensors.digests import fingerprint, number_of
 from grapevine.script.shared_calls.tensors.trees import Opaque, Tree, take_apart
-from grapevine.system.torch_internals import ORIGINAL_MODULE, UNSCALE_GRADIENTS, loaded_compiler, tree_map_only
+from grapevine.script.state.scope import JoinScope, join_scope
+from grapevine.system.torch_internals import (
+    ORIGINAL_MODULE,
+    UNSCALE_GRADIENTS,
+    loaded_compiler,
+    tree_leaves,
+    tree_map_only,
+)
 from grapevine.training.devices import has_streams
 
 #: A module has at most so many kinds of calls. Others are computed as if there were no cluster.
@@ -131,19 +138,33 @@ class Hooks:
 
     def _calling(self, call: Method) -> Method:
         def __call__(module: nn.Module, *args: Any, **options: Any) -> Any:
-            if (
-                torch.compiler.is_compiling()
-                or not self._is_outside()
-                or (work := self._work(module, args, options)) is None
-            ):
+            if torch.compiler.is_compiling() or not self._is_outside() or not _can_be_shared(module):
+                return call(module, *args, **options)
+            if (scope := join_scope()) is not None and not scope.shares_call(module):
+                if scope.has_trained_part(module):  # the calls of this part are shared
+                    return call(module, *args, **options)
+                return self._call_privately(scope, call, module, args, options)
+            if (work := self._work(module, args, options)) is None:
                 return call(module, *args, **options)
             return self._carry_out(work)
 
         return __call__
 
+    def _call_privately(
+        self, scope: JoinScope, call: Method, module: nn.Module, args: tuple[Any, ...], options: dict[str, Any]
+    ) -> Any:
+        """Compute the call of a model outside the scope of `grapevine.join`, without sending or logging anything."""
+        exchanges = self.parts[0]
+        leaves = tree_leaves((args, options))
+        if any(isinstance(leaf, LazyResult) for leaf in leaves):
+            args, options = tree_map_only(LazyResult, LazyResult.whole, (args, options))
+        exchanges.drift.see_whole_call()
+        with exchanges.inside("script"):
+            result = call(module, *args, **options)
+            scope.record_results(leaves, tree_leaves(result))
+        return result
+
     def _work(self, module: nn.Module, args: tuple[Any, ...], options: dict[str, Any]) -> Work | None:
-        if not isinstance(next(module.parameters(), None), nn.Parameter) or is_transformed():
-            return None
         given, arguments = (args, options), None
         with suppress(Opaque):
             arguments = take_apart(given)
@@ -393,9 +414,9 @@ class Hooks:
             if len(batches) < count and not trainer.accelerator.sync_gradients:
                 return torch.zeros((), device=trainer.args.device)
             del trainer.training_step
-            kind = self._kinds.get(id(trainer), {}).get("step") or self._new_kind(
-                trainer, "step", is_training=True, model=model
-            )
+            kind = self._kinds.get(id(trainer), {}).get("step")
+            if kind is None and ((scope := join_scope()) is None or scope.shares_call(model)):
+                kind = self._new_kind(trainer, "step", is_training=True, model=model)
             if kind is None or not self._is_outside():
                 return sum((step(*each) for each in batches[1:]), step(*batches[0]))  # type: ignore[no-any-return]
             exchanges, pending, _ = self.parts
@@ -405,6 +426,10 @@ class Hooks:
             return loss
 
         return training_step
+
+
+def _can_be_shared(module: nn.Module) -> bool:
+    return isinstance(next(module.parameters(), None), nn.Parameter) and not is_transformed()
 
 
 def _pattern(arguments: Tree) -> tuple[object, ...]:

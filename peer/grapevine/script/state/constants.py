@@ -6,7 +6,6 @@ at the first step."""
 
 from __future__ import annotations
 
-import gc
 import math
 from collections.abc import Sequence
 from typing import Final, TypeAlias
@@ -16,8 +15,8 @@ from torch import Tensor
 from torch.nn.parameter import UninitializedBuffer, UninitializedParameter
 from torch.utils.weak import WeakTensorKeyDictionary
 
+from grapevine.script.state.heap import all_modules
 from grapevine.script.state.optimizer_state import StateError
-from grapevine.script.state.weights import modules_in
 from grapevine.system.torch_internals import (
     as_plain_tensors,
     is_traceable_wrapper_subclass,
@@ -76,7 +75,7 @@ def record_constants() -> None:
     """Record the frozen parameters and the buffers of all modules. Call this at the first step, if all machines have built the same
     modules."""
     forget_constants()
-    for module in modules_in(gc.get_objects()):
+    for module in all_modules():
         for tensor in (*own_parameters(module).values(), *own_buffers(module).values()):
             if tensor is not None and not tensor.requires_grad and is_large(tensor):
                 _checksums[tensor] = checksum(tensor)

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.utils.weak import WeakTensorKeyDictionary
 
-from grapevine.script.state.weights import outermost_modules
+from grapevine.script.state.scope import select
 from grapevine.system.torch_internals import non_persistent_buffers, own_buffers
 
 #: A network that is larger than the trained model by this factor is no version of it.
@@ -57,10 +57,11 @@ class ModelBuffers:
         for parameter in trained:
             self._found[parameter] = []
         seen: set[int] = set()
-        for root in _roots(order):
+        models, includes = select(trained, with_lazy=True)
+        for root in _roots(models, order):
             for number, module in _walk(root, order, None, seen):
                 if number is not None:
-                    self._found[trained[number]] += _saved_buffers(module)
+                    self._found[trained[number]] += [each for each in _saved_buffers(module) if includes(each.tensor)]
 
 
 def untrained_weights(trained: Iterable[Tensor]) -> list[Tensor]:
@@ -72,26 +73,31 @@ def untrained_weights(trained: Iterable[Tensor]) -> list[Tensor]:
     ids = {id(parameter) for parameter in trained}
     found: dict[int, Tensor] = {}
     gc.collect()  # then the modules are in the same order on all machines
-    for root in outermost_modules(gc.get_objects(), with_lazy=True):
+    models, includes = select(trained, with_lazy=True)
+    for root in models:
         parameters: dict[int, Tensor] = {id(parameter): parameter for parameter in root.parameters()}
         if parameters and not parameters.keys() & ids:
             buffers = (buffer.tensor for module in root.modules() for buffer in _saved_buffers(module))
             parameters |= {id(tensor): tensor for tensor in buffers if tensor is not None}
         found |= parameters
-    weights = [tensor for number, tensor in found.items() if number not in ids and not is_lazy(tensor)]
+    weights = [
+        tensor for number, tensor in found.items() if number not in ids and includes(tensor) and not is_lazy(tensor)
+    ]
     is_large = sum(map(Tensor.numel, weights)) > MAX_UNTRAINED * sum(map(Tensor.numel, trained)) + len(weights)
     return [] if is_large else weights
 
 
 def models_of(parameters: Iterable[Tensor]) -> list[nn.Module]:
     """Return the outermost modules that contain these parameters."""
-    return _roots({id(parameter): number for number, parameter in enumerate(parameters)})
+    parameters = list(parameters)
+    order = {id(parameter): number for number, parameter in enumerate(parameters)}
+    return _roots(select(parameters, with_lazy=True).models, order)
 
 
-def _roots(order: dict[int, int]) -> list[nn.Module]:
-    """Return the modules that contain trained parameters and are in no other module. order: the number of each parameter by its id."""
+def _roots(models: Iterable[nn.Module], order: dict[int, int]) -> list[nn.Module]:
+    """Return the models that contain trained parameters. order: the number of each parameter by its id."""
     roots = []
-    for module in outermost_modules(gc.get_objects(), with_lazy=True):
+    for module in models:
         numbers = [order[id(parameter)] for parameter in module.parameters() if id(parameter) in order]
         if numbers:
             roots.append((min(numbers), -len(numbers), -sum(1 for _ in module.modules()), module))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
@@ -12,6 +11,7 @@ from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from grapevine.script.state.heap import instances_of
 from grapevine.script.state.step_settings import numbers, replace
 from grapevine.system.torch_internals import INNER_SCHEDULERS, is_traceable_wrapper_subclass
 
@@ -29,7 +29,7 @@ def parameters_of(optimizer: Optimizer) -> list[Tensor]:
 
 def schedulers_of(optimizers: Sequence[Optimizer]) -> list[LRScheduler]:
     """Return the learning-rate schedulers of these optimizers, in the same order on all machines."""
-    found = [each for each in gc.get_objects() if issubclass(type(each), LRScheduler)]
+    found = instances_of(LRScheduler)
     inner = {id(child): number for each in found for number, child in enumerate(getattr(each, INNER_SCHEDULERS, ()))}
     found.sort(key=lambda each: (inner.get(id(each), -1), type(each).__name__))
     return [each for optimizer in optimizers for each in found if getattr(each, "optimizer", None) is optimizer]

@@ -23,6 +23,7 @@ from grapevine.script.state.optimizer_state import (
     restore_schedules,
     schedulers_of,
 )
+from grapevine.script.state.scope import join_scope
 
 #: Nested lists, and dictionaries with strings as keys, of tensors, numbers, strings and None.
 TrainingState = dict[str, Any]
@@ -37,7 +38,7 @@ def read_state(
     """Return the state of these optimizers and their models. The tensors are not copied, and constant ones are left out
     (constants.py). Raises StateError.
 
-    is_whole: also return the other weights in this process (`untrained_weights`)."""
+    is_whole: also return the other weights in this process (`untrained_weights`). Those passed to `grapevine.join` always count."""
     everything = _all_parameters(optimizers)
     return {
         "optimizers": [
@@ -48,7 +49,7 @@ def read_state(
             }
             for optimizer in optimizers
         ],
-        "untrained": [*map(save, untrained_weights(everything))] if is_whole else [],
+        "untrained": [*map(save, untrained_weights(everything))] if is_whole or join_scope() else [],
         **read_schedules(optimizers, scalers),
     }
 

@@ -2,43 +2,29 @@
 
 from __future__ import annotations
 
-import gc
 from collections.abc import Iterable, Mapping
 from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.nn.parameter import is_lazy
 
 from grapevine.checkpoints.packing import DTYPES
+from grapevine.script.state.scope import select
 from grapevine.system.torch_internals import (
-    CHILDREN,
     ORIGINAL_MODULE,
     non_persistent_buffers,
     own_buffers,
-    own_children,
     own_parameters,
     tree_leaves,
 )
 
 
-def modules_in(objects: Iterable[Any]) -> list[nn.Module]:
-    """Return the constructed modules among the objects of the garbage collector. `isinstance` could run the code of a proxy."""
-    return [each for each in objects if issubclass(type(each), nn.Module) and CHILDREN in vars(each)]
-
-
-def outermost_modules(objects: Iterable[Any], *, with_lazy: bool = False) -> list[nn.Module]:
-    """Return the modules that are in no other one. with_lazy: also those with a parameter that has no shape yet."""
-    modules = modules_in(objects)
-    children = {id(child) for module in modules for child in own_children(module).values()}
-    roots = [module for module in modules if id(module) not in children]
-    return [root for root in roots if with_lazy or not any(map(is_lazy, root.parameters()))]
-
-
 def named_weights(trained: Iterable[Tensor]) -> dict[str, Tensor]:
     """Return the weights and buffers of the models with these parameters. With several models, each name begins with the class of one."""
+    trained = list(trained)
+    roots, includes = select(trained)
     left, models = {id(each) for each in trained}, dict[str, nn.Module]()
-    for module in sorted(outermost_modules(gc.get_objects()), key=lambda each: -len([*each.parameters()])):
+    for module in sorted(roots, key=lambda each: -len([*each.parameters()])):
         if not left.isdisjoint(own := {*map(id, module.parameters())}):
             left, model = left - own, getattr(module, ORIGINAL_MODULE, module)
             model = model.module if isinstance(model, nn.parallel.DistributedDataParallel) else model
@@ -48,7 +34,7 @@ def named_weights(trained: Iterable[Tensor]) -> dict[str, Tensor]:
     for label, model in models.items():
         for path, module in model.named_modules(prefix=label if len(models) > 1 else "", remove_duplicate=False):
             for name, tensor in (*own_parameters(module).items(), *own_buffers(module).items()):
-                if tensor is not None and name not in non_persistent_buffers(module):
+                if tensor is not None and includes(tensor) and name not in non_persistent_buffers(module):
                     weights[f"{path}.{name}".lstrip(".").replace(f"{ORIGINAL_MODULE}.", "")] = tensor
     return weights
 

@@ -28,6 +28,7 @@ from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.patching import Method, patched
 from grapevine.script.shared_calls.exchanges import Exchanges
 from grapevine.script.shared_calls.tensors.packing import CALL_BYTES, EVALUATION_BYTES, FEW
+from grapevine.script.state.scope import join_scope
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_warning
 from grapevine.system.torch_internals import LoaderIterator, script_operators
@@ -154,6 +155,8 @@ def seen_reads(current: Callable[[], Reads | None]) -> Iterator[None]:
             if torch.compiler.is_compiling() or is_busy:
                 return method(*args, **options)
             if _module(caller := sys._getframe(1)) == OPTIMIZER or (reads := current()) is None:
+                return method(*args, **options)
+            if (scope := join_scope()) is not None and args and scope.is_unrelated_weight(args[0]):
                 return method(*args, **options)
             is_busy = True
             while caller.f_back is not None and _module(caller) == Tensor.__format__.__module__:

@@ -2,7 +2,8 @@
 
 The script's own variables need no copy, because the other machine has run every line. But it has run them with wrong weights. So the state
 has all modules of the process, and all lists and dicts that mirror the trained parameters, such as a moving average or the best model.
-Large tensors that the training has not changed are left out (script/state/constants.py)."""
+Large tensors that the training has not changed are left out (script/state/constants.py). With `grapevine.join`, so is
+everything outside its scope (script/state/scope.py)."""
 
 from __future__ import annotations
 
@@ -22,6 +23,7 @@ from grapevine.script.devices.transfers import overwrite
 from grapevine.script.shared_calls.tensors.digests import number_of
 from grapevine.script.state.constants import check_constant, save
 from grapevine.script.state.generators import random_state, restore_random
+from grapevine.script.state.heap import instances_of, referrers_of
 from grapevine.script.state.optimizer_state import (
     StateError,
     parameters_of,
@@ -31,7 +33,8 @@ from grapevine.script.state.optimizer_state import (
     restore_schedules,
     schedulers_of,
 )
-from grapevine.script.state.weights import can_travel, named_weights, names_in, outermost_modules
+from grapevine.script.state.scope import join_scope, select
+from grapevine.script.state.weights import can_travel, named_weights, names_in
 from grapevine.system.torch_internals import tree_leaves
 from grapevine.training.devices import accelerators_of
 
@@ -53,6 +56,8 @@ def read_state(training: Training, *, is_final: bool) -> dict[str, Any]:
         "optimizers": [each and read_optimizer(each) for each in training.optimizers],
     }
     state["names"] = names_in(state["groups"], named_weights(trained_parameters(training)))
+    if (scope := join_scope()) is not None:
+        state["untouched"] = [key for key, group in groups.items() if scope.is_untouched_copy(group.values())]
     if is_final:
         for each in filter(None, state["optimizers"]):
             each["settings"] = []  # the schedulers have gone on after the last step
@@ -74,6 +79,8 @@ def read_state(training: Training, *, is_final: bool) -> dict[str, Any]:
 def restore_state(training: Training, state: Mapping[str, Any]) -> bool:
     """Load a state. Return whether it has contained all weights of this process. Raises StateError."""
     groups = _groups(training, [each for each in tree_leaves(state) if isinstance(each, Tensor)])
+    scope = join_scope()
+    untouched = {key for key, group in groups.items() if scope and scope.is_untouched_copy(group.values())}
     for key, group in groups.items():
         if key.startswith("optimizer") and key not in state["groups"]:
             raise StateError(
@@ -83,7 +90,10 @@ def restore_state(training: Training, state: Mapping[str, Any]) -> bool:
             if isinstance(value := state["groups"].get(key, {}).get(name), list):
                 check_constant(tensor, value)
             elif value is not None and value.shape == tensor.shape:
-                overwrite(tensor, value)
+                if scope is not None and key in untouched and key in state.get("untouched", ()):
+                    scope.borrow(tensor, value)
+                else:
+                    overwrite(tensor, value)
             if tensor.requires_grad and tensor.is_leaf and key in state.get("gradients", ()):
                 gradient = state["gradients"][key].get(name)
                 tensor.grad = None if gradient is None else torch.empty_like(tensor).copy_(gradient)
@@ -95,7 +105,7 @@ def restore_state(training: Training, state: Mapping[str, Any]) -> bool:
         schedulers = schedulers_of([each for each in training.optimizers if each is not None])
         restore_schedules(state, schedulers, training.scalers)
         restore_random(state["random"], _accelerators(training))
-    return all(key in state["groups"] for key, group in groups.items() if group)
+    return all(key in state["groups"] for key in groups.keys() - untouched)
 
 
 def _accelerators(training: Training) -> list[torch.device]:
@@ -107,7 +117,8 @@ def _groups(training: Training, loaded: Iterable[Tensor] = ()) -> dict[str, dict
 
     loaded: the tensors of another machine's state, which would otherwise count as mirrors."""
     gc.collect()
-    objects = gc.get_objects()
+    containers = instances_of(dict, list)
+    scope = join_scope()
     of_optimizers = [parameters_of(each) if each is not None else [] for each in training.optimizers]
     trained = _trained(training)
     shapes, seen = {each.shape for group in trained for each in group}, {each.data_ptr() for each in loaded}
@@ -122,17 +133,14 @@ def _groups(training: Training, loaded: Iterable[Tensor] = ()) -> dict[str, dict
         for number, each in enumerate(of_optimizers)
         if each
     }
-    roots = outermost_modules(objects)
+    roots, includes = select(trained_parameters(training), with_followers=True)
     for key, root in _keys({id(root): root for root in roots}, lambda root: [*root.parameters()], training).items():
         # A frozen weight only changes if it follows a trained one.
         changing = [
             (name, each) for name, each in root.named_parameters() if each.requires_grad or each.shape in shapes
         ]
-        groups[key] = (
-            new([*changing, *root.named_buffers()])
-            if any(True for _ in root.parameters()) or any(True for _ in root.buffers())
-            else {}
-        )
+        tensors: list[tuple[str, Tensor]] = [*changing, *root.named_buffers()]
+        groups[key] = new((name, each) for name, each in tensors if includes(each))
     known = {
         each.grad.data_ptr() for group in trained for each in group if each.grad is not None and not each.grad.is_sparse
     }
@@ -145,11 +153,11 @@ def _groups(training: Training, loaded: Iterable[Tensor] = ()) -> dict[str, dict
         if type(value) is Tensor
     }
     wanted = [Counter(each.shape for each in group) for group in trained if group]
-    mirrors = {
-        id(each): each for each in objects if issubclass(type(each), dict | list) and _is_mirror(each, wanted, seen)
-    }
+    mirrors = {id(each): each for each in containers if _is_mirror(each, wanted, seen)}
+    if scope is not None:
+        mirrors = {key: each for key, each in mirrors.items() if scope.includes_mirror(_values(each))}
     for key, mirror in _keys(mirrors, _values, training).items():
-        groups[key] = new(enumerate(_values(mirror)))
+        groups[key] = new(pair for pair in enumerate(_values(mirror)) if not (scope and scope.is_in_module(pair[1])))
     return {key: group for key, group in groups.items() if group}
 
 
@@ -213,11 +221,7 @@ def _keys(owners: Mapping[int, Any], tensors_of: Any, training: Training) -> dic
 def _names(owners: Sequence[Any]) -> dict[int, set[str]]:
     """Return the names of the variables, attributes and keys under which the script holds each of these objects."""
     names: dict[int, set[str]] = defaultdict(set)
-    tables = (
-        [each if type(each) is dict else getattr(each, "__dict__", None) for each in gc.get_referrers(*owners)]
-        if owners
-        else []
-    )
+    tables = [each if type(each) is dict else getattr(each, "__dict__", None) for each in referrers_of(*owners)]
     frame: FrameType | None = sys._getframe()
     while frame is not None and owners:
         if not frame.f_globals.get("__name__", "").startswith("grapevine."):

@@ -20,6 +20,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset
 
 from grapevine.script.devices.transfers import overwrite
+from grapevine.script.state.scope import join_scope
 from grapevine.script.state.weights import can_travel
 from grapevine.system.torch_internals import CHILDREN, version_of
 
@@ -32,7 +33,10 @@ _OF_MODULES: Final = vars(nn.Module()).keys() - {CHILDREN}
 
 
 def small_tensors() -> dict[str, Tensor]:
-    """Return the small tensors that the running functions can reach, by their paths."""
+    """Return the small tensors that the running functions can reach, by their paths.
+
+    With `grapevine.join`, these are only the tensors that the training loop has created or changed."""
+    scope = join_scope()
     found, seen, queue = dict[str, Tensor](), set[int](), deque(roots := _roots())
     room, num_left = TOTAL_BYTES, MAX_REFERENCES + len(roots)
     while queue and num_left > 0:
@@ -41,6 +45,8 @@ def small_tensors() -> dict[str, Tensor]:
             num_left -= 1
             if type(value) is Tensor:
                 if not value.is_nested and can_travel(value) and value.nbytes <= min(SMALL_BYTES, room):
+                    if scope is not None and (scope.is_in_module(value) or not scope.is_written(value)):
+                        continue
                     found[f"{path}/{_text(name)}"], room = value, room - value.nbytes
             elif not issubclass(type(value), _SKIPPED) and id(value) not in seen:
                 seen.add(id(value))

@@ -1,0 +1,320 @@
+"""Decides which tensors of the process Grapevine may send and overwrite.
+
+With `grapevine run`, these are all. With `grapevine.join`, they are the models that the user has passed, the parameters that an optimizer
+trains in the block, and their followers. A follower is a copy of such a model, or has weights that the block updates, as an EMA does."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.nn.modules.module import register_module_parameter_registration_hook
+from torch.nn.parameter import is_lazy
+from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
+from torch.utils.weak import WeakIdKeyDictionary
+
+from grapevine.script.devices.transfers import overwrite
+from grapevine.script.patching import Method, outside_compiler, patched
+from grapevine.script.state.constants import checksum, has_checksum
+from grapevine.script.state.heap import all_modules, instances_of, outermost_modules
+from grapevine.script.state.optimizer_state import parameters_of
+from grapevine.system.torch_internals import version_of
+
+
+class Selection(NamedTuple):
+    """The outermost models of the training, and a test for which of their tensors belong to it."""
+
+    models: list[nn.Module]
+    includes: Callable[[Tensor | None], bool]
+
+
+class _Baseline(NamedTuple):
+    """A tensor when it was first seen. Weights need the checksum, because a write to `.data` does not change the version."""
+
+    version: int | None
+    dtype: torch.dtype
+    checksum: int | None
+
+
+_current: JoinScope | None = None
+
+
+def join_scope() -> JoinScope | None:
+    """Return the scope of the open `grapevine.join` block, or None if the whole process belongs to the training."""
+    return _current
+
+
+def select(trained: Iterable[Tensor], *, with_lazy: bool = False, with_followers: bool = False) -> Selection:
+    """Return what belongs to the training of these parameters. with_lazy: also models with a parameter that has no shape yet."""
+    if _current is None:
+        return Selection(outermost_modules(with_lazy=with_lazy), lambda _: True)
+    models, includes = _current.select(trained, with_followers=with_followers)
+    return Selection([each for each in models if with_lazy or not any(map(is_lazy, each.parameters()))], includes)
+
+
+class JoinScope:
+    """Tracks what belongs to the training in a `grapevine.join` block. It keeps only the passed models alive."""
+
+    def __init__(self, models: Sequence[nn.Module], optimizers: Sequence[Optimizer]) -> None:
+        self._models = list(models)
+        self._optimizers = weakref.WeakSet(optimizers)
+        self._baselines = _weak_map()  # of tensors
+        self._copies = _weak_map()  # for each parameter of a copy, whether it is older than the block
+        self._originals = _weak_map()  # for each borrowed tensor, its own values and the baseline of the received ones
+        self._num_calls = _weak_map()  # of each module, until it is shared
+        self._shared = _weak_map()  # the modules whose calls are shared
+        self._new_modules = _weak_map()
+        self._weights = weakref.WeakValueDictionary[int, Tensor]()  # of all modules, by the address of their storage
+        self._initial = set[int | None]()  # the checksums of the trained models before the first step
+
+    @contextmanager
+    def active(self) -> Iterator[None]:
+        """Limit Grapevine to this scope inside a `with` block."""
+        global _current
+        _current = self
+        try:
+            yield
+        finally:
+            _current = None
+
+    @contextmanager
+    def tracking_followers(self) -> Iterator[None]:
+        """Notice followers inside a `with` block. Only shared calls need them, because a fast-forward updates them from old weights."""
+        self._record_modules(all_modules(), are_older=True)
+        self.record_tensors()
+        try:
+            with (
+                register_optimizer_step_pre_hook(outside_compiler(self._before_step)),
+                register_module_parameter_registration_hook(self._see_module),
+                patched(nn.Module, "__setstate__", self._seeing_copy),
+            ):
+                yield
+        finally:
+            for tensor, (original, received) in self._originals.items():
+                if _baseline(tensor) == received:
+                    overwrite(tensor, original)
+            self._originals.clear()
+
+    def record_tensors(self) -> None:
+        """Record the tensors that exist before the training. They stay private unless it changes them."""
+        trained = [each for each in self._trained() if _is_dense(each)]
+        self._initial.update(_baseline(each).checksum for each in (*trained, *self._passed_buffers()))
+        shapes = {each.shape for each in trained}
+        for each in instances_of(Tensor):
+            if _is_dense(each) and each not in self._baselines:
+                self._baselines[each] = _baseline(each, with_checksum=each.shape in shapes or each.is_inference())
+
+    def select(self, trained: Iterable[Tensor], *, with_followers: bool) -> Selection:
+        """Return the passed models, then others with trained parameters. A container of a passed model is not selected with it."""
+        roots = outermost_modules(with_lazy=True)
+        members = {*map(id, trained), *map(id, self._trained())}
+        passed = {id(each) for model in self._models for each in model.parameters()}
+        whole = [*self._models, *self._shared]
+
+        def unwrap(module: nn.Module) -> Iterator[nn.Module]:
+            own = {*map(id, module.parameters())}
+            is_trained = own <= members and not own <= passed
+            if is_trained or own.isdisjoint(passed) or any(module is each for each in whole):
+                yield module
+            else:
+                for child in module.children():
+                    yield from unwrap(child)
+
+        found = {id(each): each for root in (*self._models, *roots) for each in unwrap(root)}
+        if with_followers:
+            members.update(map(id, self._followers([*roots, *found.values()])))
+        members.update(id(each) for model in whole for each in _tensors(model))
+        for model in found.values():
+            members.update([*map(id, _buffers_of(model, members))])
+        models = [each for each in found.values() if not members.isdisjoint(map(id, _tensors(each)))]
+        inner = {id(each) for model in models for each in model.modules() if each is not model}
+        return Selection([each for each in models if id(each) not in inner], lambda tensor: id(tensor) in members)
+
+    # calls
+
+    def shares_call(self, module: nn.Module) -> bool:
+        """Count a call, and return whether all parameters of its module belong to the training."""
+        if module in self._shared:
+            return True
+        self._num_calls[module] = count = self._num_calls.get(module, 0) + 1
+        missing = {*map(id, module.parameters())}.difference(map(id, self._trained()))
+        if missing and count.bit_count() == 1:  # checksums take time, so the intervals double
+            missing.difference_update(map(id, self._followers([module])))
+        if not missing:
+            self._shared[module] = True
+        return not missing
+
+    def record_results(self, arguments: Iterable[Any], results: Iterable[Any]) -> None:
+        """Keep the results of an unrelated model private, unless its arguments may depend on the training."""
+        if not any(isinstance(each, Tensor) and self.is_written(each) for each in arguments):
+            for each in filter(_is_dense, results):
+                self._baselines[each] = _baseline(each, with_checksum=each.is_inference())
+
+    def has_trained_part(self, module: nn.Module) -> bool:
+        return not {*map(id, module.parameters())}.isdisjoint(map(id, self._trained()))
+
+    # tensors
+
+    def is_written(self, tensor: Tensor) -> bool:
+        """Return whether the training loop has created or changed a tensor. A view of a weight counts as this weight."""
+        if tensor not in self._baselines and (weight := self._weight_of(tensor)) is not None:
+            tensor = weight
+        return tensor not in self._baselines or self._has_changed(tensor)
+
+    def is_in_module(self, tensor: Tensor) -> bool:
+        """Return whether a tensor shares its memory with a parameter or a buffer."""
+        return self._weight_of(tensor) is not None
+
+    def is_unrelated_weight(self, tensor: Tensor) -> bool:
+        """Return whether a tensor shares its memory with a weight outside the training."""
+        weight = self._weight_of(tensor)
+        if weight is None or weight in self._copies:
+            return False
+        related = [*self._trained(), *(each for model in (*self._models, *self._shared) for each in model.buffers())]
+        return not (any(weight is each for each in related) or self._has_changed(weight))
+
+    def includes_mirror(self, tensors: Sequence[Tensor]) -> bool:
+        """Return whether a list of tensors with the shapes of the trained ones is a follower."""
+        tensors = [each for each in tensors if not self.is_in_module(each)]
+        if any(map(self.is_written, tensors)):
+            return True
+        return bool(tensors) and all(
+            each in self._originals or _baseline(each).checksum in self._initial for each in tensors
+        )
+
+    def is_untouched_copy(self, tensors: Collection[Tensor]) -> bool:
+        """Return whether selected tensors are only a copy from before the training, which the block has not updated so far."""
+        trained = {*map(id, self._trained()), *map(id, self._passed_buffers())}
+        return not any(
+            id(each) in trained or not self._copies.get(each, True) or self.is_written(each) for each in tensors
+        )
+
+    def borrow(self, tensor: Tensor, value: Tensor) -> None:
+        """Overwrite an untouched copy, which may turn out to be an EMA. If the block never updates it, it gets its values back."""
+        if not torch.equal(own := tensor.detach().to("cpu", copy=True), value):
+            overwrite(tensor, value)
+            self._baselines[tensor] = received = _baseline(tensor)
+            self._originals[tensor] = self._originals.get(tensor, (own,))[0], received
+
+    def _trained(self) -> list[Tensor]:
+        passed = [each for model in self._models for each in model.parameters()]
+        return [*passed, *(each for optimizer in self._optimizers for each in parameters_of(optimizer))]
+
+    def _weight_of(self, tensor: Tensor) -> Tensor | None:
+        weight = self._weights.get(address := _address(tensor))
+        return weight if weight is not None and _address(weight) == address else None  # it may have moved
+
+    def _passed_buffers(self) -> list[Tensor]:
+        return [each for model in self._models for each in model.buffers() if _is_dense(each)]
+
+    def _has_changed(self, tensor: Tensor) -> bool:
+        before: _Baseline | None = self._baselines.get(tensor)
+        if before is None or not _is_dense(tensor):
+            return False
+        now = _baseline(tensor, with_checksum=before.checksum is not None)
+        if now.dtype != before.dtype:  # `half()` is no update
+            self._baselines[tensor] = before = now._replace(version=before.version)
+        return now != before
+
+    def _followers(self, modules: Iterable[nn.Module]) -> Iterator[Tensor]:
+        """Yield the weights that are copied or updated. A mere call can change buffers, so they count only without parameters."""
+        self._record_new_modules()
+        trained = {id(each): each for each in self._trained() if _is_dense(each)}
+        shapes = {each.shape for each in trained.values()}
+        for module in {id(each): each for each in modules}.values():
+            if not (parameters := list(module.parameters())):
+                yield from filter(self.is_written, module.buffers())
+            for each in parameters:
+                if id(each) not in trained and _is_dense(each):
+                    may_follow = each.shape in shapes or each.grad is not None
+                    if each in self._copies or (may_follow and self._has_changed(each)):
+                        yield each
+
+    # new modules
+
+    def _before_step(self, optimizer: Optimizer, *_: object) -> None:
+        self._optimizers.add(optimizer)
+        self._record_new_modules()  # after the step, a copy no longer equals its model
+
+    def _see_module(self, module: nn.Module, *_: object) -> None:
+        self._new_modules[module] = True
+
+    def _seeing_copy(self, set_state: Method) -> Method:
+        def new(module: nn.Module, state: Any) -> None:
+            set_state(module, state)
+            self._see_module(module)
+
+        return new
+
+    def _record_new_modules(self) -> None:
+        if modules := list(self._new_modules):
+            self._new_modules.clear()
+            self._record_modules(modules, are_older=False)
+
+    def _record_modules(self, modules: Sequence[nn.Module], *, are_older: bool) -> None:
+        """Record the weights of modules, and find the copies among them. are_older: whether they are older than the block."""
+        for each in (each for module in modules for each in _tensors(module)):
+            if _is_dense(each):
+                self._weights[_address(each)] = each
+                if each not in self._baselines:
+                    self._baselines[each] = _baseline(each)
+        sources = [*self._trained(), *self._copies]
+        known = {(each.shape, _baseline(each).checksum) for each in sources if _is_dense(each) and has_checksum(each)}
+        source_ids = {*map(id, sources)}
+        for module in modules:
+            own = [each for each in module.parameters() if _is_dense(each)]
+            # All new normalization layers are equal, so only random or trained values show a copy.
+            if (
+                source_ids.isdisjoint(map(id, own))
+                and all((each.shape, self._baselines[each].checksum) in known for each in own)
+                and any(each.dim() > 1 or _is_varied(each) for each in own)
+            ):
+                for each in own:
+                    self._copies[each] = are_older
+
+
+def _weak_map() -> Any:
+    """Return a dictionary that compares its keys by identity, and does not keep them alive."""
+    return WeakIdKeyDictionary()  # type: ignore[no-untyped-call]
+
+
+def _tensors(module: nn.Module) -> list[Tensor]:
+    return [*module.parameters(), *module.buffers()]
+
+
+def _buffers_of(module: nn.Module, members: set[int]) -> Iterator[Tensor]:
+    """Yield the buffers of those submodules whose parameters all have these ids."""
+    own = {*map(id, module.parameters())}
+    if own and own <= members:
+        yield from module.buffers()
+    elif not own.isdisjoint(members):
+        for child in module.children():
+            yield from _buffers_of(child, members)
+
+
+def _address(tensor: Tensor) -> int:
+    """Return the address of the storage of a plain tensor, or else 0."""
+    try:
+        return tensor.untyped_storage().data_ptr() if type(tensor) in (Tensor, nn.Parameter) else 0
+    except RuntimeError:  # sparse tensors and those of torch.func have none
+        return 0
+
+
+def _is_dense(tensor: Tensor) -> bool:
+    return bool(_address(tensor)) and not tensor.is_nested
+
+
+def _is_varied(tensor: Tensor) -> bool:
+    values = tensor.detach().flatten()
+    return bool((values != values[:1]).any())
+
+
+def _baseline(tensor: Tensor, *, with_checksum: bool = True) -> _Baseline:
+    version = None if tensor.is_inference() else version_of(tensor)
+    if not (with_checksum and has_checksum(tensor)):
+        return _Baseline(version, tensor.dtype, None)
+    return _Baseline(version, tensor.dtype, int(checksum(tensor.detach().resolve_conj().resolve_neg())))
