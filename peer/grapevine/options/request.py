@@ -31,7 +31,8 @@ class ClusterRequest(NamedTuple):
     options: the values of `Config`, with the defaults for scripts, but without the place of a peer (listen, addresses, peer). num_loops:
     how many scripts one daemon connects. seed: that of the cluster, if it is a new one; its scripts then start before their daemon.
     short_seconds: as in `Rules`. words, run_seed: with checkpoints of shared calls, the script and its arguments, and the seed if this
-    machine begins the run. run, script: the value of `--run`, and the path or module after which a run without it is named."""
+    machine begins the run. run, script: the value of `--run`, and the path or module after which a run without it is named.
+    seed_file: where a site that can restart has its secret seed."""
 
     addresses: list[str]
     options: Mapping[str, Any] = {}
@@ -53,6 +54,7 @@ class ClusterRequest(NamedTuple):
     mix_gradients: bool | None = None
     run: str | None = None
     script: str = ""
+    seed_file: str | None = None
 
     @property
     def is_gossip(self) -> bool:

@@ -88,6 +88,8 @@ script_operators: Final[Callable[[], dict[int, str]]] = _find("torch.jit._builti
 
 # random numbers
 
+#: Inside this context, new tensors are ordinary ones, also inside `torch.func.grad` and `vmap`.
+outside_transforms: Final[Callable[[], AbstractContextManager[Any]]] = _find("torch:_C._DisableFuncTorch")
 #: The bytes of the first word of the Mersenne Twister in `torch.get_rng_state()`. After a seed, this word is the seed.
 FIRST_TWISTER_WORD: Final = slice(24, 32)
 if int.from_bytes(torch.Generator().manual_seed(77).get_state()[FIRST_TWISTER_WORD].tolist(), sys.byteorder) != 77:

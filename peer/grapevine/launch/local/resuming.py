@@ -1,12 +1,15 @@
-"""Checks the folder of `grapevine run --checkpoint` before the scripts start."""
+"""Prepares what scripts need to continue after a restart: the folder of `grapevine run --checkpoint`, and the seed of a site."""
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 from pathlib import Path
 
+from grapevine.channel.variables import CLUSTER
 from grapevine.checkpoints import script_checkpoints as files
 from grapevine.options.request import ClusterRequest
+from grapevine.security.site_seed import lacks_seeds, seed_file
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.own_process import print_notice
 
@@ -28,3 +31,24 @@ def with_checkpoints(request: ClusterRequest, words: Sequence[str]) -> ClusterRe
             )
         print_notice(f"the script fast-forwards to the checkpoint of step {found.header.steps} in {folder}")
     return request._replace(words=words, run_seed=seed, seed=None if request.seed is None else seed)
+
+
+def with_site_seed(request: ClusterRequest, words: Sequence[str], first: int) -> ClusterRequest:
+    """Return a request with the file of the site's seed, if it needs one. first: as in `seed_file`. Raises ConfigError."""
+    can_restart = request.checkpoint is not None or request.seed is None
+    if not (request.has_own_data and can_restart) or "seed" in request.options:
+        return request
+    if lacks_seeds(request.checkpoint):
+        print_notice("the checkpoints have no seed of this site, so an unseeded script splits its data with seed 0")
+        return request
+    try:
+        path = seed_file(request.checkpoint, words, os.environ.get(CLUSTER), first)
+    except OSError as error:
+        raise ConfigError(f"can't keep the seed of this site: {error}") from None
+    return request._replace(seed_file=str(path.absolute()))
+
+
+def drop_site_seed(request: ClusterRequest, exit_code: int) -> None:
+    """Delete the seed of a complete run without checkpoints, so that the next run gets a new one."""
+    if not exit_code and request.seed_file is not None and request.checkpoint is None:
+        Path(request.seed_file).unlink(missing_ok=True)

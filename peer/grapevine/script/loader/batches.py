@@ -81,10 +81,11 @@ class Batches:
     num_empty_passes: how many epochs had no data, because the training is complete.
     min_samples: a shard is filled up to so many samples. random: the random numbers of the steps.
 
-    seed: the same on all machines of the cluster. begin: called once, before the first batch is divided. The script has made at least two
+    seed: the same on all machines of the cluster; None: this is a site with its own data, whose random numbers stay as they are.
+    begin: called once, before the first batch is divided. The script has made at least two
     steps by then. are_whole: this machine computes whole batches. It reads the batches of an epoch in another order than the others."""
 
-    def __init__(self, seed: int, begin: Callable[[], None], *, are_whole: bool = False) -> None:
+    def __init__(self, seed: int | None, begin: Callable[[], None], *, are_whole: bool = False) -> None:
         self._seed, self._begin = seed, begin
         self._are_whole = are_whole
         self._offset = 0.0  # where it begins to read whole batches, as a fraction of an epoch
@@ -179,12 +180,12 @@ class Batches:
         the first of them. If that batch has been requested already, the part changes with the next one.
 
         machine: the number of this one. Machines that join one after another can get the same part, but need different random numbers."""
-        if part.start > 0 and not self._own_seed:
+        if part.start > 0 and not self._own_seed and self._seed is not None:
             self._own_seed = round(part.start * 2**32) - machine
             if not self._own.num_requested:  # otherwise the loop draws the common order of its batches itself
                 self.random.diverge(self._own_seed, makes_own_batches=self._sources.longest is None)
         if self._are_whole:
-            self._offset, part = part.start, WHOLE
+            self._offset, part = 0.0 if self._seed is None else part.start, WHOLE
         self._schedule.add(part, self._steps.next_number + delay)
 
     def skip(self) -> None:
@@ -236,7 +237,7 @@ class Batches:
         count, index = samples.stop - samples.start, self._own.num_requested
         self._own.num_requested += 1
         self._steps.receive(LoaderBatch(self._own, index, count, length, part is not None, self._modes.is_evaluation))
-        if self._has_begun:
+        if self._order.is_separate:
             self.random.enter(self._own_seed, is_pass=False)
         return batch if part is None else cut(batch, samples if count else slice(0, 1))
 
@@ -246,7 +247,8 @@ class Batches:
         """Join the cluster if the script is about to train with this source."""
         if not self._has_begun and source.is_training and self._steps.batches_per_step and torch.is_grad_enabled():
             self._has_begun = True
-            self._order.separate()
+            if self._seed is not None:
+                self._order.separate()
             self._begin()
 
     def _new_pass(self, loader: DataLoader[Any], source: Source) -> Pass:
@@ -311,7 +313,7 @@ class Batches:
     def active(self, *, has_seed: bool = False) -> Iterator[None]:
         """Divide the training batches of all loops that run inside a `with` block. has_seed: the script has set a seed already."""
         global _active
-        if not has_seed:
+        if not has_seed and self._seed is not None:
             seed_generators(self._seed)
         _active = self
         with (
@@ -322,7 +324,7 @@ class Batches:
             patched(nn.Module, "train", self._change_mode),
             patched(NormBase, "__init__", self._need_two),
             divided_streams(),
-            seeded_numpy(),
+            nullcontext() if self._seed is None else seeded_numpy(),
         ):
             try:
                 yield
@@ -423,7 +425,7 @@ class Batches:
             self._join(current.source)
             if self._stops(current.source):
                 raise StopIteration
-            if self._has_begun and self._trains_with(current) and current.num_received != current.length:
+            if self._order.is_separate and self._trains_with(current) and current.num_received != current.length:
                 self.random.enter(self._own_seed)
             if not current.num_received:
                 current.is_looped = is_in_for_statement()

@@ -153,7 +153,7 @@ class Pass(Progress):
     is_rotated = False
 
     def __init__(
-        self, loader: DataLoader[Any], source: Source, number: int, first: int, seed: int, order: OrderState
+        self, loader: DataLoader[Any], source: Source, number: int, first: int, seed: int | None, order: OrderState
     ) -> None:
         super().__init__(source, number, first)
         self.is_stream = isinstance(loader.dataset, IterableDataset)

@@ -61,9 +61,10 @@ class CommonRandom:
     """Replaces the state of the random generators of torch, `random` and numpy inside a `with` block.
 
     seeds: determine the random numbers, together with the number of the `with` block. only_torch: leave `random` and numpy alone, which is
-    faster. order: determines those of torch instead of the seeds. Until it is separate, the `with` block has no effect."""
+    faster. order: determines those of torch instead of the seeds. Until it is separate, the `with` block has no effect. Nor has it
+    one if a seed is None."""
 
-    def __init__(self, *seeds: int, only_torch: bool = False, order: OrderState | None = None) -> None:
+    def __init__(self, *seeds: int | None, only_torch: bool = False, order: OrderState | None = None) -> None:
         self._seeds = seeds
         self._only_torch = only_torch
         self._order = order
@@ -72,7 +73,7 @@ class CommonRandom:
         self._numpy_generator: Any = None
 
     def __enter__(self) -> None:
-        if self._order is not None and not self._order.is_separate:
+        if None in self._seeds or (self._order is not None and not self._order.is_separate):
             self._saved.append(())
             return
         seed = _mixed(self._seeds, self._num_uses)

@@ -27,7 +27,9 @@ class StreamRequest(list[None]):
     batch: the number of the batch within its pass. part: which samples to return; None: all. order: the seeds of the stream's random
     numbers. min_samples: how many samples to return at least."""
 
-    def __init__(self, length: int, batch: int, part: Part | None, order: tuple[int, ...], min_samples: int) -> None:
+    def __init__(
+        self, length: int, batch: int, part: Part | None, order: tuple[int | None, ...], min_samples: int
+    ) -> None:
         super().__init__([None] * length)
         self.batch, self.part, self.order, self.min_samples = batch, part, order, min_samples
 

@@ -1,0 +1,1 @@
+"""Keeps the random numbers of a site private (`--partition own`)."""

@@ -1,0 +1,44 @@
+"""The file with the secret seed of a site. With it, a restarted script splits its data as before. Grapevine never sends it."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+from grapevine.security.secret import create_secret, state_folder
+
+#: The folder for seeds inside that of `--checkpoint`. `--hosts` never copies a folder with such a name.
+SEEDS: Final = ".grapevine-seeds"
+
+
+def lacks_seeds(checkpoint: str | None) -> bool:
+    """Return whether a folder has checkpoints of a run that took its split from `--seed`, as all runs of release 0.2.0 did."""
+    if checkpoint is None:
+        return False
+    return any(Path(checkpoint).glob("peer-*/*.safetensors")) and not Path(checkpoint, SEEDS).exists()
+
+
+def seed_file(checkpoint: str | None, words: Sequence[str], cluster: str | None = None, first: int = 0) -> Path:
+    """Return the file with this site's seed, and create it if necessary. Raises OSError.
+
+    words: the script and its arguments. cluster, first: with ssh or Slurm, the name of the cluster and the number of this machine's first
+    process."""
+    if checkpoint is not None:
+        path = Path(checkpoint, SEEDS, str(first))
+    elif cluster is not None:  # over ssh, each attempt has a new current folder and a new state folder
+        cache = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"))
+        path = cache / f"grapevine-seed-{_digest(cluster, first)}"
+    else:
+        path = state_folder() / f"seed-{_digest(os.getcwd(), *words)}"
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    create_secret(path)
+    if not path.read_bytes().strip():
+        raise OSError(f"{path} is empty; delete it to get a new seed")
+    return path
+
+
+def _digest(*values: object) -> str:
+    return hashlib.sha256(repr(values).encode()).hexdigest()[:16]
