@@ -27,6 +27,7 @@ from grapevine.script.group_of_one import group_of_one
 from grapevine.script.loader import batches
 from grapevine.script.patching import outside_compiler
 from grapevine.script.progress import ProgressReporter
+from grapevine.script.randomness.site_random import private_randomness
 from grapevine.script.seeds import common_entropy, seed_generators, seeded_numpy
 from grapevine.script.shared_batches.shared_loop import SplitLoop
 from grapevine.script.shared_calls.exchanges import Exchanges, Needless
@@ -113,7 +114,10 @@ class Cluster:
         self._patches.enter_context(group_of_one())
         report = outside_compiler(ProgressReporter(self._daemon.send).after_step)
         self._patches.callback(register_optimizer_step_post_hook(report).remove)
-        if not has_seed:
+        if request.has_own_data:
+            is_whole_process = self._optimizers is None
+            self._patches.enter_context(private_randomness(request, self._number, is_whole_process=is_whole_process))
+        elif not has_seed:
             seed_generators(seed)
         if request.is_gossip and request.seed is None:
             self._patches.enter_context(sorted_order())

@@ -23,6 +23,7 @@ from grapevine.channel.reached import ENDED_WITHOUT, Reached
 from grapevine.channel.variables import CLUSTER, CORES, DAEMON, FILES, FIRST, PRIVATE, STARTED, WARNINGS
 from grapevine.launch.folders.workplaces import Workplaces, temporary_folder
 from grapevine.launch.local.gpus import Gpus, find_gpus
+from grapevine.launch.local.resuming import drop_site_seed, with_site_seed
 from grapevine.launch.local.terminals import hidden_terminal
 from grapevine.launch.local.torchrun import torchrun_variables
 from grapevine.launch.sessions.listener import ScriptListener
@@ -75,6 +76,7 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
     request: the cluster, and the number of workers. words: the script and its arguments. log_dir: the folder for the output of the workers.
     If it is None, the terminal shows the output of the first worker, and the last lines of each one that has failed."""
     events, workers, stopped = asyncio.get_running_loop(), list[Worker](), asyncio.Event()
+    request = with_site_seed(request, words, number_in_cluster(0))
 
     def stop(name: str) -> None:
         for worker in workers:
@@ -160,6 +162,7 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
         if request.has_own_data and not code and (notice := _missing_sites(Path(files), workers)):
             print_notice(notice)
             code = ExitCode.INCOMPLETE
+    drop_site_seed(request, code)
     return code if code >= 0 else 128 - code
 
 

@@ -63,7 +63,7 @@ class GossipLoop:
         self, daemon: DaemonConnection, request: ClusterRequest, seed: int, on_first_step: Callable[[], object]
     ) -> None:
         self._on_first_step = on_first_step
-        self.batches = Batches(seed, self._divide, are_whole=request.whole_batches)
+        self.batches = Batches(None if request.has_own_data else seed, self._divide, are_whole=request.whole_batches)
         make: Callable[..., Gradients] = Gradients
         if request.has_own_data:
             make = partial(SiteGradients, trusts_optimizer=request.trusts_optimizer)
