@@ -99,7 +99,7 @@ class NoiseWarning:
     def _find_objects(self) -> None:
         """Find the optimizers and generators of the script. The garbage collector lists only the objects that refer to a generator."""
         variables = (each for frame, _ in traceback.walk_stack(sys._getframe(1)) for each in frame.f_locals.values())
-        kinds, found = (Optimizer, torch.Generator, numpy.random.Generator, numpy.random.RandomState), {}
+        kinds, found = (Optimizer, torch.Generator, numpy.random.BitGenerator), {}
         for each in chain(variables, chain.from_iterable(map(gc.get_referents, gc.get_objects()))):
             if issubclass(type(each), kinds):
                 found[id(each)] = each
@@ -112,7 +112,7 @@ class NoiseWarning:
     def _read_states(self) -> list[object]:
         with outside_transforms():
             states = [
-                each.bit_generator.state if isinstance(each, numpy.random.Generator) else each.get_state()
+                each.state if isinstance(each, numpy.random.BitGenerator) else each.get_state()
                 for each in (*(self._own or ()), *self._globals.seeded_modules())
             ]
             if self._globals.is_torch_seeded:
@@ -133,10 +133,9 @@ def _has_fixed_seed(generator: object) -> bool:
     if isinstance(generator, torch.Generator):
         seed = generator.initial_seed()
         return generator is not torch.default_generator and (seed < 2**32 or seed == DEFAULT_SEED)
-    bits = getattr(generator, "bit_generator", None) or getattr(generator, "_bit_generator", None)
-    if bits is None or bits is numpy.random.mtrand.get_bit_generator():
+    if not isinstance(generator, numpy.random.BitGenerator) or generator is numpy.random.mtrand.get_bit_generator():
         return False
-    return bool(numpy.max(getattr(bits.seed_seq, "entropy", 0)) < 2**63)
+    return bool(numpy.max(getattr(generator.seed_seq, "entropy", 0)) < 2**63)
 
 
 def _is_scaled(old: Tensor | None, new: Tensor) -> bool:
