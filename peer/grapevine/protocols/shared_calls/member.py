@@ -532,6 +532,7 @@ class Member:
             can_follow=can_follow,
             may_skip=can_follow and replica.log.backlog(request.ask.position).may_skip,
             can_copy=bool(donors),
+            has_original_donor=any(not each.loaded for each in donors),
             can_compute=not all(each.lacks_memory for each in donors),
             can_resume=self._copying.stored is not None,
             is_needed=any(not (each.is_secondary or (each.is_exact and each.is_near)) for each in others.values()),
