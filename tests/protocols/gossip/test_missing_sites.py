@@ -129,3 +129,10 @@ def test_absences_travel_in_records_and_are_checked() -> None:
     assert status.is_valid(2)
     for invalid in (Absence(2), Absence(1, math.nan), Absence(1, cause="other")):
         assert not ScriptStatus(missing=(invalid,)).is_valid(2)
+
+
+def test_a_restarted_peer_does_not_mistake_an_early_end_for_a_failure() -> None:
+    missing = MissingSites(0, range(2), 1, 5.0)
+    missing.inherit([Absence(1, 9.0, 90, "ended", 9.0, 90)])
+    missing.update({0: LoopProgress(steps=100), 1: LoopProgress(steps=10, num_ended=1)}, 0.0)
+    assert [each.cause for each in missing.absences] == ["ended"]

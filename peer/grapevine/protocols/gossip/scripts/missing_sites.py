@@ -85,7 +85,7 @@ class MissingSites:
         cause = _cause(site.loop, mean, is_reached=loop is not None)
         has_moved = loop is not None and (before is None or before.is_skipping or loop.steps > before.steps)
         if cause == "ended" and counted.cause:  # it has not made the steps that it lacks
-            cause, has_moved = "skipping" if has_moved else counted.cause, False
+            cause, has_moved = "skipping" if has_moved and counted.cause != "ended" else counted.cause, False
         if has_moved and cause in ("stalled", "ended"):
             site.seconds, site.steps = 0.0, max(self._position - loop.steps, 0) if loop and cause == "ended" else 0
             site.counted = counted = counted._replace(cause="", steps_since=counted.steps_since + steps)
