@@ -57,9 +57,14 @@ def select(trained: Iterable[Tensor], *, with_lazy: bool = False, with_followers
 
 
 class JoinScope:
-    """Tracks what belongs to the training in a `grapevine.join` block. It keeps only the passed models alive."""
+    """Tracks what belongs to the training in a `grapevine.join` block. It keeps only the passed models alive.
+
+    Attributes:
+        has_grown: Whether further weights have entered the training, which earlier states lack. The reader resets it.
+    """
 
     def __init__(self, models: Sequence[nn.Module], optimizers: Sequence[Optimizer]) -> None:
+        self.has_grown = False
         self._models = list(models)
         self._optimizers = weakref.WeakSet(optimizers)
         self._baselines = _weak_map()  # of tensors
@@ -143,7 +148,9 @@ class JoinScope:
         self._num_calls[module] = count = self._num_calls.get(module, 0) + 1
         missing = {*map(id, module.parameters())}.difference(map(id, self._trained()))
         if missing and count.bit_count() == 1:  # checksums take time, so the intervals double
-            missing.difference_update(map(id, self._followers([module])))
+            followers = list(self._followers([module]))
+            missing.difference_update(map(id, followers))
+            self.has_grown |= not missing and any(each not in self._copies for each in followers)
         if not missing:
             self._shared[module] = True
         return not missing
@@ -237,7 +244,9 @@ class JoinScope:
     # new modules
 
     def _before_step(self, optimizer: Optimizer, *_: object) -> None:
-        self._optimizers.add(optimizer)
+        if optimizer not in self._optimizers:
+            self.has_grown |= not {*map(id, parameters_of(optimizer))} <= {*map(id, self._trained())}
+            self._optimizers.add(optimizer)
         self._record_new_modules()  # after the step, a copy no longer equals its model
 
     def _see_module(self, module: nn.Module, *_: object) -> None:
@@ -279,7 +288,7 @@ class JoinScope:
 
 def _weak_map() -> Any:
     """Return a dictionary that compares its keys by identity, and does not keep them alive."""
-    return WeakIdKeyDictionary()  # type: ignore[no-untyped-call]
+    return WeakIdKeyDictionary()
 
 
 def _tensors(module: nn.Module) -> list[Tensor]:

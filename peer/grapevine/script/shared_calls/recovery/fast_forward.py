@@ -24,6 +24,7 @@ from grapevine.script.shared_calls.recovery.state import Training, read_state, r
 from grapevine.script.shared_calls.recovery.variables import Variables, small_tensors
 from grapevine.script.shared_calls.tensors.digests import settings_of
 from grapevine.script.state.optimizer_state import StateError, parameters_of
+from grapevine.script.state.scope import join_scope
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice
 from grapevine.system.torch_internals import version_of
@@ -134,6 +135,7 @@ class FastForward:
     def before_step(self, optimizer: Optimizer) -> None:
         """Let an optimizer do nothing during a fast-forward. Its first step creates its state."""
         self.optimizers.add(optimizer)
+        self._copy_if_scope_has_grown()
         if self._first_settings is None:
             self._first_settings = own = [*settings_of(optimizer.param_groups)]
             if self._exchanges.link.view.can_resume and self._state is not None:
@@ -201,6 +203,16 @@ class FastForward:
                 exchanges.ask("end", end, offer, saved=file)
 
     # states
+
+    def _copy_if_scope_has_grown(self) -> None:
+        """Load another state if a `grapevine.join` block begins to train weights that were still private at the last one."""
+        if (scope := join_scope()) is None or not scope.has_grown:
+            return
+        scope.has_grown = False
+        exchanges = self._exchanges
+        if exchanges.is_exact and exchanges.status.loaded and exchanges.link.view.has_original_donor:
+            exchanges.drift.is_copying = True
+            exchanges.fall_behind()
 
     def _has_no_state(self, position: Position) -> bool:
         return self._state is None or self._state["position"] < position
