@@ -54,6 +54,7 @@ class Model(NamedTuple):
     private: int = 0
     gradient_path: str = ""
     shapes: Shapes = ()
+    freeze_batch_norm: int = 0
 
 
 #: The reply to `Lengths` in a run whose checkpoints have the format 1 of `ScriptOptimizer`.

@@ -86,6 +86,11 @@ class GossipPeer(Peer):
         self._joining.copy_frozen, script.on_ended = self.frozen.copy, self.phase_end.see
         self.control.on_membership = self._see_records
 
+    @property
+    def final_steps(self) -> int:
+        """The number of common steps at the end of the last training loop."""
+        return self._link_to_script.end.averaged.began
+
     def _see_records(self) -> None:
         self.runner.update_view()
         self._link_to_script.see_records()
@@ -111,6 +116,8 @@ class GossipPeer(Peer):
             if config.partition == "own":
                 closing = PatientNeighbor(closing, lambda: self._link_to_script.round_seconds, config.round_timeout / 2)
         mixing = {"--mix-gradients (its default depends on the optimizer)": str(isinstance(trainer, NeighborTrainer))}
+        if model.freeze_batch_norm:
+            mixing["--freeze-batch-norm"] = str(model.freeze_batch_norm)
         return Parts(
             task=None,
             schedule=schedule,

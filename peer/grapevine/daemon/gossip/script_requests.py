@@ -21,7 +21,7 @@ class SendFrozen(NamedTuple):
 
 
 class SendPhase(NamedTuple):
-    """Return the final vector of an earlier phase."""
+    """Return the final vector of an earlier phase, followed by its number of steps."""
 
     phase: Number
     fingerprint: str

@@ -6,6 +6,7 @@ import mmap
 import os
 import weakref
 from contextlib import suppress
+from typing import Final
 
 import torch
 from torch import Tensor
@@ -20,32 +21,38 @@ from grapevine.protocols.gossip.algorithm import is_finite
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.transport.client import PeerClient, PeerUnreachable
 
+STEPS_BYTES: Final = 4
+
 
 class ModelFile:
     """Keeps the file of a phase's vector after its deletion. It is mapped only while another machine copies it."""
 
     def __init__(self, path: str) -> None:
-        self._descriptor = os.open(path, os.O_RDONLY)
+        self._descriptor = os.open(path, os.O_RDWR | os.O_APPEND)
         weakref.finalize(self, os.close, self._descriptor)
+
+    def append_steps(self, steps: int) -> None:
+        os.write(self._descriptor, steps.to_bytes(STEPS_BYTES))
 
     def as_bytes(self) -> Tensor:
         return torch.frombuffer(mmap.mmap(self._descriptor, 0, access=mmap.ACCESS_COPY), dtype=torch.uint8)
 
 
-async def fetch_phase(slot: Slot, request: SendPhase, vector: Tensor) -> None:
-    """Copy the final model of a phase into the vector [d], from any peer. Raises Fatal."""
+async def fetch_phase(slot: Slot, request: SendPhase, vector: Tensor) -> int:
+    """Copy the final model of a phase into the vector [d], from any peer, and return its number of steps. Raises Fatal."""
+    size = vector.nbytes + STEPS_BYTES
     for address in (each for peer, each in slot.addresses.items() if peer != slot.number):
         with suppress(PeerUnreachable):
             async with PeerClient(address, slot.keyring.credentials()) as client:
-                data = await client.ask_script(REQUESTS.encode(request), vector.nbytes, slot.config.round_timeout)
-            if len(data) == vector.nbytes and is_finite(model := torch.frombuffer(data, dtype=vector.dtype)):
+                data = await client.ask_script(REQUESTS.encode(request), size, slot.config.round_timeout)
+            if len(data) == size and is_finite(model := torch.frombuffer(data, dtype=vector.dtype, count=len(vector))):
                 vector.copy_(model)
-                return
+                return int.from_bytes(data[-STEPS_BYTES:])
     problem = f"the run has ended phase {request.phase}, and no peer has sent a model of it that fits this script"
     raise Fatal(ExitCode.LOST, f"{problem}; start the same script on all machines")
 
 
-async def skip_phase(script: ScriptConnection) -> Left:
+async def skip_phase(script: ScriptConnection, steps: int) -> Left:
     """Reply to the script until it has ended its phase, and return the last reply. Its vector has the final model."""
     ends: list[Ended] = []
     script.on_ended = ends.append
@@ -53,6 +60,6 @@ async def skip_phase(script: ScriptConnection) -> Left:
         if isinstance(moved, Lengths):
             script.send(SitePlan(moved))
             continue
-        has_model, averaged = moved.leaves or not moved.steps, Averaged(is_premature=True)
+        has_model, averaged = moved.leaves or not moved.steps, Averaged(is_premature=True, began=steps)
         script.send(Mixed(has_model=has_model, position=LATER_PHASE, averaged=averaged))
     return Left(goes_on=any(each.goes_on for each in ends))

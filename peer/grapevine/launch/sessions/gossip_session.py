@@ -46,13 +46,16 @@ PATIENT_SECONDS: Final = 5.0
 
 @dataclass(slots=True)
 class _Loop:
-    """slot, expected: its place in this phase and the number of all peers, if it has trained in the phase before."""
+    """slot, expected: its place in this phase and the number of all peers, if it has trained in the phase before.
+
+    steps: the common steps of the last phase that has ended."""
 
     number: int
     script: ScriptConnection
     phase: int = 1
     slot: Slot | None = None
     expected: int = 0
+    steps: int = 0
 
 
 class GossipSession(Session):
@@ -116,6 +119,7 @@ class GossipSession(Session):
             if not left.goes_on:
                 return
             if self._request.seed is None:  # other machines can join
+                file.append_steps(loop.steps)
                 self._finals.setdefault(SendPhase(loop.phase, model.fingerprint), file)
             loop.phase += 1
             loop.script.send(left)
@@ -129,9 +133,9 @@ class GossipSession(Session):
             return Fatal(ExitCode.LOST, f"the run has ended before this script has reached phase {loop.phase}")
         self._first_listens.set()
         self.search.release(slot)
-        await fetch_phase(slot, SendPhase(loop.phase, model.fingerprint), vector)
+        loop.steps = await fetch_phase(slot, SendPhase(loop.phase, model.fingerprint), vector)
         loop.script.send(Joined(0, slot.number, len(slot.addresses) - 1, "", ""))
-        if not (left := await skip_phase(loop.script)).goes_on:
+        if not (left := await skip_phase(loop.script, loop.steps)).goes_on:
             loop.script.send(left)
         return left
 
@@ -172,6 +176,7 @@ class GossipSession(Session):
                 explaining.cancel()
                 self._is_complete |= host.is_complete and not (number or host.left.goes_on)
         loop.slot, loop.expected = _next_slot(slot, host), host.phase_end.num_next
+        loop.steps = host.final_steps
         return host.left if host.is_complete else Fatal(ExitCode.LOST, host.stop_reason)
 
     async def _answer(self, host: GossipPeer, question: bytes) -> Tensor | None:
