@@ -113,6 +113,15 @@ TrustOptimizer = Annotated[
         rich_help_panel=GOSSIP,
     ),
 ]
+FreezeBatchNorm = Annotated[
+    int | None,
+    typer.Option(
+        "--freeze-batch-norm",
+        help="With --partition own, freeze the common statistics of BatchNorm after this number of steps, the same at all sites. It helps "
+        "if their data differ much, but a high learning rate can diverge (default: never)",
+        rich_help_panel=GOSSIP,
+    ),
+]
 MixGradients = Annotated[
     bool | None,
     switch(
@@ -159,6 +168,7 @@ def run(
     site_steps: SiteSteps = None,
     keep_training: KeepTraining = None,
     trust_optimizer: TrustOptimizer = None,
+    freeze_batch_norm: FreezeBatchNorm = None,
     mix_gradients: MixGradients = None,
 ) -> None:
     """Run an unmodified PyTorch script, which trains its model together with the same script on other machines."""

@@ -51,6 +51,7 @@ class ClusterRequest(NamedTuple):
     site_steps: int = 0
     keeps_training: bool = False
     trusts_optimizer: bool = False
+    freeze_batch_norm: int = 0
     mix_gradients: bool | None = None
     run: str | None = None
     script: str = ""

@@ -54,7 +54,7 @@ OF_GOSSIP: Final = (
     *(name for name, option in CHOICE_OPTIONS.items() if option.choice in ("topology", "closing")),
 )
 SCRIPT_OPTIONS: Final = tuple(name for name in OPTIONS if name in (*OF_ALL, *OF_GOSSIP))
-_OF_SITES: Final = ("site_steps", "keep_training", "trust_optimizer")
+_OF_SITES: Final = ("site_steps", "keep_training", "trust_optimizer", "freeze_batch_norm")
 
 _OWN_STEP: Final = "needs the gradients and makes the step itself, but a script has its own optimizer; use dpsgd"
 #: The algorithms that can't work with the optimizer of a script, and why.
@@ -147,6 +147,7 @@ class ScriptOptions:
             mix_gradients=given.get("mix_gradients"),
             keeps_training=given.get("keep_training", False),
             trusts_optimizer=given.get("trust_optimizer", False),
+            freeze_batch_norm=given.get("freeze_batch_norm", 0),
         )
 
     def _size(self, total: int | None, *, is_open: bool) -> dict[str, int]:
@@ -268,8 +269,8 @@ def _refusals(config: Config, given: Mapping[str, Any]) -> Iterator[str]:
     for name in ("full_precision", "resume_changed", "torchrun", "keep_training", "trust_optimizer", "mix_gradients"):
         if not isinstance(given.get(name, False), bool):
             yield f"{flag(name)}: use true or false, not {given[name]!r}"
-    for name in ("min_batch_norm", "site_steps"):
-        if not isinstance(size := given.get(name, 1), int) or size < 1:
+    for name in ("min_batch_norm", "site_steps", "freeze_batch_norm"):
+        if type(size := given.get(name, 1)) is not int or size < 1:
             yield f"{flag(name)}: use at least 1, not {size!r}"
     if "mix_gradients" in given and (config.algorithm not in MIXING_GRADIENTS or config.local_steps > 1):
         yield "--mix-gradients: only dpsgd and matcha without --local-steps have this choice; leave it out"

@@ -18,7 +18,7 @@ from grapevine.script.devices.transfers import Pair, copy_from_host, copy_to_hos
 from grapevine.script.state.model_buffers import Buffer, ModelBuffers, models_of
 from grapevine.script.state.optimizer_state import parameters_of
 from grapevine.script.state.weights import named_weights
-from grapevine.system.torch_internals import NormBase
+from grapevine.system.torch_internals import BatchNorm, NormBase
 
 #: A buffer with a value of this size stays on its machine.
 LARGEST: Final = 1e30
@@ -70,6 +70,11 @@ class ModelVector:
         self.vector = map_vector(path, starts[-1])
         self.message = Model(str(path), starts[-1], starts[len(found)], fingerprint, json.dumps(names))
         self.read()
+
+    @property
+    def batch_norms(self) -> list[nn.Module]:
+        """The BatchNorm layers whose running statistics are in the vector."""
+        return [*dict.fromkeys(each for each in self._modules if isinstance(each, BatchNorm))]
 
     def has(self, optimizer: Optimizer) -> bool:
         """Return whether the vector has all parameters that this optimizer changes."""

@@ -12,15 +12,24 @@ from torch import Tensor, nn
 
 from grapevine.channel.gossip import Averaged, Ended, Model
 from grapevine.script.daemon_connection import DaemonConnection
+from grapevine.script.gossip.batch_norm import BatchNormFreezer
 from grapevine.script.gossip.frozen_weights import FrozenWeights, checksum_of
 from grapevine.script.gossip.model_vector import ModelVector
 from grapevine.system.own_process import print_notice, print_warning
 from grapevine.system.torch_internals import BatchNorm
 
 BATCH_NORM: Final = (
-    "BatchNorm trains with the statistics of each site's own data, so the model loses accuracy if the sites differ; use GroupNorm or "
-    "LayerNorm, or keep pretrained BatchNorm layers in eval()"
+    "BatchNorm trains with the statistics of each site's own data, so the model loses accuracy if the sites differ much; in that case, add "
+    "--freeze-batch-norm N at all sites, where N is about half of the steps, or use GroupNorm or LayerNorm"
 )
+CANNOT_FREEZE: Final = (
+    "a BatchNorm layer uses the statistics of each site's own data, and --freeze-batch-norm can't freeze it; set track_running_stats=True, "
+    "and keep models that are not trained in eval()"
+)
+FROZEN: Final = (
+    "the statistics of BatchNorm are now frozen; if the loss rises, freeze them later or lower the learning rate"
+)
+NOT_FROZEN: Final = "--freeze-batch-norm had no effect, because no torch.nn BatchNorm layer was trained for {} steps"
 OWN_BUFFERS: Final = (
     "the buffers of the model differ between the sites, and stay different, because buffers can hold private data; make a random one "
     "with its own seed, or as nn.Parameter(..., requires_grad=False), which the sites copy"
@@ -44,13 +53,14 @@ class Phases:
 
     planned: the steps of the training loop, if this phase has begun inside it and they are known."""
 
-    def __init__(self, daemon: DaemonConnection, *, has_own_data: bool) -> None:
+    def __init__(self, daemon: DaemonConnection, *, has_own_data: bool, freeze_batch_norm: int = 0) -> None:
         self.number, self.difference, self.planned = 0, "", 0
         self.frozen = FrozenWeights(daemon, has_own_data=has_own_data)
         self._daemon, self._has_own_data = daemon, has_own_data
         self.missing: list[str] = []  # sentences about the sites that earlier phases have lacked
         self._untrained = 0  # the checksum at the end of the last loop
         self._norms: list[tuple[weakref.ref[nn.Module], int | None]] = []
+        self.batch_norm = BatchNormFreezer(freeze_batch_norm)
         self._warned: set[str] = set()
 
     def begin(self, model: ModelVector, message: Model) -> None:
@@ -61,23 +71,32 @@ class Phases:
                 f"the script trains other parameters now; phase {self.number} mixes {len(model.vector):,} values"
             )
         frozen, private = self.frozen.describe(model.tensors())
-        self._daemon.send(message._replace(frozen=frozen, private=private))
+        self._daemon.send(message._replace(frozen=frozen, private=private, freeze_batch_norm=self.batch_norm.warm_up))
         joined = self._daemon.join() if self.number == 1 else self._daemon.join_again()
         if joined.has_other_buffers:
             self._warn(OWN_BUFFERS)
         if self._has_own_data:
+            self.batch_norm.begin_phase(model.batch_norms)
             layers = (each for root in self.frozen.models(model.parameters) for each in root.modules())
             self._norms = [(weakref.ref(each), _num_batches(each)) for each in layers if isinstance(each, BatchNorm)]
 
     def after_step(self, steps: int) -> None:
-        """Warn about BatchNorm. A script can call `train()` at any time, and a model that it does not use is in this mode too."""
+        """Freeze BatchNorm, or warn about it. steps: the completed common steps of this phase, including skipped ones."""
+        had_frozen = self.batch_norm.has_frozen
+        self.batch_norm.after_step(steps)
+        if self.batch_norm.has_frozen and not had_frozen:
+            print_notice(FROZEN)
+        # A script can call `train()` at any time, and a model that it does not use is in this mode too.
         for reference, before in self._norms if steps.bit_count() == 1 else ():
             if (
                 (layer := reference()) is not None
                 and (before is None or _num_batches(layer) != before)
                 and layer.training
             ):
-                self._warn(BATCH_NORM)
+                if layer not in self.batch_norm:
+                    self._warn(CANNOT_FREEZE)
+                elif not self.batch_norm.warm_up:
+                    self._warn(BATCH_NORM)
 
     def end_loop(self, model: ModelVector) -> None:
         """Record the untrained weights. At the end of the script, they may no longer exist."""
@@ -95,6 +114,8 @@ class Phases:
 
     def end_script(self, model: ModelVector, save: Callable[[], object]) -> None:
         """Leave the run, and compare the final model with those of the others. save: as in `DaemonConnection.finish`."""
+        if self.batch_norm.warm_up and not self.batch_norm.has_frozen:
+            self._warn(NOT_FROZEN.format(self.batch_norm.warm_up))
         self._finish(Ended(False, checksum_of(model.tensors()), self._untrained), save)
 
     def _finish(self, ended: Ended, save: Callable[[], object]) -> None:

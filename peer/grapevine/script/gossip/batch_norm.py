@@ -1,0 +1,87 @@
+"""Freezes the running statistics of BatchNorm after a warm-up (`--freeze-batch-norm`).
+
+In training mode, each site normalizes with the statistics of its own batches, but the model is evaluated with those of all sites. A frozen
+layer uses the common statistics in training too (Zhong et al. 2023, arXiv 2303.06530). Its weight and bias are still trained.
+
+This is not the default, because a frozen layer no longer stabilizes a high learning rate (bench/batch_norm.py)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from functools import wraps
+from weakref import WeakKeyDictionary
+
+from torch import nn
+
+from grapevine.script.patching import Method, patched
+from grapevine.system.torch_internals import NormBase
+
+
+class BatchNormFreezer:
+    """Keeps each layer in evaluation mode once it has been in the common model for `warm_up` steps; 0 means never.
+
+    has_frozen: whether it has ever frozen a layer."""
+
+    def __init__(self, warm_up: int) -> None:
+        self.warm_up, self.has_frozen, self._steps = warm_up, False, 0
+        self._freeze_at = WeakKeyDictionary[nn.Module, int]()  # in steps of the present phase
+        self._frozen = WeakKeyDictionary[nn.Module, bool]()  # the mode that the script has asked for
+
+    def __contains__(self, layer: nn.Module) -> bool:
+        return layer in self._freeze_at
+
+    @contextmanager
+    def active(self) -> Iterator[None]:
+        """Let frozen layers ignore `train()`. Nothing is stored in a layer, so the script can copy and pickle its model."""
+        with patched(nn.Module, "train", self._wrap_train), patched(NormBase, "reset_running_stats", self._wrap_reset):
+            try:
+                yield
+            finally:
+                for layer in [*self._frozen]:
+                    self._unfreeze(layer)
+
+    def begin_phase(self, layers: Iterable[nn.Module]) -> None:
+        """Count the steps from 0 again. New layers begin their warm-up; the others continue it, or stay frozen."""
+        earlier = {layer: step - self._steps for layer, step in self._freeze_at.items()}
+        frozen = {layer: earlier[layer] for layer in self._frozen}
+        self._freeze_at = WeakKeyDictionary(frozen | {layer: earlier.get(layer, self.warm_up) for layer in layers})
+        self._steps = 0
+
+    def after_step(self, steps: int) -> None:
+        """steps: the completed common steps of the phase. Their number can decrease after a network partition."""
+        if not self.warm_up:
+            return
+        self._steps = steps
+        for layer, freeze_at in self._freeze_at.items():
+            if steps < freeze_at:
+                self._unfreeze(layer)
+            else:
+                self._frozen.setdefault(layer, layer.training)
+                layer.training, self.has_frozen = False, True
+
+    def _unfreeze(self, layer: nn.Module) -> None:
+        if layer in self._frozen:
+            layer.training = self._frozen.pop(layer)
+
+    def _wrap_train(self, train: Method) -> Method:
+        @wraps(train)
+        def new(module: nn.Module, mode: bool = True) -> object:
+            result = train(module, mode)
+            if isinstance(module, NormBase) and module in self._frozen:
+                self._frozen[module], module.training = mode, False
+            return result
+
+        return new
+
+    def _wrap_reset(self, reset: Method) -> Method:
+        """A layer needs a new warm-up after `reset_parameters` or `swa_utils.update_bn` has discarded its statistics."""
+
+        @wraps(reset)
+        def new(layer: nn.Module) -> None:
+            reset(layer)
+            if layer in self:
+                self._freeze_at[layer] = self._steps + self.warm_up
+                self._unfreeze(layer)
+
+        return new

@@ -1,0 +1,132 @@
+"""Tests --freeze-batch-norm."""
+
+from __future__ import annotations
+
+import pickle
+import re
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+from torch.optim.swa_utils import update_bn
+
+from grapevine.options.scripts import read_options
+from grapevine.script.gossip.batch_norm import BatchNormFreezer
+from grapevine.system.exit_codes import ConfigError
+from tests.ports import free_address
+from tests.script.gossip.runs import printed, run_local
+from tests.script.gossip.test_phases import OWN, RARE, start, write
+from tests.script.machines import Start
+
+#: `train` makes 20 steps. The script calls `model.train()` before each one.
+MODEL = """
+x += site
+model[1] = norm = nn.BatchNorm1d(16)
+
+def features(batch):
+    model.train()
+    return batch
+
+def show(name):
+    print(name, zlib.crc32(repr([norm.running_mean.tolist(), norm.running_var.tolist()]).encode()))
+    print("batches", norm.num_batches_tracked.item(), flush=True)
+"""
+
+
+def test_a_frozen_layer_keeps_its_statistics_and_trains_its_weights() -> None:
+    model, freezer = nn.Sequential(layer := nn.BatchNorm1d(1, momentum=None)), BatchNormFreezer(3)
+    with freezer.active():
+        freezer.begin_phase([layer])
+        for step in range(1, 7):
+            model.zero_grad()
+            model.train()(torch.tensor([[step - 1.0], [step + 1.0]])).mean().backward()
+            freezer.after_step(step)
+        torch.testing.assert_close(layer.running_mean, torch.tensor([2.0]))
+        torch.testing.assert_close(layer.weight.grad, torch.tensor([(6 - 2) / 2**0.5]))
+        assert pickle.loads(pickle.dumps(layer)).train().training
+    assert layer.training
+
+
+def test_each_layer_has_its_own_warm_up() -> None:
+    layers, freezer = [nn.BatchNorm1d(1), nn.BatchNorm1d(1), nn.BatchNorm1d(1).eval()], BatchNormFreezer(3)
+    freezer.begin_phase(layers[:1])
+    freezer.after_step(2)
+    freezer.begin_phase(layers)
+    for step, modes in ((1, [False, True, False]), (3, [False, False, False]), (2, [False, True, False])):
+        freezer.after_step(step)
+        assert [each.training for each in layers] == modes
+
+
+def test_discarded_statistics_are_computed_again() -> None:
+    layer, freezer = nn.BatchNorm1d(1), BatchNormFreezer(2)
+    with freezer.active():
+        freezer.begin_phase([layer])
+        freezer.after_step(2)
+        update_bn([torch.tensor([[4.0], [6.0]])], nn.Sequential(layer))
+        torch.testing.assert_close(layer.running_mean, torch.tensor([5.0]))
+        freezer.after_step(3)
+        assert layer.training
+
+
+@pytest.mark.parametrize(("value", "partition"), [(0, "own"), (True, "own"), (0.5, "own"), (5, "iid")])
+def test_bad_options_are_refused(value: object, partition: str) -> None:
+    with pytest.raises(ConfigError, match=r"--freeze-batch-norm: (use at least 1|this option needs --partition own)"):
+        read_options({"freeze_batch_norm": value, "partition": partition})
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    "options",
+    ["", *(pytest.param(each, marks=RARE) for each in ("--algorithm dpsgd", "--algorithm diloco --local-steps 4"))],
+)
+def test_sites_freeze_together_in_a_later_phase_and_after_a_resume(
+    options: str, machine: Start, tmp_path: Path
+) -> None:
+    lines = "train(sgd(model[2]))\noptimizer = sgd(model)\nfor _ in range(int(sys.argv[2])):\n    train(optimizer)"
+    script, options = write(tmp_path, MODEL + lines), f"{OWN} {options} --freeze-batch-norm 25 --checkpoint saved"
+    outputs = [each for epochs in "12" for each in run_local(machine, tmp_path, 2, options, epochs, script)]
+    assert [printed("batches", each) for each in outputs] == [25] * 4
+    assert len({printed("weights", each) for each in outputs}) == 1
+    assert all(each.count("are now frozen") == 1 and "GroupNorm" not in each for each in outputs)
+
+
+@RARE
+@pytest.mark.processes
+def test_a_restarted_site_needs_the_same_option_and_gets_the_steps_of_earlier_phases(
+    machine: Start, tmp_path: Path
+) -> None:
+    lines = """
+whole, x = x, x[:32] if os.path.exists("started") else x
+open("started", "w").close()
+train(sgd(model[2]))
+x, optimizer = whole, sgd(model)
+while not os.path.exists(os.environ["END"]):
+    train(optimizer)
+    show("epoch")
+"""
+    write(tmp_path, MODEL + lines)
+    options = f"{OWN} --join {free_address()} --peers 2 --freeze-batch-norm"
+    sites = [start(machine, tmp_path, site, f"{options} 25") for site in range(2)]
+    for each in sites:
+        each.wait_for("^epoch", count=2)
+    site = next(number for number, each in enumerate(sites) if "as peer 1" in each.output)
+    sites[site].kill()
+    wrong = start(machine, tmp_path, site, f"{options} 26")
+    wrong.wait_for("has --freeze-batch-norm 25")
+    wrong.kill()
+    sites[site] = again = start(machine, tmp_path, site, f"{options} 25")
+    again.wait_for("^epoch", count=int(again.wait_for(r"(?<=the run is at step )\d+")) // 20 + 3)
+    (tmp_path / "end").touch()
+    outputs = [each.finish() for each in sites]
+    assert {printed("weights", each) for each in outputs} == {printed("epoch", outputs[1 - site])}
+    assert set(re.findall(r"^batches (\d+)", again.output, re.MULTILINE)) == {str(2 + 5)}
+
+
+@RARE
+@pytest.mark.processes
+def test_an_option_without_effect_gets_a_warning(machine: Start, tmp_path: Path) -> None:
+    script = write(tmp_path, "model[1] = nn.BatchNorm1d(16, track_running_stats=False)\ntrain(sgd(model))")
+    output, _ = run_local(machine, tmp_path, 2, f"{OWN} --freeze-batch-norm 5", "", script)
+    assert "can't freeze it" in output
+    assert "had no effect" in output
