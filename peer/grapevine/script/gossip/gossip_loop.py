@@ -86,7 +86,8 @@ class GossipLoop:
         self._sites: SiteRules | None = None
         if isinstance(gradients, SiteGradients):
             self._sites = SiteRules(request, gradients, self.batches, self.end_loop)
-        self._phases, self._outcome = Phases(daemon, has_own_data=request.has_own_data), Outcome(request)
+        self._phases = Phases(daemon, has_own_data=request.has_own_data, freeze_batch_norm=request.freeze_batch_norm)
+        self._outcome = Outcome(request)
         self._script: Participant | None = None
         self._earlier_steps, self._divides = 0, False
 
@@ -99,6 +100,8 @@ class GossipLoop:
         self._patches.enter_context(self._end.active())
         self._patches.enter_context(self._files.active())
         self._patches.enter_context(patched(nn.Module, "load_state_dict", self._seeing_load))
+        if self._request.freeze_batch_norm:
+            self._patches.enter_context(self._phases.batch_norm.active())
         if optimizers is None:
             return
         for optimizer in optimizers:
@@ -176,6 +179,7 @@ class GossipLoop:
         if script.has_mean or not self._daemon.is_open or stop_signals.received:
             return
         script.end_loop()
+        self._phases.after_step(script.count.steps)
         self._phases.end_loop(script.model)
         if not self.gradients.is_whole_process:  # `grapevine.join` prints no summary
             for each in script.mixed.averaged.missing:
@@ -249,7 +253,6 @@ class GossipLoop:
         if (script := self._script) is None or not self._daemon.is_open:
             return
         self._end.watch()
-        self._phases.after_step(script.count.steps)
         is_endless = script.mixed.is_over and script.count.steps > 2 * script.mixed.averaged.most_steps + SPARE_STEPS
         if not (script.model.has(optimizer) and script.model.fits):
             if script.model.fits:
@@ -264,6 +267,7 @@ class GossipLoop:
         else:
             self._outcome.has_replaced = False
             script.after_step(optimizer)
+            self._phases.after_step(script.count.steps)
             if self._sites:
                 self._sites.after_step(script, optimizer)
             if self.gradients.is_between_steps:
@@ -287,6 +291,7 @@ class GossipLoop:
         self._phases.end_phase(partial(script.save, ends_phase=True))
         if self._daemon.is_open:
             self._outcome.end_phase(script.mixed.averaged)
+            self._phases.after_step(script.mixed.averaged.began)  # also right if the script has skipped this phase
             self._phases.keep_missing(script.mixed.averaged)
             self._earlier_steps, self._phases.planned = self.steps, planned
             self.gradients.forget_dropped()
