@@ -113,12 +113,12 @@ def bytes_sent(port: str, token: str) -> float:
     return 0.0
 
 
-def with_grapevine(row: Row, script: Sequence[str], folder: Path) -> Result:
-    keyring, ports = new_keyring(), [free_address().rpartition(":")[2] for _ in range(SITES)]
+def with_grapevine(row: Row, script: Sequence[str], folder: Path, count: int = SITES) -> Result:
+    keyring, ports = new_keyring(), [free_address().rpartition(":")[2] for _ in range(count)]
     (folder / "secret").touch(0o600)
     (folder / "secret").write_text(keyring.secrets[0])
     words = (
-        f"-m grapevine run --partition own {row.options} --join {free_address()} --peers {SITES} --secret-file secret"
+        f"-m grapevine run --partition own {row.options} --join {free_address()} --peers {count} --secret-file secret"
     )
     commands = [
         [sys.executable, *words.split(), "--metrics-port", port, *script, "--site", str(site)]
@@ -135,7 +135,7 @@ def with_grapevine(row: Row, script: Sequence[str], folder: Path) -> Result:
     if must_kill or not sent:
         raise RunFailed("no site was killed" if must_kill else "the metrics have no bytes")
     missing = re.findall(r"were missing .*", (folder / "0.err").read_text())
-    return {**printed(folder, SITES), "bytes": sent, "lines": 0, "missing": missing}
+    return {**printed(folder, count), "bytes": sent, "lines": 0, "missing": missing}
 
 
 def with_flower(row: Row, script: Sequence[str], folder: Path) -> Result:
