@@ -38,10 +38,10 @@ from grapevine.launch.addresses import free_address
 from grapevine.security.keyring import new_keyring
 
 EXAMPLE = ROOT / "examples" / "sites.py"
-SITES, EPOCHS = 4, 10
+SITES, EPOCHS = 4, 3
 WORKLOAD = f"--epochs {EPOCHS} --sample-ms 0.1 --slowness 1 4 1 1"
 #: This site is killed after this epoch, and started again at once.
-KILLED_SITE, KILLED_EPOCH = 2, 2
+KILLED_SITE, KILLED_EPOCH = 2, 1
 MAX_SECONDS = 300.0
 ONE_THREAD = Run("", "")
 

@@ -21,7 +21,7 @@ parser.add_argument(
 )
 parser.add_argument("--sites", type=int, default=4, choices=range(1, 11))
 length = parser.add_mutually_exclusive_group()
-length.add_argument("--epochs", type=int, default=10)
+length.add_argument("--epochs", type=int, default=3)
 length.add_argument("--steps", type=int, help="train on so many batches instead")
 parser.add_argument("--lr", type=float, default=3e-3)
 parser.add_argument("--seed", type=int, default=0)

@@ -104,6 +104,29 @@ def test_the_forecast_learns_in_a_cluster(tmp_path: Path) -> None:
     assert together == pytest.approx(alone, rel=0.005)
 
 
+@needs_fashion
+@pytest.mark.scripts
+@pytest.mark.processes
+def test_sites_with_opacus_learn_all_kinds_within_their_privacy_budget(tmp_path: Path) -> None:
+    """The largest site has four of the ten kinds, so it can't exceed 40 % alone."""
+    with machines(tmp_path) as machine:
+        script = (
+            str(ROOT / "examples" / "private_sites.py"),
+            "--site",
+            "{peer}",
+            "--epochs",
+            "1",
+            "--data",
+            str(FASHION),
+        )
+        machine("run", "--local", "3", "--partition", "own", "--log-dir", "logs", *script).finish(seconds=LIMIT_SECONDS)
+    outputs = "".join(each.read_text() for each in (tmp_path / "logs").glob("peer-*.log"))
+    (accuracy,) = set(re.findall(r"all kinds ([\d.]+)%", outputs))
+    assert float(accuracy) > 50
+    assert [*map(float, re.findall(r"this site ([\d.]+)", outputs))] == pytest.approx([3.0] * 3, abs=0.02)
+    assert "grapevine: warning" not in outputs
+
+
 def test_the_two_fashion_scripts_differ_only_in_the_lines_for_grapevine() -> None:
     """The documentation says that a training loop needs only two changed lines: `with grapevine.join(...)` and `cluster.step(...)`. The
     other two lines are the import and an option."""

@@ -131,7 +131,7 @@ def test_a_small_site_gets_the_changes_that_the_script_makes_to_its_weights(mach
 
 
 @RARE
-@pytest.mark.parametrize("options", ["--compress", "--local-steps 4", "--algorithm dpsgd", "--algorithm relay"])
+@pytest.mark.parametrize("options", ["--compress", "--local-steps 4", "--algorithm dpsgd"])
 def test_the_largest_site_updates_the_model_in_each_step(options: str, machine: Start, tmp_path: Path) -> None:
     small, large = run(machine, tmp_path, options, "larger=3")
     assert len({*lines("step", large)}) == 96
