@@ -133,6 +133,10 @@ SAVED_DIM: Final = _member(f"{_NODES}.MeanBackward1._saved_dim")
 SAVED_REDUCTION: Final = _member(f"{_NODES}.NllLossBackward0._saved_reduction")
 SAVED_TOTAL_WEIGHT: Final = _member(f"{_NODES}.NllLossBackward0._saved_total_weight")
 
+step_post_hooks: Final[Callable[[torch.optim.Optimizer], dict[int, Any]]] = attrgetter(
+    _field("torch.optim:Optimizer._optimizer_step_post_hooks")
+)
+
 # modules
 
 BatchNorm: Final[type[nn.Module]] = _find("torch.nn.modules.batchnorm:_BatchNorm")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import runpy
 from pathlib import Path
 from typing import Any, Final
@@ -14,11 +15,20 @@ from grapevine.allreduce.contribution import Contribution, Sum
 from grapevine.script.step_gradients.site_hooks import SiteGradients
 from grapevine.system.exit_codes import ExitCode
 from tests.ports import free_address
-from tests.script.gossip.runs import QUIET, RECORDING, recorded
+from tests.script.gossip.runs import QUIET, RECORDING, recorded, run_local
 from tests.script.machines import Start
 
 RARE = pytest.mark.scripts
 SCRIPT: Final = str(Path(__file__).parents[1] / "scripts" / "noisy_site.py")
+OPAQUE: Final = "own_rule", "after_update", "warm_up", "plain_wrapper", "post_hook"
+FEW_SAMPLES: Final = """
+import sys, torch
+model, data = torch.nn.Linear(9, 1), torch.randn(18, 9)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+for x in (torch.utils.data.DataLoader(data, 8), data[:9].split(3), data.split(6))[int(sys.argv[1][-1])]:
+    model(x).mean().backward()
+    optimizer.step()
+"""
 
 
 class OneSite:
@@ -40,11 +50,12 @@ class OneSite:
         return torch.empty(num_elements)
 
     def add_up(self, vector: Tensor, own: Contribution) -> Sum:
-        self.gradients.append(vector[: -own.num_exact].clone())
+        if vector[: -own.num_exact].any():
+            self.gradients.append(vector[: -own.num_exact].clone())
         return Sum(own.weight, own.present, own.is_finite, "")
 
 
-@pytest.mark.parametrize("style", ["by_hand", "scaler", "hook", "subclass", "wrapper", "own_rule", "after_update"])
+@pytest.mark.parametrize("style", ["by_hand", "scaler", "hook", "subclass", "wrapper", *OPAQUE])
 def test_only_noised_values_reach_the_daemon(style: str) -> None:
     train = runpy.run_path(SCRIPT)["train"]
     expected, sites = train(style, 0, 0), [OneSite(), OneSite()]
@@ -52,14 +63,25 @@ def test_only_noised_values_reach_the_daemon(style: str) -> None:
         with site.hooks.active():
             assert train(style, 0, secret).equal(expected)
         assert len(site.models) == 6
-        assert len(site.gradients) == (0 if style in ("own_rule", "after_update") else 6)
+        assert len(site.gradients) == (0 if style in OPAQUE else 6)
     torch.testing.assert_close(*([*each.gradients, *each.models] for each in sites), rtol=0, atol=0)
 
 
-def test_a_trusted_optimizer_exchanges_its_gradients() -> None:
-    with (site := OneSite(trusts_optimizer=True)).hooks.active():
-        runpy.run_path(SCRIPT)["train"]("own_rule", 0, 0)
-    assert len(site.gradients) == 6
+@pytest.mark.parametrize("style", ["own_rule", "subclass", "wrapper"])
+def test_trust_concerns_only_an_unknown_update_rule(style: str) -> None:
+    sites = [OneSite(trusts_optimizer=True) for _ in range(2)]
+    for secret, site in enumerate(sites):
+        with site.hooks.active():
+            runpy.run_path(SCRIPT)["train"](style, 0, secret)
+        assert len(site.gradients) == 6
+    assert sites[0].gradients[-1].equal(sites[1].gradients[-1]) == (style != "own_rule")
+
+
+@pytest.mark.processes
+def test_a_gradient_of_few_samples_gets_a_warning(machine: Start, tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(FEW_SAMPLES)
+    outputs = run_local(machine, tmp_path, 3, "--partition own", script="train.py")
+    assert [re.findall(r"an update from only (\d+)", each) for each in outputs] == [["2"], ["3"], []]
 
 
 @pytest.mark.parametrize("name", [name for name in torch.optim.__all__ if name[0].isupper() and name != "Optimizer"])
@@ -96,7 +118,7 @@ def sent_by_small_site(machine: Start, folder: Path, options: str, style: str, s
     [
         ("", "by_hand"),
         pytest.param("", "opacus", marks=RARE),
-        pytest.param("", "after_update", marks=RARE),
+        pytest.param("", "plain_wrapper", marks=RARE),
         pytest.param("--compress", "wrapper", marks=RARE),
         pytest.param("--algorithm dpsgd --mix-gradients --closing barrier", "subclass", marks=RARE),
         pytest.param("", "without_noise", marks=RARE),

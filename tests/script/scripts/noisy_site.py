@@ -54,10 +54,32 @@ class NoiseAfterUpdate(SGD):
         before = [each.data.clone() for each in self.param_groups[0]["params"]]
         super().step()
         for parameter, old in zip(self.param_groups[0]["params"], before, strict=True):
-            parameter.data.copy_(old - 0.1 * public(parameter))
+            parameter.data.copy_(old - self.param_groups[0]["lr"] * public(parameter))
 
 
-CLASSES = {"subclass": Subclass, "wrapper": Wrapper, "own_rule": OwnRule, "after_update": NoiseAfterUpdate}
+def replace_weights(optimizer, *_):
+    for parameter in optimizer.param_groups[0]["params"]:
+        parameter.data.copy_(public(parameter))
+
+
+class PlainWrapper:
+    def __init__(self, *args):
+        self.inner = SGD(*args)
+        self.zero_grad = self.inner.zero_grad
+
+    def step(self):
+        self.inner.step()
+        replace_weights(self.inner)
+
+
+CLASSES = {
+    "subclass": Subclass,
+    "wrapper": Wrapper,
+    "own_rule": OwnRule,
+    "after_update": NoiseAfterUpdate,
+    "warm_up": NoiseAfterUpdate,
+    "plain_wrapper": PlainWrapper,
+}
 
 
 def train(style, site, secret):
@@ -71,6 +93,8 @@ def train(style, site, secret):
     scaler = torch.amp.GradScaler("cpu", enabled=style == "scaler")
     if style == "hook":
         optimizer.register_step_pre_hook(add_noise)
+    if style == "post_hook":
+        optimizer.register_step_post_hook(replace_weights)
     if style == "opacus":  # the sizes of its Poisson batches are secret too
         from opacus import PrivacyEngine
 
@@ -79,7 +103,9 @@ def train(style, site, secret):
             module=model, optimizer=optimizer, data_loader=loader, noise_multiplier=1.0, max_grad_norm=1.0
         )
         optimizer.add_noise = lambda: add_noise(optimizer)
-    for batch in loader:
+    for step, batch in enumerate(loader):
+        if style == "warm_up":
+            optimizer.param_groups[0]["lr"] = 0.1 * step
         for rows in batch.split(4) if style == "by_hand" else [batch]:
             optimizer.zero_grad()
             scaler.scale(model(rows).mean()).backward()

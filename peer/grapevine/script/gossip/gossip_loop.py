@@ -97,6 +97,8 @@ class GossipLoop:
         self._patches.enter_context(self._phases.frozen.active())
         self._patches.enter_context(self.batches.active(has_seed=torch.initial_seed() < 2**32))
         self._patches.enter_context(self.gradients.active())
+        if self._sites:
+            self._patches.enter_context(self._sites.first_inputs.counted())
         self._patches.enter_context(self._end.active())
         self._patches.enter_context(self._files.active())
         self._patches.enter_context(patched(nn.Module, "load_state_dict", self._seeing_load))

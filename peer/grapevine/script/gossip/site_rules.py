@@ -13,6 +13,7 @@ from grapevine.channel.gossip import OLD_RUN
 from grapevine.members.site_lengths import Lengths, SitePlan
 from grapevine.options.request import ClusterRequest
 from grapevine.script.daemon_connection import ClusterError
+from grapevine.script.gossip.first_inputs import FirstInputs
 from grapevine.script.gossip.participant import Participant, trained_ids
 from grapevine.script.gossip.training_length import planned_steps
 from grapevine.script.loader.batches import Batches
@@ -78,6 +79,7 @@ class SiteRules:
         self, request: ClusterRequest, gradients: SiteGradients, batches: Batches, end_loop: Callable[[], object]
     ) -> None:
         self.planned = 0
+        self.first_inputs = FirstInputs()
         self.failure: ClusterError | None = None
         self._request, self._gradients, self._batches, self._end_loop = request, gradients, batches, end_loop
         self._num_made = self._num_left_out = 0
@@ -111,8 +113,11 @@ class SiteRules:
         if count.is_following:
             return
         self._stepped.clear()
+        if not self._batches.knows_sizes:
+            samples = self.first_inputs.num_samples
+        self.first_inputs.is_complete = True
         samples *= max(self._request.local_steps // count.plan.stride, 1)
-        if 0 < samples <= FEW_SAMPLES and self._batches.knows_sizes and not site.skips:
+        if 0 < samples <= FEW_SAMPLES and not site.skips:
             self._warn_once(TINY_BATCH.format(samples))
 
     def after_step(self, site: Participant, optimizer: Optimizer) -> None:

@@ -5,7 +5,6 @@ the end of the step. So this module compares the states of the seeded generators
 
 from __future__ import annotations
 
-import gc
 import sys
 import traceback
 from collections.abc import Iterator
@@ -22,6 +21,7 @@ from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, 
 
 from grapevine.script.patching import Method, outside_compiler, patched
 from grapevine.script.randomness.global_generators import GlobalGenerators, comparable
+from grapevine.script.state.heap import all_referents
 from grapevine.script.state.optimizer_state import parameters_of
 from grapevine.system.own_process import print_warning
 from grapevine.system.torch_internals import outside_transforms
@@ -100,7 +100,7 @@ class NoiseWarning:
         """Find the optimizers and generators of the script. The garbage collector lists only the objects that refer to a generator."""
         variables = (each for frame, _ in traceback.walk_stack(sys._getframe(1)) for each in frame.f_locals.values())
         kinds, found = (Optimizer, torch.Generator, numpy.random.BitGenerator), {}
-        for each in chain(variables, chain.from_iterable(map(gc.get_referents, gc.get_objects()))):
+        for each in chain(variables, all_referents()):
             if issubclass(type(each), kinds):
                 found[id(each)] = each
         self._optimizers.update(each for each in found.values() if "param_groups" in getattr(each, "__dict__", ()))

@@ -6,6 +6,7 @@ unrelated to the training; scope.py decides which ones may be sent or overwritte
 from __future__ import annotations
 
 import gc
+from collections.abc import Iterator
 from typing import Any
 
 from torch import nn
@@ -17,6 +18,12 @@ from grapevine.system.torch_internals import CHILDREN, own_children
 def instances_of(*classes: type) -> list[Any]:
     """Return all instances of these classes. This avoids `isinstance`, which could run the code of a proxy."""
     return [each for each in gc.get_objects() if issubclass(type(each), classes)]
+
+
+def all_referents() -> Iterator[Any]:
+    """Yield all objects to which another one refers. This includes those that the collector does not list, such as generators of torch."""
+    for each in gc.get_objects():
+        yield from gc.get_referents(each)
 
 
 def referrers_of(*objects: object) -> list[Any]:

@@ -7,12 +7,10 @@ An optimizer is opaque if it changes the weights in any other way. Its gradients
 
 from __future__ import annotations
 
-import sys
-import traceback
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from functools import partial, wraps
-from typing import Any, Final
+from typing import Any
 from weakref import WeakSet
 
 import torch
@@ -25,11 +23,10 @@ from grapevine.script.patching import Method, outside_compiler, patched
 from grapevine.script.state.optimizer_state import parameters_of
 from grapevine.script.step_gradients.gradient_vector import GradientVector
 from grapevine.script.step_gradients.hooks import Closure, Gradients
+from grapevine.script.step_gradients.step_frames import call_on_return, is_nested_step, wrapper_frame
 from grapevine.script.step_gradients.step_probe import StepProbe
 from grapevine.script.step_gradients.update_rules import UpdateRules
-
-#: The code of the function with which torch runs the hooks around each `step`.
-_HOOKED_STEP: Final = Optimizer.profile_hook_step(print).__code__
+from grapevine.system.torch_internals import step_post_hooks
 
 
 class SiteGradients(Gradients):
@@ -43,6 +40,7 @@ class SiteGradients(Gradients):
         self._probe: StepProbe | None = None
         self._unfinished: Optimizer | None = None  # has run its rule, inside a step that has not ended yet
         self._is_in_rule = False
+        self._awaits_wrapper = False
         self._num_steps = 0
         self._absent: list[Tensor] = []  # the parameters for which no site has sent a gradient
 
@@ -102,9 +100,11 @@ class SiteGradients(Gradients):
 
     def _before_step(self, optimizer: Optimizer, args: Any, options: Any) -> Any:
         self._rules.find(optimizer)
-        if self._is_in_rule or _is_nested_step():
+        if self._is_in_rule or is_nested_step():
             return None
         self._find(optimizer)
+        if self._awaits_wrapper:  # a further step inside the same wrapper
+            return None
         self._probe = None
         if not self._num_steps:
             self.find_opaque()
@@ -113,8 +113,12 @@ class SiteGradients(Gradients):
             self._unfinished = optimizer
             self._changes.num += 1  # it is a step even if the optimizer does not read `.grad`
             return super()._before_step(optimizer, args, options)
-        if optimizer not in self._checked and not self._rules.is_whole_step(optimizer):
-            self._probe = StepProbe(optimizer)
+        if optimizer not in self._checked:
+            has_later_code = not self._rules.trusts_all and (step_post_hooks(optimizer) or wrapper_frame())
+            if has_later_code or not self._rules.is_whole_step(optimizer):
+                self._probe = StepProbe(self.optimizers)
+            else:
+                self._checked.add(optimizer)
         return None
 
     def _intercept(self, rule: Method, optimizer: Any, closure: Closure | None = None, **options: Any) -> Any:
@@ -137,15 +141,28 @@ class SiteGradients(Gradients):
         return loss
 
     def _after_step(self, optimizer: Optimizer, _args: Any, _options: Any) -> None:
-        if self._is_in_rule or _is_nested_step():
+        if self._is_in_rule or self._awaits_wrapper or is_nested_step():
             return
+        if (self._probe is not None or self.is_opaque) and (frame := wrapper_frame()) is not None:
+            self._awaits_wrapper = True
+            call_on_return(frame, partial(self._after_outermost_step, optimizer))
+        else:
+            self._after_outermost_step(optimizer)
+
+    def _after_outermost_step(self, optimizer: Optimizer) -> None:
+        self._awaits_wrapper = False
         probe, self._probe = self._probe, None
         if probe is not None and probe.has_other_changes():
-            self._opaque = type(optimizer).__name__
+            if self._rules.trusts_all:
+                self._rules.trust(type(optimizer))
+            else:
+                self._opaque = type(optimizer).__name__
             self._step_with(optimizer, {})  # counts the step that the optimizer has just made
-        elif probe is not None and probe.has_updates:
-            self._checked.add(optimizer)
+        elif probe is not None and probe.has_moved:
+            self._checked.update([optimizer, *probe.optimizers])
             probe.redo(self._step_with)
+        elif probe is not None:  # a learning rate of 0 also hides noise, so the gradients must stay
+            probe.redo(lambda inner, _: self._step_with(inner, {}))
         self._finish_step()
 
     # steps
@@ -187,11 +204,6 @@ class SiteGradients(Gradients):
             self._num_steps += 1
             self._end_step(optimizer)
             self._on_step(optimizer)
-
-
-def _is_nested_step() -> bool:
-    """Return whether the present step runs inside another one. A counter would be wrong after an exception in a step."""
-    return sum(frame.f_code is _HOOKED_STEP for frame, _ in traceback.walk_stack(sys._getframe())) > 1
 
 
 def _gradients_of(optimizer: Optimizer) -> list[Tensor]:

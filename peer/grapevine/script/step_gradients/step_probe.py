@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import copy
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -14,6 +14,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from grapevine.script.state.optimizer_state import parameters_of
+from grapevine.script.state.step_settings import StepSettings
 
 
 class _Update(NamedTuple):
@@ -23,20 +24,23 @@ class _Update(NamedTuple):
     weights: dict[Tensor, Tensor]
     gradients: dict[Tensor, Tensor]
     state: dict[Tensor, Any]
+    settings: str
 
 
 class StepProbe:
-    """Watches one step of an optimizer, from its beginning."""
+    """Watches the weights of some optimizers from the beginning of a step. has_moved: whether an update rule has changed them."""
 
-    def __init__(self, optimizer: Optimizer) -> None:
-        self._parameters = [each for each in parameters_of(optimizer) if each.requires_grad]
+    def __init__(self, optimizers: Sequence[Optimizer]) -> None:
+        self.has_moved = False
+        self._parameters = {each: None for one in optimizers for each in parameters_of(one) if each.requires_grad}
         self._expected = self._checksum()
         self._has_changed = False
         self._updates: list[_Update] = []
 
     @property
-    def has_updates(self) -> bool:
-        return bool(self._updates)
+    def optimizers(self) -> list[Optimizer]:
+        """Those whose update rules have run."""
+        return [update.optimizer for update in self._updates]
 
     def has_other_changes(self) -> bool:
         """Return whether anything but an update rule has changed the weights so far."""
@@ -48,9 +52,10 @@ class StepProbe:
         gradients = {each: each.grad.clone() for each in parameters_of(optimizer) if each.grad is not None}
         weights = {each: each.detach().to("cpu", copy=True) for each in gradients}
         state = {each: copy.deepcopy(optimizer.state.get(each, {})) for each in gradients}
-        self._updates.append(_Update(optimizer, weights, gradients, state))
+        self._updates.append(_Update(optimizer, weights, gradients, state, StepSettings().read(optimizer.param_groups)))
         update()
-        self._expected = self._checksum()
+        before, self._expected = self._expected, self._checksum()
+        self.has_moved |= before != self._expected
 
     def redo(self, step: Callable[[Optimizer, dict[Tensor, Tensor]], object]) -> None:
         """Undo the recorded updates, and call `step` with the optimizer and the gradients of each."""
@@ -60,7 +65,10 @@ class StepProbe:
             for parameter, weight in update.weights.items():
                 parameter.detach().copy_(weight)
         for update, final in zip(self._updates, final_states, strict=True):
+            settings = StepSettings()
+            settings.apply(update.optimizer.param_groups, update.settings)
             step(update.optimizer, update.gradients)
+            settings.restore()
             state = update.optimizer.state
             for parameter in update.state:  # keep the entries that a subclass has added after the update
                 if state[parameter]:

@@ -24,12 +24,12 @@ class UpdateRules:
 
     Args:
         intercept: Called instead of a rule, with the rule, the optimizer, and the arguments of `step`.
-        trusts_all: Whether the whole `step` of any optimizer counts as its update rule (`--trust-optimizer`).
+        trusts_all: Whether the innermost `step` of an unknown optimizer counts as its update rule (`--trust-optimizer`).
     """
 
     def __init__(self, intercept: Callable[..., Any], *, trusts_all: bool) -> None:
         self._intercept = intercept
-        self._trusts_all = trusts_all
+        self.trusts_all = trusts_all
         self._intercepted: set[Method] = set()
         self._patches = ExitStack()
 
@@ -37,18 +37,25 @@ class UpdateRules:
         """Return the update rule that an optimizer has or inherits, and intercept it from now on. Return None if it has no known one."""
         if isinstance(optimizer, LBFGS):  # its step evaluates the loss
             return None
-        for base in type(optimizer).__mro__:
-            if base is Optimizer or (step := vars(base).get("step")) is None:
-                continue
-            rule: Method = inspect.unwrap(step)
-            if rule in self._intercepted:
-                return rule
-            is_known = self._trusts_all or rule.__module__.startswith(KNOWN_MODULES)
-            if is_known and (cell := _cell_of(rule, step)) is not None:
-                self._patches.enter_context(patched(cell, "cell_contents", lambda old: partial(self._intercept, old)))
-                self._intercepted.add(rule)
-                return rule
+        bases = [each for each in type(optimizer).__mro__ if each is not Optimizer and "step" in vars(each)]
+        rules = {base: inspect.unwrap(vars(base)["step"]) for base in bases}
+        for base, rule in rules.items():
+            if rule in self._intercepted or rule.__module__.startswith(KNOWN_MODULES):
+                return self.trust(base)
+        if self.trusts_all and bases and not _wrapped_by(optimizer):
+            # An inherited `step` has torch's decorator only in the subclass.
+            return self.trust(next(base for base in bases if rules[base] is rules[bases[-1]]))
         return None
+
+    def trust(self, owner: type[Optimizer]) -> Method | None:
+        """Intercept the `step` of a class as an update rule, and return this rule. Return None if it has no decorator."""
+        rule: Method = inspect.unwrap(owner.step)
+        if rule not in self._intercepted:
+            if (cell := _cell_of(rule, owner.step)) is None:
+                return None
+            self._patches.enter_context(patched(cell, "cell_contents", lambda old: partial(self._intercept, old)))
+            self._intercepted.add(rule)
+        return rule
 
     def is_whole_step(self, optimizer: Optimizer) -> bool:
         """Return whether the `step` of this optimizer is nothing but a known update rule."""
@@ -60,16 +67,19 @@ class UpdateRules:
             return [optimizer]
         if not depth:
             return []
-        members: list[object] = []
-        for value in vars(optimizer).values():
-            members += value if isinstance(value, list | tuple) else [value]
-        wrapped = dict.fromkeys(each for each in members if isinstance(each, Optimizer))
-        return [inner for each in wrapped for inner in self.inner_optimizers(each, depth - 1)]
+        return [inner for each in _wrapped_by(optimizer) for inner in self.inner_optimizers(each, depth - 1)]
 
     def close(self) -> None:
         """Stop intercepting."""
         self._patches.close()
         self._intercepted.clear()
+
+
+def _wrapped_by(optimizer: Optimizer) -> list[Optimizer]:
+    members: list[object] = []
+    for value in vars(optimizer).values():
+        members += value if isinstance(value, list | tuple) else [value]
+    return list(dict.fromkeys(each for each in members if isinstance(each, Optimizer)))
 
 
 def _cell_of(rule: Method, step: Method) -> CellType | None:
