@@ -117,8 +117,8 @@ FreezeBatchNorm = Annotated[
     int | None,
     typer.Option(
         "--freeze-batch-norm",
-        help="With --partition own, freeze the common statistics of BatchNorm after this number of steps, the same at all sites. It helps "
-        "if their data differ much, but a high learning rate can diverge (default: never)",
+        help="With --partition own, freeze the common statistics of BatchNorm after this number of steps, the same at all sites; 0 means "
+        "never. Deep networks can diverge (default: automatic)",
         rich_help_panel=GOSSIP,
     ),
 ]

@@ -116,7 +116,7 @@ class GossipPeer(Peer):
             if config.partition == "own":
                 closing = PatientNeighbor(closing, lambda: self._link_to_script.round_seconds, config.round_timeout / 2)
         mixing = {"--mix-gradients (its default depends on the optimizer)": str(isinstance(trainer, NeighborTrainer))}
-        if model.freeze_batch_norm:
+        if model.freeze_batch_norm is not None:
             mixing["--freeze-batch-norm"] = str(model.freeze_batch_norm)
         return Parts(
             task=None,
