@@ -54,7 +54,7 @@ class Model(NamedTuple):
     private: int = 0
     gradient_path: str = ""
     shapes: Shapes = ()
-    freeze_batch_norm: int = 0
+    freeze_batch_norm: int | None = None
 
 
 #: The reply to `Lengths` in a run whose checkpoints have the format 1 of `ScriptOptimizer`.
@@ -80,7 +80,7 @@ class Offer(NamedTuple):
     """The loop has written a gradient for the sum `key`, and waits for this sum. stride: that of its `SitePlan`.
 
     applied: the last sum in its weights. overflows: its GradScaler must skip the step. settings: as in `Contribution`, with this
-    learning `rate`. marks: half of NUM_MARKS are weights, and the others are norms of tensors."""
+    learning `rate`. marks: half of NUM_MARKS are weights, and the others are norms of tensors. should_freeze: as in `FeatureShift`."""
 
     key: SumKey
     applied: SumKey
@@ -91,6 +91,7 @@ class Offer(NamedTuple):
     rate: float = 0.0
     marks: tuple[float, ...] = ()
     stride: float = 1.0
+    should_freeze: bool = False
 
 
 class Gain(NamedTuple):
@@ -151,7 +152,7 @@ class Mixed(NamedTuple):
 
     For sites: last: after so many steps, another one has ended its loop. rates: as in `Rates.highest`. work: this site's fraction of all.
     For gradients: sum: the answer to an `Offer`. applied: the last sum in the new model. moments: a file with the common state of the
-    optimizers after it. has_drifted: as in `GradientRing`."""
+    optimizers after it. has_drifted: as in `GradientRing`. frozen_at: as in `SumLog`."""
 
     opened: int = 0
     has_model: bool = False
@@ -170,6 +171,7 @@ class Mixed(NamedTuple):
     applied: SumKey | None = None
     moments: str = ""
     has_drifted: bool = False
+    frozen_at: int = 0
 
 
 class Opened(NamedTuple):

@@ -51,7 +51,7 @@ class ClusterRequest(NamedTuple):
     site_steps: int = 0
     keeps_training: bool = False
     trusts_optimizer: bool = False
-    freeze_batch_norm: int = 0
+    freeze_batch_norm: int | None = None
     mix_gradients: bool | None = None
     run: str | None = None
     script: str = ""
@@ -74,6 +74,11 @@ class ClusterRequest(NamedTuple):
     def sums_gradients(self) -> bool:
         """Whether a gossip algorithm all-reduces the gradients before the step of the script's optimizer."""
         return self.options.get("algorithm") == "ring-all-reduce" and self.local_steps == 1
+
+    @property
+    def freezes_automatically(self) -> bool:
+        """Whether the sites decide during the run if they freeze BatchNorm."""
+        return self.freeze_batch_norm is None and self.has_own_data and self.sums_gradients
 
     @property
     def splits_loader(self) -> bool:

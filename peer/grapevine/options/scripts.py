@@ -147,7 +147,7 @@ class ScriptOptions:
             mix_gradients=given.get("mix_gradients"),
             keeps_training=given.get("keep_training", False),
             trusts_optimizer=given.get("trust_optimizer", False),
-            freeze_batch_norm=given.get("freeze_batch_norm", 0),
+            freeze_batch_norm=given.get("freeze_batch_norm"),
         )
 
     def _size(self, total: int | None, *, is_open: bool) -> dict[str, int]:
@@ -269,9 +269,9 @@ def _refusals(config: Config, given: Mapping[str, Any]) -> Iterator[str]:
     for name in ("full_precision", "resume_changed", "torchrun", "keep_training", "trust_optimizer", "mix_gradients"):
         if not isinstance(given.get(name, False), bool):
             yield f"{flag(name)}: use true or false, not {given[name]!r}"
-    for name in ("min_batch_norm", "site_steps", "freeze_batch_norm"):
-        if type(size := given.get(name, 1)) is not int or size < 1:
-            yield f"{flag(name)}: use at least 1, not {size!r}"
+    for name, least in (("min_batch_norm", 1), ("site_steps", 1), ("freeze_batch_norm", 0)):
+        if type(size := given.get(name, 1)) is not int or size < least:
+            yield f"{flag(name)}: use at least {least}, not {size!r}"
     if "mix_gradients" in given and (config.algorithm not in MIXING_GRADIENTS or config.local_steps > 1):
         yield "--mix-gradients: only dpsgd and matcha without --local-steps have this choice; leave it out"
     for name in _OF_SITES:

@@ -13,6 +13,7 @@ from torch.optim.swa_utils import update_bn
 
 from grapevine.options.scripts import read_options
 from grapevine.script.gossip.batch_norm import BatchNormFreezer
+from grapevine.script.gossip.feature_shift import FeatureShift, is_safe_to_freeze
 from grapevine.system.exit_codes import ConfigError
 from tests.ports import free_address
 from tests.script.gossip.runs import printed, run_local
@@ -69,9 +70,91 @@ def test_discarded_statistics_are_computed_again() -> None:
         assert layer.training
 
 
-@pytest.mark.parametrize(("value", "partition"), [(0, "own"), (True, "own"), (0.5, "own"), (5, "iid")])
+@pytest.mark.parametrize(
+    ("offset", "drift", "stride", "passes", "ramp", "expected"),
+    [
+        pytest.param(1.0, 0.0, 1, 1, 1, 100, id="other data"),
+        pytest.param(1.0, 0.0, 7, 1, 1, 150, id="small site"),
+        pytest.param(1.0, 0.0, 1, 1, 31, 130, id="rising rate"),
+        pytest.param(0.0, 0.0, 1, 1, 1, None, id="sampling noise"),
+        pytest.param(0.0, 0.05, 2, 1, 1, None, id="common drift"),
+        pytest.param(0.08, 0.0, 1, 8, 1, None, id="accumulation"),
+    ],
+)
+def test_when_a_site_asks_to_freeze(
+    offset: float, drift: float, stride: int, passes: int, ramp: int, expected: int | None
+) -> None:
+    layer, generator = nn.BatchNorm1d(16), torch.Generator().manual_seed(0)
+    shift, common, asked = FeatureShift([layer]), 0.0, []
+    for step in range(1, 151):
+        for _ in range(0 if step % stride else passes):
+            layer(torch.randn(4, 16, generator=generator) + offset + drift * step)
+        shift.before_average(step, min(step / ramp, 1))
+        asked += [step] * shift.should_freeze
+        common += 0.1 * (drift * step - common)
+        layer.get_buffer("running_mean").fill_(common)
+        shift.after_average()
+    assert min(asked, default=None) == expected
+
+
+def test_many_layers_and_slow_statistics_are_not_frozen_by_default() -> None:
+    assert is_safe_to_freeze([nn.BatchNorm1d(1)] * 3)
+    assert not is_safe_to_freeze([nn.BatchNorm1d(1)] * 4)
+    assert not any(is_safe_to_freeze([nn.BatchNorm1d(1, momentum=each)]) for each in (0.01, None))
+
+
+#: The second site has half as many samples. The script makes 20 common steps in an epoch.
+UNEQUAL = """
+x, optimizer, time.sleep = (x + {} * site)[: 320 // (site + 1)], sgd(model), lambda _: None
+for _ in range(int(sys.argv[2])):
+    train(optimizer)
+"""
+
+
+@pytest.mark.processes
+def test_unequal_sites_with_other_data_freeze_by_default_and_after_a_resume(machine: Start, tmp_path: Path) -> None:
+    script, options = write(tmp_path, MODEL + UNEQUAL.format(2)), f"{OWN} --checkpoint saved"
+    outputs = [each for epochs in "67" for each in run_local(machine, tmp_path, 2, options, epochs, script)]
+    assert all(each.count("frozen after step 100;") == 1 and "GroupNorm" not in each for each in outputs)
+    assert [printed("batches", each) for each in outputs] == [100, 50] * 2
+    assert len({printed("weights", each) for each in outputs}) == 1
+
+
+@RARE
+@pytest.mark.processes
+@pytest.mark.parametrize(("offset", "option"), [(-1, ""), (2, "--freeze-batch-norm 0")])
+def test_similar_data_or_the_option_prevent_freezing(offset: int, option: str, machine: Start, tmp_path: Path) -> None:
+    outputs = run_local(machine, tmp_path, 2, f"{OWN} {option}", "6", write(tmp_path, MODEL + UNEQUAL.format(offset)))
+    assert [printed("batches", each) for each in outputs] == [120, 60]
+
+
+@RARE
+@pytest.mark.processes
+def test_a_restarted_site_learns_that_the_others_have_frozen(machine: Start, tmp_path: Path) -> None:
+    lines = """
+x, optimizer = x + 2 * site, sgd(model)
+while not os.path.exists(os.environ["END"]):
+    train(optimizer)
+    show("epoch")
+"""
+    write(tmp_path, MODEL + lines)
+    options = f"{OWN} --join {free_address()} --peers 2"
+    sites = [start(machine, tmp_path, site, options) for site in range(2)]
+    for each in sites:
+        each.wait_for("^epoch", count=6)
+    site = next(number for number, each in enumerate(sites) if "as peer 1" in each.output)
+    sites[site].kill()
+    sites[site] = again = start(machine, tmp_path, site, options)
+    again.wait_for("^epoch", count=int(again.wait_for(r"(?<=the run is at step )\d+")) // 20 + 3)
+    (tmp_path / "end").touch()
+    outputs = [each.finish() for each in sites]
+    assert all("frozen after step 100;" in each for each in outputs)
+    assert len({value for each in outputs for value in re.findall(r"^epoch (\d+)", each, re.MULTILINE)[5:]}) == 1
+
+
+@pytest.mark.parametrize(("value", "partition"), [(-1, "own"), (True, "own"), (0.5, "own"), (5, "iid")])
 def test_bad_options_are_refused(value: object, partition: str) -> None:
-    with pytest.raises(ConfigError, match=r"--freeze-batch-norm: (use at least 1|this option needs --partition own)"):
+    with pytest.raises(ConfigError, match=r"--freeze-batch-norm: (use at least 0|this option needs --partition own)"):
         read_options({"freeze_batch_norm": value, "partition": partition})
 
 

@@ -47,6 +47,10 @@ class GradientLink(ScriptLink):
         return self.last.steps < self._trainer.position or self._trainer.log.is_stale or self._is_over
 
     async def _answer(self, moved: Moved) -> Mixed:
+        reply = await self._wait_for_answer(moved)
+        return reply._replace(frozen_at=self._trainer.log.frozen_at)
+
+    async def _wait_for_answer(self, moved: Moved) -> Mixed:
         trainer, offer, off_loop = self._trainer, moved.offer, self._host.runner.off_loop
         self._pacing.measure(moved.fraction, moved.step_seconds)
         slots = [] if offer is None else await off_loop(partial(trainer.hand_over, moved, offer))

@@ -49,11 +49,13 @@ class SumLog:
     """Each script applies the same sums in the same order, a straggler only later. num_elements: of the model.
 
     newest: the key of the last sum. applied: of the last one in the script's weights. is_stale: whether the script has missed a sum.
-    since_saved: the trees of all sums after the saved state of the script; None: they have become too many."""
+    since_saved: the trees of all sums after the saved state of the script; None: they have become too many.
+    frozen_at: the step after which all scripts freeze BatchNorm; 0: no site has asked for that."""
 
     def __init__(self, num_elements: int) -> None:
         self._limit = max(MAX_MODELS * num_elements, MIN_ELEMENTS)
         self.since_saved: list[Any] | None = None
+        self.frozen_at = 0
         self.begin((0, AFTER), [])
 
     def begin(self, key: SumKey, entries: list[Entry]) -> None:

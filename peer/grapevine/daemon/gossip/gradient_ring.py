@@ -67,7 +67,9 @@ _FACTORS: Final = _Factors(WireDtype("int8"))
 
 
 class _Header(NamedTuple):
-    """high, low: the digits of the step for which a script waits; 0: none. length: of its settings. stride, marks: as in `Offer`."""
+    """high, low: the digits of the step for which a script waits; 0: none. length: of its settings. stride, marks: as in `Offer`.
+
+    freezes: whether its script asks to freeze BatchNorm, or the ring has decided that before."""
 
     is_stale: float
     high: float = 0
@@ -77,6 +79,7 @@ class _Header(NamedTuple):
     rate: float = 0
     length: float = 0
     stride: float = 1
+    freezes: float = 0
     marks: Sequence[float] = (0.0,) * NUM_MARKS
 
     @property
@@ -147,6 +150,8 @@ class GradientRing(RingAllReduce):
             except RoundBroken:
                 self._pending.put_back(own)
                 raise
+            if not self._log.frozen_at and any(each.freezes for each in headers.values()):
+                self._log.frozen_at = key[0]
             self._log.append(Entry(key, mean, settings, not any(each.overflows for each in waiting.values())))
             self.finished_in = self._view.id
             self.state.samples_clock += max(num_samples, 1)
@@ -161,7 +166,8 @@ class GradientRing(RingAllReduce):
             offer, slots = request
             digits, wanted[slots] = divmod(offer.key[0], MAX_FLOAT32_INTEGER), 1.0
             header = _Header(0, *digits, offer.key[1], offer.overflows, offer.rate, len(offer.settings))
-            header = header._replace(stride=offer.stride, marks=offer.marks)
+            freezes = offer.should_freeze or self._log.frozen_at > 0
+            header = header._replace(stride=offer.stride, freezes=freezes, marks=offer.marks)
             self._stride = offer.stride
         own = torch.tensor([*header[:-1], *header.marks]).nan_to_num_().clamp_(-1e30, 1e30)
         rows = zeros(len(members) * len(own)).view(len(members), -1)

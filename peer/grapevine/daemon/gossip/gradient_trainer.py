@@ -41,19 +41,20 @@ class CommonOptimizer(ScriptOptimizer):
     def state_dict(self) -> dict[str, Any]:
         if self._log.since_saved is None:
             raise BadSnapshot("has no state of its script yet")
-        return super().state_dict() | {"key": [*self.key], "moments": self.moments, "sums": self._log.since_saved}
+        log = {"sums": self._log.since_saved, "frozen at": self._log.frozen_at}
+        return super().state_dict() | {"key": [*self.key], "moments": self.moments, **log}
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
         """A snapshot of a script that mixes models has only the optimizers of its peer, and `seek` follows."""
-        match saved.get("key", [0, AFTER]), saved.get("moments"), saved.get("sums", []):
-            case [int(step), int(index)], (None | Tensor(dtype=torch.uint8)) as moments, list(sums):
+        match saved.get("key", [0, AFTER]), saved.get("moments"), saved.get("sums", []), saved.get("frozen at", 0):
+            case [int(step), int(index)], (None | Tensor(dtype=torch.uint8)) as moments, list(sums), int(frozen_at):
                 entries = [read_entry(each, self._pending.sizes) for each in sums]
             case _:
                 raise ValueError("the state of the script is invalid")
         if entries and step < self.made <= entries[-1].key[0]:  # the script would spend its batches on old sums
             raise ValueError("its script is behind this one")
         super().load_state_dict(saved)
-        self.moments = moments
+        self.moments, self._log.frozen_at = moments, frozen_at
         self.begin((step, index), entries)
 
     def begin(self, key: SumKey, entries: list[Entry]) -> None:

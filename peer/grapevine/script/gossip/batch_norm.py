@@ -3,7 +3,7 @@
 In training mode, each site normalizes with the statistics of its own batches, but the model is evaluated with those of all sites. A frozen
 layer uses the common statistics in training too (Zhong et al. 2023, arXiv 2303.06530). Its weight and bias are still trained.
 
-This is not the default, because a frozen layer no longer stabilizes a high learning rate (bench/batch_norm.py)."""
+A frozen layer no longer stabilizes a high learning rate, so without the option, feature_shift.py decides."""
 
 from __future__ import annotations
 
@@ -48,13 +48,13 @@ class BatchNormFreezer:
         self._freeze_at = WeakKeyDictionary(frozen | {layer: earlier.get(layer, self.warm_up) for layer in layers})
         self._steps = 0
 
-    def after_step(self, steps: int) -> None:
+    def after_step(self, steps: int, *, is_enabled: bool = True) -> None:
         """steps: the completed common steps of the phase. Their number can decrease after a network partition."""
         if not self.warm_up:
             return
         self._steps = steps
         for layer, freeze_at in self._freeze_at.items():
-            if steps < freeze_at:
+            if steps < freeze_at or not is_enabled:
                 self._unfreeze(layer)
             else:
                 self._frozen.setdefault(layer, layer.training)

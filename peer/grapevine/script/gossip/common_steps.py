@@ -10,9 +10,11 @@ from torch.optim import Optimizer
 
 from grapevine.allreduce.contribution import SKIPPED, Contribution, Sum
 from grapevine.channel.gossip import Mixed, Offer
+from grapevine.script.gossip.feature_shift import FeatureShift, is_safe_to_freeze
 from grapevine.script.gossip.gradient_slots import GradientSlots
 from grapevine.script.gossip.participant import Participant
 from grapevine.script.gossip.saved_state import packed_apart
+from grapevine.script.state.step_settings import rate_of
 from grapevine.script.step_gradients.gradient_vector import GradientVector
 
 DRIFTED: Final = (
@@ -22,7 +24,7 @@ DRIFTED: Final = (
 
 
 class CommonSteps(Participant):
-    """parts: as in `Participant`."""
+    """parts: as in `Participant`. may_freeze: whether this site asks to freeze BatchNorm if its data differ from the others."""
 
     slots: GradientSlots
 
@@ -31,6 +33,9 @@ class CommonSteps(Participant):
         self.slots = slots
         self._applied = 0, 0  # the last sum in the weights
         self._is_outdated = False  # whether the present gradient belongs to other weights
+        layers = self.model.batch_norms
+        self.may_freeze = self._request.freezes_automatically and is_safe_to_freeze(layers)
+        self._shift = FeatureShift(layers if self.may_freeze else ())
 
     @property
     def _keeps_gradient(self) -> bool:
@@ -41,6 +46,9 @@ class CommonSteps(Participant):
         slots, count, overflows = self.slots, self.count, not own.is_finite and self._gradients.has_scaler
         self._finish_request()
         slots.write(gradient, own.present)
+        if count.key[1]:  # a GAN relies on separate statistics for real and generated batches
+            self._shift = FeatureShift(())
+        self._shift.before_average(count.key[0], rate_of(optimizer.param_groups))
         while not self.skips:
             self._catch_up()
             weight, self._is_outdated = 0.0 if self._is_outdated else own.weight, False
@@ -51,11 +59,14 @@ class CommonSteps(Participant):
             settings, rate = self._settings(optimizer, own)
             offer = Offer(count.key, self._applied, weight, own.is_finite, overflows, settings, rate)
             offer = offer._replace(marks=slots.marks(count.key[0]), stride=count.plan.stride)
-            self._report(offer=offer)
+            self._report(offer=offer._replace(should_freeze=self._shift.should_freeze))
             if not self._daemon.is_open:
                 return Sum(own.weight, own.present, own.is_finite, "")
             if (total := self.mixed.sum) is not None:
-                return total._replace(present=slots.read(gradient)) if total.weight else total
+                if total.weight:
+                    total = total._replace(present=slots.read(gradient))
+                    self._shift.after_average()
+                return total
         return SKIPPED
 
     def _between_steps(self) -> None:
@@ -80,6 +91,7 @@ class CommonSteps(Participant):
         if reply.applied is not None:  # after a partition, the script can be ahead of the run
             self._applied, self.count.steps = reply.applied, min(self.count.steps, reply.applied[0])
             self._is_outdated = self.model.has_changed and self._gradients.summing is not None
+            self._shift.reset()
         if reply.has_drifted:
             self.say_once(DRIFTED)
         super()._load(reply)

@@ -86,7 +86,7 @@ class GossipLoop:
         self._sites: SiteRules | None = None
         if isinstance(gradients, SiteGradients):
             self._sites = SiteRules(request, gradients, self.batches, self.end_loop)
-        self._phases = Phases(daemon, has_own_data=request.has_own_data, freeze_batch_norm=request.freeze_batch_norm)
+        self._phases = Phases(daemon, request)
         self._outcome = Outcome(request)
         self._script: Participant | None = None
         self._earlier_steps, self._divides = 0, False
@@ -102,7 +102,7 @@ class GossipLoop:
         self._patches.enter_context(self._end.active())
         self._patches.enter_context(self._files.active())
         self._patches.enter_context(patched(nn.Module, "load_state_dict", self._seeing_load))
-        if self._request.freeze_batch_norm:
+        if self._phases.batch_norm.warm_up:
             self._patches.enter_context(self._phases.batch_norm.active())
         if optimizers is None:
             return
@@ -181,7 +181,7 @@ class GossipLoop:
         if script.has_mean or not self._daemon.is_open or stop_signals.received:
             return
         script.end_loop()
-        self._phases.after_step(script.count.steps)
+        self._phases.after_step(script.count.steps, script.mixed.frozen_at)
         self._phases.end_loop(script.model)
         if not self.gradients.is_whole_process:  # `grapevine.join` prints no summary
             for each in script.mixed.averaged.missing:
@@ -269,7 +269,7 @@ class GossipLoop:
         else:
             self._outcome.has_replaced = False
             script.after_step(optimizer)
-            self._phases.after_step(script.count.steps)
+            self._phases.after_step(script.count.steps, script.mixed.frozen_at)
             if self._sites:
                 self._sites.after_step(script, optimizer)
             if self.gradients.is_between_steps:
@@ -332,7 +332,8 @@ class GossipLoop:
                 raise ClusterError(f"can't share the model with the daemon: {error.strerror}") from None
             parts = self._daemon, request, self.gradients, self._times, model
             self._script = CommonSteps(slots, *parts) if slots and request.sums_gradients else OwnSteps(slots, *parts)
-            self._phases.begin(model, message)
+            may_freeze = isinstance(self._script, CommonSteps) and self._script.may_freeze
+            self._phases.begin(model, message, may_freeze=may_freeze)
         return self._script
 
     # parts

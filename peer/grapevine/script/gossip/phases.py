@@ -11,8 +11,10 @@ from typing import Final
 from torch import Tensor, nn
 
 from grapevine.channel.gossip import Averaged, Ended, Model
+from grapevine.options.request import ClusterRequest
 from grapevine.script.daemon_connection import DaemonConnection
 from grapevine.script.gossip.batch_norm import BatchNormFreezer
+from grapevine.script.gossip.feature_shift import WARM_UP
 from grapevine.script.gossip.frozen_weights import FrozenWeights, checksum_of
 from grapevine.script.gossip.model_vector import ModelVector
 from grapevine.system.own_process import print_notice, print_warning
@@ -28,6 +30,10 @@ CANNOT_FREEZE: Final = (
 )
 FROZEN: Final = (
     "the statistics of BatchNorm are now frozen; if the loss rises, freeze them later or lower the learning rate"
+)
+SITES_DIFFER: Final = (
+    "the data of the sites differ strongly, so the statistics of BatchNorm are frozen after step {}; "
+    "--freeze-batch-norm 0 turns this off"
 )
 NOT_FROZEN: Final = "--freeze-batch-norm had no effect, because no torch.nn BatchNorm layer was trained for {} steps"
 OWN_BUFFERS: Final = (
@@ -53,39 +59,45 @@ class Phases:
 
     planned: the steps of the training loop, if this phase has begun inside it and they are known."""
 
-    def __init__(self, daemon: DaemonConnection, *, has_own_data: bool, freeze_batch_norm: int = 0) -> None:
+    def __init__(self, daemon: DaemonConnection, request: ClusterRequest) -> None:
         self.number, self.difference, self.planned = 0, "", 0
-        self.frozen = FrozenWeights(daemon, has_own_data=has_own_data)
-        self._daemon, self._has_own_data = daemon, has_own_data
+        self.frozen = FrozenWeights(daemon, has_own_data=request.has_own_data)
+        self._daemon, self._request = daemon, request
         self.missing: list[str] = []  # sentences about the sites that earlier phases have lacked
         self._untrained = 0  # the checksum at the end of the last loop
         self._norms: list[tuple[weakref.ref[nn.Module], int | None]] = []
-        self.batch_norm = BatchNormFreezer(freeze_batch_norm)
+        self.batch_norm = BatchNormFreezer(WARM_UP if request.freezes_automatically else request.freeze_batch_norm or 0)
+        self._may_freeze = self._has_trained_norm = False
         self._warned: set[str] = set()
 
-    def begin(self, model: ModelVector, message: Model) -> None:
-        """Join the next phase of the run. Raises ClusterError."""
+    def begin(self, model: ModelVector, message: Model, *, may_freeze: bool) -> None:
+        """Join the next phase of the run. may_freeze: as in `CommonSteps`. Raises ClusterError."""
+        self._may_freeze = may_freeze
         self.number += 1
         if self.number > 1:
             print_notice(
                 f"the script trains other parameters now; phase {self.number} mixes {len(model.vector):,} values"
             )
         frozen, private = self.frozen.describe(model.tensors())
-        self._daemon.send(message._replace(frozen=frozen, private=private, freeze_batch_norm=self.batch_norm.warm_up))
+        self._daemon.send(
+            message._replace(frozen=frozen, private=private, freeze_batch_norm=self._request.freeze_batch_norm)
+        )
         joined = self._daemon.join() if self.number == 1 else self._daemon.join_again()
         if joined.has_other_buffers:
             self._warn(OWN_BUFFERS)
-        if self._has_own_data:
+        if self._request.has_own_data:
             self.batch_norm.begin_phase(model.batch_norms)
             layers = (each for root in self.frozen.models(model.parameters) for each in root.modules())
             self._norms = [(weakref.ref(each), _num_batches(each)) for each in layers if isinstance(each, BatchNorm)]
 
-    def after_step(self, steps: int) -> None:
-        """Freeze BatchNorm, or warn about it. steps: the completed common steps of this phase, including skipped ones."""
-        had_frozen = self.batch_norm.has_frozen
-        self.batch_norm.after_step(steps)
+    def after_step(self, steps: int, frozen_at: int = 0) -> None:
+        """Freeze BatchNorm, or warn about it. steps: the completed common steps of this phase, including skipped ones.
+
+        frozen_at: as in `Mixed`. The ring decides it anew in each phase."""
+        had_frozen, is_automatic = self.batch_norm.has_frozen, self._request.freezes_automatically
+        self.batch_norm.after_step(steps, is_enabled=not is_automatic or 0 < frozen_at <= steps)
         if self.batch_norm.has_frozen and not had_frozen:
-            print_notice(FROZEN)
+            print_notice(SITES_DIFFER.format(frozen_at) if is_automatic else FROZEN)
         # A script can call `train()` at any time, and a model that it does not use is in this mode too.
         for reference, before in self._norms if steps.bit_count() == 1 else ():
             if (
@@ -95,7 +107,9 @@ class Phases:
             ):
                 if layer not in self.batch_norm:
                     self._warn(CANNOT_FREEZE)
-                elif not self.batch_norm.warm_up:
+                elif self._may_freeze:
+                    self._has_trained_norm = True
+                elif not self._request.freeze_batch_norm:
                     self._warn(BATCH_NORM)
 
     def end_loop(self, model: ModelVector) -> None:
@@ -114,7 +128,9 @@ class Phases:
 
     def end_script(self, model: ModelVector, save: Callable[[], object]) -> None:
         """Leave the run, and compare the final model with those of the others. save: as in `DaemonConnection.finish`."""
-        if self.batch_norm.warm_up and not self.batch_norm.has_frozen:
+        if self._has_trained_norm and not self.batch_norm.has_frozen:
+            self._warn(BATCH_NORM)
+        if self._request.freeze_batch_norm and not self.batch_norm.has_frozen:
             self._warn(NOT_FROZEN.format(self.batch_norm.warm_up))
         self._finish(Ended(False, checksum_of(model.tensors()), self._untrained), save)
 
