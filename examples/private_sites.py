@@ -34,6 +34,7 @@ def read(name: str, header: int) -> torch.Tensor:
 images, labels = read("train-images-idx3", 16).view(-1, 784), read("train-labels-idx1", 8).long()
 own = torch.where(labels % len(SIZES) == given.site)[0][: SIZES[given.site]]
 model = nn.Linear(784, 10)
+criterion = nn.CrossEntropyLoss()
 engine = PrivacyEngine(accountant="rdp")
 private_model, optimizer, loader = engine.make_private_with_epsilon(
     module=model,
@@ -48,7 +49,7 @@ private_model, optimizer, loader = engine.make_private_with_epsilon(
 for _ in range(given.epochs):
     for x, y in loader:
         optimizer.zero_grad()
-        nn.functional.cross_entropy(private_model(x), y).backward()
+        criterion(private_model(x), y).backward()
         optimizer.step()
 
 with torch.no_grad():

@@ -152,7 +152,8 @@ class Pace:
             yield from self._sentences(self.gain)
 
     def _sentences(self, gain: float) -> Iterator[str]:
-        if self.num_machines > 1 and len(self._steps) >= MIN_STEPS:
+        # A small site mostly follows the others, so a speedup would say nothing.
+        if self.num_machines > 1 and len(self._steps) >= MIN_STEPS and not self.has_unequal_sites:
             counts_samples = self.is_whole or self._counts_samples
             yield from gain_sentences(gain, self.num_machines, self.reason(), counts_samples=counts_samples)
 

@@ -32,14 +32,14 @@ _TEXTS: Final = {
     f"--min-peers, or up to {SLOTS} for {joined(OPEN_SIZE)})",
     "run": "Name of the run, on its page and in its metrics. A machine with this option joins no other run (default: the name of the "
     "script and a number)",
-    "seed": "Seed of random graphs and of the choice of neighbours (default: 0)",
+    "seed": "Seed of random graphs, of the choice of neighbours, and of an unseeded script, but never of the noise of a site (default: 0)",
     "topology": f"{described('topology')} (default: complete for noloco, star for sync-sgd, else ring)",
     "closing": "When a round ends. first: when the first peer has made its steps; barrier: when all peers have; quorum: when a share of "
     "the neighbours has; deadline: after a time limit; none: each peer has its own rounds (default: none for relay and ad-psgd, "
     "barrier for local steps with --partition own, else first)",
     "in_flight": "What happens to a step that is not finished when the round ends. carry: it counts in the next round; drain: the peer "
     "waits for it (default: carry)",
-    "weighting": f"{described('weighting')} (default: samples; peers with --partition own or relay)",
+    "weighting": f"{described('weighting')} (default: samples; peers with relay)",
     "partition": "iid: all machines have the same data, and divide its batches. own: each machine trains on its own data set, which "
     "stays there (default: iid)",
     "local_steps": "For slow links: each machine makes so many steps between two exchanges. Without other options of gossip, it selects "

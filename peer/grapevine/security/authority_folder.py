@@ -4,7 +4,7 @@ Its folder contains:
 
     ca.secret    the secret from which the key of the authority is derived
     ca.crl       the certificate revocation list
-    issued/      a copy of each certificate, so that the folders of the sites can be moved away
+    issued       a folder with a copy of each certificate, so that the folders of the sites can be moved away
     peer-N/      the files for `--certificates` of one site
 """
 

@@ -101,13 +101,18 @@ def test_sites_with_other_sizes_and_seeds_end_with_the_same_model(machine: Start
     outputs = run_local(machine, tmp_path, 3, "--algorithm dpsgd --partition own", "more=5 seeds=1")
     check_same_model(outputs)
     assert [len(samples(each)) for each in outputs] == [30, 45, 60]
-    assert "plans 60 steps, and the smallest one 30; so this one accumulates 2 gradients" in outputs[2]
+    assert "contributes a batch to one in 2 steps" in outputs[0]
     assert not any("left out" in each or "forgotten" in each for each in outputs)
 
 
-@pytest.mark.parametrize("options", ["--algorithm dpsgd", pytest.param("--partition own", marks=RARE)])
-def test_a_slow_machine_gets_smaller_parts(options: str, machine: Start, tmp_path: Path) -> None:
-    outputs = run_local(machine, tmp_path, 2, options, "slow=1 sample=0.003 epochs=5")
+@RARE
+def test_a_slow_site_keeps_its_whole_batches(machine: Start, tmp_path: Path) -> None:
+    outputs = run_local(machine, tmp_path, 2, "--partition own --closing first", "slow=1 epochs=2")
+    assert samples(outputs[1]) == [16] * 20
+
+
+def test_a_slow_machine_gets_smaller_parts(machine: Start, tmp_path: Path) -> None:
+    outputs = run_local(machine, tmp_path, 2, "--algorithm dpsgd", "slow=1 sample=0.003 epochs=5")
     check_same_model(outputs)
     fast, slow = (sorted(samples(each))[25] for each in outputs)
     assert slow <= 4

@@ -126,6 +126,8 @@ def test_a_run_continues_from_its_checkpoints_as_without_the_interruption(
         f"--algorithm {algorithm} --partition own --closing barrier --whole-batches",
         "epochs=6 sample=0.001 more=10",
     )
+    if algorithm == "dpsgd":  # a checkpoint lacks the gradient that a small site repeats for its neighbours
+        options += " --no-mix-gradients"
     expected = run_local(machine, tmp_path, 2, options, arguments)
     options += " --checkpoint saved --checkpoint-every 0.01"
     words = ["run", *QUIET, "--local", "2", *options.split(), TRAIN, "site={peer}", *arguments.split(), "sample=0.005"]

@@ -96,7 +96,10 @@ async def test_a_busy_script_gets_few_and_small_requests_for_frozen_weights() ->
 
 
 async def test_the_next_peer_is_asked_if_the_model_of_a_phase_has_nan(monkeypatch: pytest.MonkeyPatch) -> None:
-    replies, client = [bytearray(each.numpy().tobytes()) for each in (NAN, torch.ones(2))], MagicMock()
+    replies, client = (
+        [bytearray(each.numpy().tobytes() + bytes(earlier_phases.STEPS_BYTES)) for each in (NAN, torch.ones(2))],
+        MagicMock(),
+    )
     client.__aenter__.return_value.ask_script = AsyncMock(side_effect=replies)
     monkeypatch.setattr(earlier_phases, "PeerClient", lambda *_: client)
     await earlier_phases.fetch_phase(Mock(addresses={1: "", 2: ""}), SendPhase(1, ""), vector := torch.zeros(2))

@@ -1,4 +1,4 @@
-"""Tests that neighbours average the gradients of their scripts before clipping and optimizer."""
+"""Tests that neighbours average the gradients of their scripts before the optimizer: with common data before clipping, else after it."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from grapevine.daemon.gossip.neighbor_gradients import KEPT_ROUNDS, NeighborGrad
 from grapevine.options.config import validated
 from grapevine.options.scripts import read_options
 from grapevine.script.daemon_connection import ClusterError
-from grapevine.script.gossip.gradient_mixing import mixes_gradients
+from grapevine.script.gossip.gradient_mixing import exchanges_gradients
 from grapevine.system.exit_codes import ConfigError
 from grapevine.wire.compression import FP32
 from tests.script.gossip.runs import run_local
@@ -76,6 +76,8 @@ def test_a_barrier_gives_the_closed_form(algorithm: str, options: str, machine: 
         own = [
             torch.autograd.grad(script["loss"](each, i, step), [*each.parameters()]) for i, each in enumerate(models)
         ]
+        if "--partition own" in options:
+            own = [tuple(part * min(0.5 / parameters_to_vector(each).norm(), 1) for part in each) for each in own]
         before = x.clone()
         for i, model in enumerate(models):
             plan = schedule.plan(step, i)
@@ -155,7 +157,7 @@ def test_an_invalid_gradient_is_refused(value: float, weight: float) -> None:
 
 def decision(kind: Any, **options: object) -> bool:
     request = read_options({"algorithm": "dpsgd", **options}).request(["127.0.0.1:1"], total=4)
-    return mixes_gradients(request, [kind.__new__(kind)])
+    return exchanges_gradients(request, [kind.__new__(kind)], "LBFGS" if kind is LBFGS else None)
 
 
 def test_the_default_depends_on_optimizer_data_and_link() -> None:

@@ -188,24 +188,6 @@ def test_a_site_that_exits_inside_its_loop_claims_no_mean(machine: Start, tmp_pa
 
 
 @RARE
-@pytest.mark.parametrize("line", ["if step == 20: break", "if step == 18: break"])
-def test_the_failure_of_a_further_site_reaches_the_exit_code(line: str, machine: Start, tmp_path: Path) -> None:
-    """Only the small site notices that the loop counts steps. It breaks at the first batch of an epoch, or at a later one."""
-    lines = f"""
-optimizer, step = sgd(model), 0
-for _ in range(9):
-    for batch in DataLoader(x[: 80 if site else 320], 16):
-        {line}
-        model.zero_grad()
-        loss(batch).backward()
-        optimizer.step()
-        step += 1
-"""
-    command = machine("run", *QUIET, "--local", "2", *OWN.split(), write(tmp_path, lines), "site={peer}")
-    assert "the script counts steps" in command.finish(ExitCode.INCOMPLETE)
-
-
-@RARE
 @pytest.mark.skipif(not Path("/proc/self/maps").exists(), reason="needs Linux")
 def test_the_daemon_keeps_no_model_of_an_earlier_phase_in_memory(machine: Start, tmp_path: Path) -> None:
     lines = """

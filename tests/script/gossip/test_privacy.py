@@ -71,7 +71,8 @@ def test_only_gradients_and_their_common_moments_leave_a_site(algorithm: str, ma
     """The gradient is 3 here. Samples, results, loss and buffer are still the secret."""
     script = SCRIPT.replace("model(batch).mean()", "(model(batch).detach() + 3 * (model.weight - 1)).mean()")
     sent = record(machine, tmp_path, script, "own", algorithm)
-    found = [any(struct.pack("<f", 3.0) in each for each in sent[kind]) for kind in ("vector", "snapshot")]
+    gradients = struct.pack("<f", 3.0), struct.pack("<f", 8 * 3.0)  # a ring weights it by its 8 samples
+    found = [any(value in each for each in sent[kind] for value in gradients) for kind in ("vector", "snapshot")]
     assert found == [True, algorithm == "ring-all-reduce"]
     secrets = struct.pack("<f", SECRET), struct.pack("<d", SECRET), str(SECRET).encode()
     assert not any(secret in each for messages in sent.values() for each in messages for secret in secrets)

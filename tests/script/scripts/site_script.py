@@ -49,7 +49,7 @@ def weights() -> Tensor:
 
 
 def lead(step: int) -> int:
-    return Path(os.environ["LOGS"], "peer-0.log").read_text().count("\nrate ") - step
+    return ("\n" + Path(os.environ["LOGS"], "peer-0.log").read_text()).count("\nrate ") - step
 
 
 def gradient_of(x: Tensor) -> Tensor:

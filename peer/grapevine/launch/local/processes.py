@@ -130,20 +130,7 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
                 workers[-1].on_output = partial(warnings.see, number)
         stack.enter_context(handling(FOR_SCRIPT, partial(_pass_on, workers)))
         ended = [events.run_in_executor(threads, worker.wait) for worker in workers]
-
-        def after_first(first: asyncio.Future[int]) -> None:
-            is_site_lost = _has_crashed(first.result()) and request.has_own_data and Reached.load(Path(files)).steps
-            if is_site_lost and request.seed is not None and not stopped.is_set():
-                # No other host can write the model, so a further worker must. If the script has a bug, they all fail soon.
-                events.call_later(SAME_ERROR_SECONDS, announce_survivors)
-            else:  # only the first worker writes results, so the others would train for nothing
-                events.call_later(0 if first.result() else LINGER_SECONDS, stop, "SIGTERM")
-
-        def announce_survivors() -> None:
-            if not all(each.done() for each in ended):
-                print_notice("process 0 has failed; the other sites finish the training without it (Ctrl-C stops them)")
-
-        ended[0].add_done_callback(after_first)
+        ended[0].add_done_callback(lambda _: _after_first(request, Path(files), ended, stopped, stop))
         if request.num_loops == 1:
             threads.submit(_print_gpus_of_single_worker)
         connections = _start_daemon(request._replace(script=words[0]), listener, ended, stopped)
@@ -164,6 +151,28 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
             code = ExitCode.INCOMPLETE
     drop_site_seed(request, code)
     return code if code >= 0 else 128 - code
+
+
+def _after_first(
+    request: ClusterRequest,
+    files: Path,
+    ended: Sequence[asyncio.Future[int]],
+    stopped: asyncio.Event,
+    stop: Callable[[str], None],
+) -> None:
+    """Decide whether the other workers go on after the first one has ended."""
+
+    def announce_survivors() -> None:
+        if not all(each.done() for each in ended):
+            print_notice("process 0 has failed; the other sites finish the training without it (Ctrl-C stops them)")
+
+    events, code = asyncio.get_running_loop(), ended[0].result()
+    is_site_lost = _has_crashed(code) and request.has_own_data and Reached.load(files).steps
+    if is_site_lost and request.seed is not None and not stopped.is_set():
+        # No other host can write the model, so a further worker must. If the script has a bug, they all fail soon.
+        events.call_later(SAME_ERROR_SECONDS, announce_survivors)
+    else:  # only the first worker writes results, so the others would train for nothing
+        events.call_later(0 if code else LINGER_SECONDS, stop, "SIGTERM")
 
 
 def _has_crashed(code: int) -> bool:

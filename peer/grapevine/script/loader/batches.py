@@ -149,7 +149,7 @@ class Batches:
     def epoch(self) -> int:
         """How many batches the loop of the last step reads; 0: unknown. Of several loaders, the longest one counts."""
         looped = [each for each in self._steps.latest if each.is_looped]
-        return max((each.length or 0 for each in looped or self._steps.latest), default=0)
+        return max((each.num_poisson_batches or each.length or 0 for each in looped or self._steps.latest), default=0)
 
     @property
     def is_looped(self) -> bool:

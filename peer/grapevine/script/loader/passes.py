@@ -82,14 +82,21 @@ def _num_samples(dataset: Any) -> int | None:
     return None
 
 
+def _poisson_sampler(loader: DataLoader[Any]) -> Any:
+    """Return the sampler that draws Poisson batches, or None. Opacus can split them into micro-batches with a second sampler."""
+    for each in (loader.batch_sampler, getattr(loader.batch_sampler, "sampler", None)):
+        if isinstance(rate := getattr(each, "sample_rate", None), float) and rate <= 1 and hasattr(each, "__len__"):
+            return each
+    return None
+
+
 def _expected_size(loader: DataLoader[Any], num_batches: int | None) -> float:
     """Return the mean size of the batches if their sampler has no fixed one, as with Poisson sampling. Otherwise return 0."""
     sampler, num_samples = loader.batch_sampler, _num_samples(loader.dataset)
     if sampler is None or not num_samples or type(sampler) is BatchSampler:
         return 0.0
-    for each in (sampler, getattr(sampler, "sampler", None)):  # Opacus can split its batches with a second sampler
-        if isinstance(rate := getattr(each, "sample_rate", None), float) and rate <= 1:
-            return rate * num_samples
+    if (poisson := _poisson_sampler(loader)) is not None:
+        return float(poisson.sample_rate * num_samples)
     return float(getattr(sampler, "batch_size", None) or num_samples / (num_batches or 1))
 
 
@@ -128,6 +135,7 @@ class Progress:
         self.place: int | None = None
         self.step_at = 0
         self.expected_size = 0.0
+        self.num_poisson_batches = 0
 
     @property
     def is_training(self) -> bool:
@@ -161,6 +169,8 @@ class Pass(Progress):
         with suppress(TypeError, NotImplementedError):
             self.length = None if self.is_stream else len(loader)
         self.expected_size = _expected_size(loader, self.length)
+        if (poisson := _poisson_sampler(loader)) is not None:
+            self.num_poisson_batches = len(poisson)
         self.order = (seed, number)
         self.draws_at_start = draws_at_start(loader)
         only_torch = self.draws_at_start and not self.is_stream

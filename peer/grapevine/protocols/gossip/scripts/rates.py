@@ -1,6 +1,6 @@
 """Gives all sites one learning rate: that of the largest site.
 
-If the schedulers of equally large sites disagree, all use the highest rate, so it falls when all have lowered it."""
+Each site keeps its own schedule until that disagrees. Equally large sites then use the highest rate."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from grapevine.members.loop_progress import LoopProgress
 #: Rates that differ by a smaller factor are equal.
 TOLERANCE: Final = 1.05
 #: So many reports of the own script are kept.
-NUM_KEPT: Final = 256
+NUM_KEPT: Final = 4096
 
 
 class Rates:
@@ -35,17 +35,18 @@ class Rates:
         training = {j: each for j, each in others.items() if each.rates and each.num_ended == own.num_ended}
         training = {j: each for j, each in training.items() if each.stride <= 1}
         self._unchecked = training | self._unchecked
-        for j in [j for j, each in self._unchecked.items() if each.steps + 1 < own.steps]:
-            self._in_a_row[j] = (self._in_a_row.get(j, 0) + 1) * self._differs(self._unchecked.pop(j))
+        window = 2 * own.stride if own.stride > 1 else 1  # a small site changes its rate only with its own batches
+        for j in [j for j, each in self._unchecked.items() if each.steps + window < own.steps]:
+            self._in_a_row[j] = (self._in_a_row.get(j, 0) + 1) * self._differs(self._unchecked.pop(j), window)
             self._differ |= self._in_a_row[j] > 1  # a single rate can be the turning point of a schedule
         columns = zip_longest(*(each.rates for each in training.values()), fillvalue=0.0)
-        return tuple(map(max, columns)) if self._differ or own.stride > 1 else ()
+        return tuple(map(max, columns)) if self._differ else ()
 
-    def _differs(self, other: LoopProgress) -> bool:
+    def _differs(self, other: LoopProgress, window: float) -> bool:
         around = []
         for steps, rates in reversed(self._own):
             around.append(rates)
-            if steps + 1 < other.steps:
+            if steps + window < other.steps:
                 columns = zip(other.rates, *around, strict=False)
                 return any(not min(own) / TOLERANCE <= rate <= max(own) * TOLERANCE for rate, *own in columns)
         return False
