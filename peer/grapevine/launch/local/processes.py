@@ -97,6 +97,7 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
             "PYTHONHASHSEED": os.environ.get("PYTHONHASHSEED", "0"),
             DAEMON: listener.variable,
             FILES: files,
+            LAUNCHED: str(LAUNCHED_AT),
         }
         threads = stack.enter_context(ThreadPoolExecutor(request.num_loops + 1, "output"))
         # The workers get the default handlers of these signals, also if a shell has started this process with SIGINT ignored.
@@ -112,14 +113,12 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
             return 128 + signal.SIGINT
         for number, (log, place) in enumerate(zip(logs, places.copies, strict=True)):
             own = [word.replace(NUMBER, str(number_in_cluster(number))) for word in words]
-            command = _command(
-                number, request, ["module" if is_module else "path", *(place.words(own) if place else own)]
-            )
+            own = place.words(own) if place else own
+            command = _command(number, request, ["module" if is_module else "path", *own])
             variables = {**shared, **_resources(number, request.num_loops), **gpus.of(number, request.num_loops)}
             variables |= torchrun_variables() if request.torchrun else {}
             variables |= {} if number else {WARNINGS: str(warnings.path)}
             variables |= {STARTED: str(started_at)} if any(places.copies) else {}
-            variables[LAUNCHED] = str(LAUNCHED_AT)
             variables |= {PRIVATE: str(place.folder)} if place else {}
             folder = place.cwd if place else None
             first, is_shown = workers[0] if workers else None, log_dir is None and not number
