@@ -103,6 +103,15 @@ def test_the_largest_present_site_sets_the_divisor_and_the_settings(has_largest:
     assert entry.settings == ("rate 1.0" if has_largest else "rate 10.0")
 
 
+def test_a_round_with_large_batches_of_small_sites_makes_a_bounded_step() -> None:
+    sites, (values,) = [Site(0), Site(1)], gradients(1)
+    for site, stride in zip(sites, (1.0, 64.0), strict=True):
+        site.add(values, 16 * stride)
+        site.wait(1, stride=stride)
+    run_round(sites)
+    torch.testing.assert_close(common(sites, 1).mean.values, 4 * values)
+
+
 @pytest.mark.parametrize("count", [2, 3, 5])
 def test_compressed_means_add_up_to_the_exact_ones(count: int) -> None:
     sites, values, total = [Site(peer, 32.0) for peer in range(count)], gradients(count), 0

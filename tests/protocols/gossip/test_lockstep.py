@@ -56,7 +56,10 @@ def test_averaged_models_make_one_step_in_each_round() -> None:
     others = [{j: each for j, each in enumerate(sites) if each is not own} for own in sites]
     weights = [displacement_weight(own, rest, 100) for own, rest in zip(sites, others, strict=True)]
     assert weights == pytest.approx([3 / (1 + 1 / 4 + 1 / 25)] * 3)
-    assert displacement_weight(sites[0], others[0], 2) == 2
+    assert displacement_weight(sites[0], others[0], 2) == pytest.approx(2)
+    assert sum(
+        displacement_weight(own, rest, 100, 50) for own, rest in zip(sites, others, strict=True)
+    ) == pytest.approx(3 * 1.5)
     assert displacement_weight(sites[2], {}, 100) == pytest.approx(1)
 
 

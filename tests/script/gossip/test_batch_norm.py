@@ -59,6 +59,19 @@ def test_each_layer_has_its_own_warm_up() -> None:
         assert [each.training for each in layers] == modes
 
 
+def test_the_initial_weights_need_a_new_warm_up_but_a_checkpoint_does_not() -> None:
+    layer, freezer = nn.BatchNorm1d(1), BatchNormFreezer(1)
+    with freezer.active():
+        freezer.begin_phase([layer])
+        layer(torch.randn(2, 1))
+        freezer.after_step(1)
+        modes = []
+        for source in (layer, nn.BatchNorm1d(1)):
+            layer.load_state_dict(source.state_dict())
+            modes.append(layer.training)
+    assert modes == [False, True]
+
+
 def test_discarded_statistics_are_computed_again() -> None:
     layer, freezer = nn.BatchNorm1d(1), BatchNormFreezer(2)
     with freezer.active():

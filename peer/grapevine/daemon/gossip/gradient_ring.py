@@ -38,6 +38,8 @@ from grapevine_topology import RoundPlan
 
 #: Weights that differ by a smaller fraction are equal. Unlike devices round differently, but with one gradient that does not grow.
 DRIFT: Final = 1e-4
+#: If many small sites have a batch in the same round, their sum is at most this many times as large as their mean.
+MAX_SCALE: Final = 4.0
 #: The settings of an optimizer have at most so many bytes.
 MAX_SETTINGS: Final = 1 << 20
 #: The buffers and codecs for so many optimizers are kept.
@@ -200,7 +202,15 @@ class GradientRing(RingAllReduce):
         stride = self._stride if self.state.weighting == "samples" else 1.0
         strides = zeros(len(self._view.members))
         strides[self._view.members.index(self.state.peer)] = stride * bool(weights.any())
-        exact = [weights / stride, strides, own.present.clone(), torch.tensor([*text], dtype=torch.float32), buffers]
+        samples = (weights * own.present)[:-1].max()[None]  # 0 in a round without a batch
+        exact = [
+            weights / stride,
+            strides,
+            samples,
+            own.present.clone(),
+            torch.tensor([*text], dtype=torch.float32),
+            buffers,
+        ]
         if self._ratio and len(self._view.members) > 1:
             yield from self._sum_factors(own.slots[:-1], parts[:-1], exact)
         elif self.state.wire.name.kind == "fp32":
@@ -208,9 +218,11 @@ class GradientRing(RingAllReduce):
         else:
             yield from self._sum([gradients], self.state.wire)
             yield from self._sum(exact)
-        weights, strides, present, letters, _ = exact
+        weights, strides, samples, present, letters, _ = exact
         # Without the largest site, the next one takes its place. Otherwise its gradient would be multiplied by its stride.
         weights *= min((each for each in strides.tolist() if each >= 1), default=1.0)
+        if strides.max() > 1:
+            weights = weights.maximum(weights.sign() * samples / MAX_SCALE)
         for part, weight in zip(parts, weights.tolist(), strict=True):
             part.mul_(1 / weight if weight > 0 else 0.0)
         return Gradient(own.slots, values, weights, present), bytes(letters.byte().tolist()).decode(errors="replace")

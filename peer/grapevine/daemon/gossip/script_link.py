@@ -203,7 +203,7 @@ class ScriptLink:
 
     def _site_weight(self) -> float:
         limit = math.inf if self._host.parts.algorithm.sums_gradients else MAX_OWN_WEIGHT
-        return displacement_weight(self.progress, other_loops(self._host.control), limit)
+        return displacement_weight(self.progress, other_loops(self._host.control), limit, self._host.config.local_steps)
 
     async def _wait_for_round(self, before: int) -> int:
         """Give the script the model of a round after this one. Return its number as in `ScriptTrainer.give`; 0: the loop is over."""

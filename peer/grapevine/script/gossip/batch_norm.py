@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from functools import wraps
+from typing import Any
 from weakref import WeakKeyDictionary
 
 from torch import nn
@@ -34,7 +35,11 @@ class BatchNormFreezer:
     @contextmanager
     def active(self) -> Iterator[None]:
         """Let frozen layers ignore `train()`. Nothing is stored in a layer, so the script can copy and pickle its model."""
-        with patched(nn.Module, "train", self._wrap_train), patched(NormBase, "reset_running_stats", self._wrap_reset):
+        with (
+            patched(nn.Module, "train", self._wrap_train),
+            patched(nn.Module, "load_state_dict", self._wrap_reset),
+            patched(NormBase, "reset_running_stats", self._wrap_reset),
+        ):
             try:
                 yield
             finally:
@@ -75,13 +80,15 @@ class BatchNormFreezer:
         return new
 
     def _wrap_reset(self, reset: Method) -> Method:
-        """A layer needs a new warm-up after `reset_parameters` or `swa_utils.update_bn` has discarded its statistics."""
+        """A layer needs a new warm-up after its statistics are discarded, by `swa_utils.update_bn` or by loading the initial weights."""
 
         @wraps(reset)
-        def new(layer: nn.Module) -> None:
-            reset(layer)
-            if layer in self:
-                self._freeze_at[layer] = self._steps + self.warm_up
-                self._unfreeze(layer)
+        def new(module: nn.Module, *args: Any, **options: Any) -> Any:
+            result = reset(module, *args, **options)
+            for layer in module.modules():
+                if layer in self and layer.num_batches_tracked == 0:
+                    self._freeze_at[layer] = self._steps + self.warm_up
+                    self._unfreeze(layer)
+            return result
 
         return new

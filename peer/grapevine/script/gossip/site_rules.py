@@ -51,6 +51,10 @@ CUT_SHORT: Final = (
     "the model has got only {0} of this site's {1} steps, because another site ended first and the length of the training was "
     "unknown; loop over a DataLoader, or give each site its own --site-steps ({1} here)"
 )
+JOINED_LATE: Final = (
+    "this site has joined after much smaller ones had set the number of updates, so they end before half of its steps; start the run "
+    "with the largest site"
+)
 STOPPED: Final = (
     "another site has ended after step {}, so this one skips its further steps, and its figures for them are wrong"
 )
@@ -153,7 +157,7 @@ class SiteRules:
     def _agree_on_plan(self, site: Participant, planned: int) -> None:
         batches, given = self._batches, self._request.site_steps
         self.planned = given or planned_steps(self._gradients.optimizers, has_epochs=batches.is_looped) or planned
-        plan = site.ask(Lengths(self.planned, batches.epoch, batches.is_looped))
+        plan = site.ask(own := Lengths(self.planned, batches.epoch, batches.is_looped))
         if plan == OLD_RUN:
             site.say_once(OLD_CHECKPOINT)
         elif isinstance(plan, SitePlan):
@@ -161,7 +165,10 @@ class SiteRules:
             self._knows_length = bool(plan.longest.steps)
             if given and not plan.longest.planned:
                 print_warning(IGNORED)
-            if not self._knows_length:
+            if own.steps > 2 * plan.longest.steps > 0 and bool(own.planned) == bool(plan.longest.planned):
+                self.failure = None if self._request.keeps_training else ClusterError(JOINED_LATE, ExitCode.INCOMPLETE)
+                print_warning(JOINED_LATE)
+            elif not self._knows_length:
                 site.say_once(UNKNOWN)
             elif plan.stride > 1:
                 site.say_once(FOLLOWS.format(plan.stride))

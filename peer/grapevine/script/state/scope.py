@@ -69,7 +69,9 @@ class JoinScope:
         self._optimizers = weakref.WeakSet(optimizers)
         self._baselines = _weak_map()  # of tensors
         self._copies = _weak_map()  # for each parameter of a copy, whether it is older than the block
-        self._originals = _weak_map()  # for each borrowed tensor, its own values and the baseline of the received ones
+        self._originals = (
+            _weak_map()
+        )  # for each borrowed tensor, its own values, the baseline of the received ones, and its group
         self._num_calls = _weak_map()  # of each module, until it is shared
         self._shared = _weak_map()  # the modules whose calls are shared
         self._new_modules = _weak_map()
@@ -99,8 +101,11 @@ class JoinScope:
             ):
                 yield
         finally:
-            for tensor, (original, received) in self._originals.items():
-                if _baseline(tensor) == received:
+            changed = {
+                group for tensor, (_, received, group) in self._originals.items() if _baseline(tensor) != received
+            }
+            for tensor, (original, _, group) in self._originals.items():
+                if group not in changed:
                     overwrite(tensor, original)
             self._originals.clear()
 
@@ -200,12 +205,12 @@ class JoinScope:
             id(each) in trained or not self._copies.get(each, True) or self.is_written(each) for each in tensors
         )
 
-    def borrow(self, tensor: Tensor, value: Tensor) -> None:
-        """Overwrite an untouched copy, which may turn out to be an EMA. If the block never updates it, it gets its values back."""
+    def borrow(self, tensor: Tensor, value: Tensor, group: object) -> None:
+        """Overwrite a tensor of an untouched copy, which may be an EMA. It gets its values back if the block updates none of its group."""
         if not torch.equal(own := tensor.detach().to("cpu", copy=True), value):
             overwrite(tensor, value)
             self._baselines[tensor] = received = _baseline(tensor)
-            self._originals[tensor] = self._originals.get(tensor, (own,))[0], received
+            self._originals[tensor] = self._originals.get(tensor, (own,))[0], received, group
 
     def _trained(self) -> list[Tensor]:
         passed = [each for model in self._models for each in model.parameters()]

@@ -14,6 +14,8 @@ from grapevine.protocols.gossip.scripts.ending import RETURN_SECONDS
 
 #: A site makes at most so many rounds more than a live one.
 LEAD: Final = 2
+#: With local steps, the mean weight of all sites exceeds 1 by at most this much. From a mean of 2, the rounds can diverge.
+MAX_OVERSHOOT: Final = 0.5
 
 Loops = Mapping[int, LoopProgress]
 
@@ -57,7 +59,7 @@ class Lockstep:
         return self._cut_off_at <= now < self._cut_off_at + RETURN_SECONDS
 
 
-def displacement_weight(own: LoopProgress, others: Loops, limit: float) -> float:
+def displacement_weight(own: LoopProgress, others: Loops, limit: float, local_steps: int = 1) -> float:
     """Return the factor for a site's change of the model, so that the plain mean of all models weights the sites by their sizes.
 
     limit: all factors are scaled down until none is larger."""
@@ -69,8 +71,12 @@ def displacement_weight(own: LoopProgress, others: Loops, limit: float) -> float
             sites.append((each.size, each.stride))
         elif each.measured == own.measured:  # the record with its plan has not arrived yet
             sites.append((each.lengths.size(own.lengths), each.lengths.stride(own.lengths)))
-    scale = len(sites) / (sum(size for size, _ in sites) * min(stride for _, stride in sites))
-    return own.size * own.stride * min(scale, limit / max(size * stride for size, stride in sites))
+    total, least = sum(size for size, _ in sites), min(stride for _, stride in sites)
+    # Scaling up the few steps of a small site assumes that a change grows with the steps. Many local steps converge instead.
+    of_small = sum(size for size, stride in sites if stride > least)
+    most = 1 + MAX_OVERSHOOT * total / of_small if local_steps > 1 and of_small else math.inf
+    weights = [len(sites) * size / total * min(stride / least, most) for size, stride in sites]
+    return weights[0] * min(limit / max(weights), 1.0)
 
 
 def last_step(loop: int, others: Loops) -> int | None:

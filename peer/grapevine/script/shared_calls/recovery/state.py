@@ -91,7 +91,7 @@ def restore_state(training: Training, state: Mapping[str, Any]) -> bool:
                 check_constant(tensor, value)
             elif value is not None and value.shape == tensor.shape:
                 if scope is not None and key in untouched and key in state.get("untouched", ()):
-                    scope.borrow(tensor, value)
+                    scope.borrow(tensor, value, key)
                 else:
                     overwrite(tensor, value)
             if tensor.requires_grad and tensor.is_leaf and key in state.get("gradients", ()):
