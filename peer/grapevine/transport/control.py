@@ -35,13 +35,15 @@ class Traffic:
     late_payloads: the number of vectors that arrived after their exchange had ended.
     round_trip_seconds: of the latest ping. NaN before the first one, and while the neighbour does not answer.
     data_plane: how vectors travel over the present link: `grpc`, `local` (shared memory of one machine) or `memory` (within one
-    process)."""
+    process).
+    forwarder: what forwards the bytes of the present link, such as "peer 0" or an address. Empty for a direct link."""
 
     bytes_sent: int = 0
     bytes_received: int = 0
     late_payloads: int = 0
     round_trip_seconds: float = math.nan
     data_plane: str = ""
+    forwarder: str = ""
 
 
 class ControlSender:
