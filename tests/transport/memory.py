@@ -223,7 +223,7 @@ class MemoryTransport(Transport):
         self._listener = listener
         return self._listen
 
-    def donor(self, address: str) -> MemoryDonor:
+    def donor(self, address: str, peer: int) -> MemoryDonor:
         return MemoryDonor(self._network, address)
 
     async def stop(self) -> None:

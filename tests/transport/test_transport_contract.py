@@ -16,7 +16,7 @@ from grpc.aio import StreamStreamCall
 
 from grapevine.members.records import Closed
 from grapevine.transport.base import ExchangeKey, LossReason
-from grapevine.transport.grpc import GrpcStream
+from grapevine.transport.grpc_stream import GrpcStream
 from grapevine.wire import gossip_pb2 as wire
 from tests.transport.memory import MemoryStream
 

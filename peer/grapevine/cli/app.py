@@ -243,11 +243,25 @@ app.command(context_settings={"allow_interspersed_args": False, "ignore_unknown_
 
 @app.command(cls=JoinCommand)
 @with_options(JOIN_OPTIONS)
-def join(config: Config, address: AnyPeer, task: Task = None) -> None:
+def join(config: Config, address: AnyPeer, task: Task = None, announce: script.Announce = None) -> None:
     """Join a running cluster with a new machine, which takes the place of a missing peer."""
     from grapevine.cli.join import join
 
-    join(address, config, console, task)
+    join(address, config, console, task, announce)
+
+
+@app.command()
+def forward(
+    listen: Annotated[
+        str, typer.Option("--listen", metavar="HOST:PORT", help="Where to accept connections")
+    ] = "0.0.0.0:7000",
+    secret_file: SecretFile = None,
+    certificates: Certificates = None,
+) -> None:
+    """Connect scripts on hosts behind NAT or firewalls, from a reachable host without a GPU or data."""
+    from grapevine.cli.forward import forward
+
+    run_loop(forward(listen, _keyrings(listen, secret_file, certificates)[0]))
 
 
 @app.command()

@@ -24,12 +24,13 @@ from grapevine.system.event_loop import run_loop
 from grapevine.system.exit_codes import ExitCode, Fatal
 
 
-def join(address: str, own: Config, console: Console, task: str | None = None) -> None:
+def join(address: str, own: Config, console: Console, task: str | None = None, announce: str | None = None) -> None:
     """Run a new peer of a running cluster on this machine. Raise Fatal or ConfigError.
 
     address: the address of any peer of the cluster. own: the options that the user set for this machine. task: the name of a task whose
-    code the user allows to run here; built-in tasks need no permission."""
-    check_address(address)
+    code the user allows to run here; built-in tasks need no permission. announce: the public address of this machine."""
+    for each in filter(None, (address, announce)):
+        check_address(each)
     chosen = find_keyring(own.certificates, own.secret_file, os.environ)
     if chosen is None and not is_local(address) and sys.stdin.isatty():
         chosen = find_keyring(None, None, {VARIABLE: getpass("Secret of the cluster (not shown): ")})
@@ -48,7 +49,11 @@ def join(address: str, own: Config, console: Console, task: str | None = None) -
         reporter.emit(f"another machine took slot {slot}; trying the next empty slot", "slot-taken", slot=slot)
 
     with reporter.until_interrupted():
-        run_loop(SlotSearch([address], chosen, on_taken=on_taken).run(own.model_dump(exclude_unset=True), run))
+        run_loop(
+            SlotSearch([address], chosen, on_taken=on_taken, announce=announce).run(
+                own.model_dump(exclude_unset=True), run
+            )
+        )
 
 
 def invite(address: str, chosen: Keyring | None, console: Console) -> None:
@@ -58,7 +63,7 @@ def invite(address: str, chosen: Keyring | None, console: Console) -> None:
     keyring, status, invitation = answer = run_loop(request_invitation(address, keyrings_for(address, chosen)))
     if not invitation.empty_slots:
         raise Fatal(ExitCode.REFUSED, no_slot(address, answer))
-    reachable = invitation.addresses[status.peer] or address
+    reachable = address if status.only_forwards else invitation.addresses[status.peer] or address
     lines = [
         f"{len(invitation.empty_slots)} of {status.num_peers} slots of run {name_of(status.run)!r} are empty. "
         "To take one with a new machine:"

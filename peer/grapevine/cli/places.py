@@ -113,8 +113,9 @@ def check_place(given: Mapping[str, Any], *, has_hosts: bool, has_tasks: bool) -
         raise ConfigError("--hostfile: use either this option or --hosts")
     if has_hosts and given["join"]:
         raise ConfigError("--join: with --hosts, the hosts find each other; leave it out")
-    if given["listen"] is not None and not given["join"]:
-        raise ConfigError("--listen: this option needs --join, with the address that the other machines use")
+    for name in ("listen", "announce"):
+        if given[name] is not None and not given["join"]:
+            raise ConfigError(f"--{name}: this option needs --join, with the address that the other machines use")
     for name in ONLY_WITH_HOSTS:
         if given[name] and not has_hosts:
             raise ConfigError(f"--{name}: this option needs --hosts or --hostfile, before the script {given['script']}")

@@ -104,6 +104,15 @@ KeepTraining = Annotated[
         rich_help_panel=GOSSIP,
     ),
 ]
+Announce = Annotated[
+    str | None,
+    typer.Option(
+        "--announce",
+        metavar="HOST:PORT",
+        help="Public address of this host, if a router or a container maps it to --listen. Other peers then need no forwarder to reach it",
+        rich_help_panel=MACHINES,
+    ),
+]
 TrustOptimizer = Annotated[
     bool | None,
     switch(
@@ -158,6 +167,7 @@ def run(
     env: places.Env = None,
     port: places.Port = None,
     join: Join = None,
+    announce: Announce = None,
     module: Annotated[bool, switch("-m", "SCRIPT is a module, as in python -m")] = False,
     torchrun: Torchrun = None,
     log_dir: LogDir = None,
@@ -214,7 +224,7 @@ def _check_cluster(options: ScriptOptions, addresses: Sequence[str], num_loops: 
         raise ConfigError(f"--local: a cluster has at most {SLOTS} machines, not {num_loops}")
     if num_loops > given.get("peers", num_loops):
         raise ConfigError(f"--peers: this number counts all processes, so it must be at least {num_loops}")
-    for address in (*addresses, *filter(None, [given.get("listen")])):
+    for address in (*addresses, *filter(None, [given.get("listen"), given.get("announce")])):
         check_address(address)
     if (file := given.get("secret_file")) is not None and not Path(file).is_file():
         raise ConfigError(f"--secret-file: there is no file {file}; `grapevine secret {file}` creates one")

@@ -47,7 +47,7 @@ _TEXTS: Final = {
     "whole_batches": "Each machine computes whole batches of its own: the steps get better, not shorter. Selects --split loader",
     "checkpoint": "Save the training regularly in this folder. After all machines have stopped, the same command continues it",
     "checkpoint_every": f"Seconds between two checkpoints (default: {CHECKPOINT_SECONDS:g}, and more if saving takes long)",
-    "listen": "Only for the first machine, if a router or a container passes connections on to it: the HOST:PORT at which they arrive",
+    "listen": "The HOST:PORT at which the connections to --announce arrive; without that option, those to the first address of --join",
     "log_level": "Level of the daemon's log: debug, info, warning, error. info shows each new plan and leader (default: error)",
     "log_format": "Format of the daemon's log: text or json (default: text)",
     "tracing": "Export each new plan and leader, or the rounds of gossip, as OpenTelemetry spans. Needs grapevine-train[tracing]",

@@ -83,6 +83,8 @@ class Neighbors:
         """Store new addresses, and connect to the wanted peers among them. Empty addresses are ignored."""
         new = {slot: address for slot, address in addresses.items() if address and self.addresses.get(slot) != address}
         self.addresses |= new
+        if new:
+            self._transport.set_members(self.addresses)
         if moved := {slot: new[slot] for slot in self.wanted & new.keys()}:
             self._transport.connect(moved)
 

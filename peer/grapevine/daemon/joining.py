@@ -224,6 +224,7 @@ class Joining:
             if has_links or is_training or (self.expected or self._config.min_peers) != 1:
                 missing = missing[:INTRODUCE_TO]
             answers = await asyncio.gather(*(self._introduce_to(j) for j in missing))
+            has_links |= bool(self._transport.linked())
             self._is_alone = not has_links and not any(answers) and addresses == self._neighbors.addresses
 
     async def keep_calling_first(self) -> None:
@@ -242,7 +243,7 @@ class Joining:
         if slot not in self._neighbors.addresses:
             return False
         try:
-            async with self._transport.donor(self._neighbors.addresses[slot]) as donor:
+            async with self._transport.donor(self._neighbors.addresses[slot], slot) as donor:
                 members = await donor.introduce(self._transport.identity, self._coordination.members.own)
         except PeerUnreachable:
             return False
@@ -285,7 +286,7 @@ class Joining:
     async def _state_of(self, rival: Member) -> int | None:
         """Return the state of another process that has the same peer id. Return None if it does not answer."""
         try:
-            async with self._transport.donor(rival.address) as donor:
+            async with self._transport.donor(rival.address, rival.slot) as donor:
                 status = await donor.status()
         except PeerUnreachable:
             return None

@@ -146,7 +146,7 @@ class Snapshots:
 
     async def fetch(self, peer: int) -> Snapshot:
         """Copy the snapshot of another peer. Raises PeerUnreachable, or BadSnapshot if it is invalid."""
-        async with self._control.transport.donor(self._control.neighbors.addresses[peer]) as donor:
+        async with self._control.transport.donor(self._control.neighbors.addresses[peer], peer) as donor:
             packed = await donor.complete_snapshot(self.max_bytes, timeout=self._config.round_timeout)
         return await asyncio.to_thread(unpack, packed)
 

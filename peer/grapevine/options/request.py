@@ -38,6 +38,7 @@ class ClusterRequest(NamedTuple):
     options: Mapping[str, Any] = {}
     num_loops: int = 1
     listen: str | None = None
+    announce: str | None = None
     seed: int | None = None
     short_seconds: float = 0.0
     split: str | None = None

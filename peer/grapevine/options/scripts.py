@@ -136,6 +136,7 @@ class ScriptOptions:
             options,
             num_loops=num_loops,
             listen=given.get("listen"),
+            announce=given.get("announce"),
             run=given.get("run"),
             split=given.get("split"),
             whole_batches=given.get("whole_batches", False),

@@ -29,6 +29,7 @@ KUBERNETES_URL = re.compile(r"(tcp|udp|sctp)://\S+:\d+$")
 #: The options of `grapevine run` that no task has: those that `grapevine.join` has too, and those that start processes.
 ONLY_OF_SCRIPTS = (
     *("split", "min_batch_norm", "full_precision", "resume_changed"),
+    "announce",
     *("torchrun", "mix_gradients", "site_steps", "keep_training", "trust_optimizer", "freeze_batch_norm"),
 )
 OF_LAUNCHERS = (

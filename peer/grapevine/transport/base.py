@@ -40,6 +40,9 @@ if TYPE_CHECKING:
 #: How long this peer refuses a process that has sent invalid data: after the first fault, and at most. Each fault multiplies the time by 4.
 FAULT_SECONDS: Final = (1.0, 60.0)
 
+#: While a link is forwarded, the peers try a direct one after each such pause.
+DIRECT_RETRY_SECONDS: Final = 30.0
+
 FLUSH_SECONDS: Final = 0.3
 """How long `stop` waits until a remote peer has read the last control messages."""
 
@@ -83,8 +86,8 @@ class Transport(ABC):
         """Start to accept connections. Return the address of this peer as "host:port". Raises OSError if the port is in use."""
 
     @abstractmethod
-    def donor(self, address: str) -> PeerClient:
-        """Return a client for requests to the peer at that address. The caller must close it."""
+    def donor(self, address: str, peer: int) -> PeerClient:
+        """Return a client for requests to a peer, at that address or else through a forwarder. The caller must close it."""
 
     @abstractmethod
     async def _connect_once(self, peer: int, address: str) -> bool:
@@ -106,6 +109,13 @@ class Transport(ABC):
             if (old := self._connectors.pop(peer, None)) is not None:
                 old.cancel()
             self._connectors[peer] = self._spawn(self._keep_connected(peer), f"connect to peer {peer}")
+
+    def set_members(self, addresses: Mapping[int, str]) -> None:  # noqa: B027
+        """Set the addresses of all known peers, also those that are no neighbours. Any of them can be a forwarder."""
+
+    def num_unauthenticated(self) -> int:
+        """Return how many connections have made no authenticated request."""
+        return 0
 
     def linked(self) -> Collection[int]:
         return self._links.keys()
@@ -202,12 +212,13 @@ class Transport(ABC):
         token: int,
         *,
         socket_name: str = "",
+        forwarder: str = "",
         certificate_names: Collection[str] | None = None,
     ) -> Handshake | None:
         """Perform the handshake on a new connection, without a time limit. Return None after a refusal. Raises `StreamClosed`.
 
         expected_peer, certificate_names: see `check_hello`. token: `Handshake.tag_in`."""
-        await stream.write(handshake.encode_hello(self.identity, token))
+        await stream.write(handshake.encode_hello(self.identity, token, forwarder))
         message = handshake.parse_control(await stream.read())
         if message is None or message.WhichOneof("body") != "hello":
             invalid = Refusal("hello", "the first message of the remote peer is not a valid hello")
@@ -237,6 +248,7 @@ class Transport(ABC):
             grace_seconds=self.grace_seconds,
             socket_name=wire.ControlMessage.FromString(bytes(answer)).verdict.socket_name,
             is_from_lower=(expected_peer is None) == (remote.peer < self.identity.peer),
+            forwarder=forwarder or handshake.forwarder_in(hello),
         )
 
     def _report_refusal(self, peer: int | None, refusal: Refusal) -> None:
@@ -292,7 +304,7 @@ class Transport(ABC):
         if (old := self._links.get(peer)) is not None:
             self._remove_link(old, "replaced by a newer link")
         traffic = self._traffic.setdefault(peer, Traffic())
-        traffic.data_plane = plane
+        traffic.data_plane, traffic.forwarder = plane, session.forwarder
         link = Link(session, control, frames, self._listener, traffic, self._oldest_valid, local_control)
         self._links[peer] = link
         if over is not None:
@@ -306,12 +318,12 @@ class Transport(ABC):
     async def _is_redundant(self, session: Handshake) -> bool:
         """Return whether a new link is not needed, because there is another one to the same process that must be kept.
 
-        This happens when both peers connect at about the same time. Both then keep the link that the peer with the lower id has opened. If
+        This happens when both peers connect at about the same time. Both then keep the direct link, or else that from the lower id. If
         each peer kept the newer link, they could choose different ones, and both links would end."""
         old = self._links.get(session.peer)
-        if old is None or old.session.process != session.process or session.is_from_lower:
+        if old is None or old.session.process != session.process:
             return False
-        return old.session.is_from_lower and await old.control.is_alive(3 * self._connect_seconds)
+        return old.session.preference > session.preference and await old.control.is_alive(3 * self._connect_seconds)
 
     def _remove_link(self, link: Link, reason: str) -> None:
         """Close a link and notify the listener. Do nothing if the link has been removed before."""
@@ -340,7 +352,9 @@ class Transport(ABC):
             if peer < self.identity.peer:
                 await asyncio.sleep(self._connect_seconds)
             while (link := self._links.get(peer)) is not None:
-                await asyncio.wait([link.down])
+                await asyncio.wait([link.down], timeout=DIRECT_RETRY_SECONDS if link.session.forwarder else None)
+                if not link.down.done():
+                    break
             addresses = self._addresses[peer]
             was_up = await self._connect_once(peer, addresses[attempt % len(addresses)])
             delay = FIRST_BACKOFF_SECONDS if was_up else min(2 * delay, LAST_BACKOFF_SECONDS)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import Callable, Iterable
+from contextlib import AsyncExitStack, suppress
 from typing import TYPE_CHECKING, Self, TypeVar
 
 import grpc
@@ -12,11 +13,12 @@ import grpc.aio
 from google.protobuf.message import Message
 
 from grapevine.members.records import Member
-from grapevine.security.certificates import Credentials
+from grapevine.security.certificates import ANY_MEMBER, Credentials
 from grapevine.security.keyring import Keyring
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.transport.codec import Assembly, DType, ExchangeKey, Malformed, decode
-from grapevine.transport.grpc_channel import open_channel, refusal_of
+from grapevine.transport.forwarding.tunnel import is_route, local_end, route_to
+from grapevine.transport.grpc_channel import TUNNEL_FACTOR, open_channel, refusal_of
 from grapevine.transport.handshake import Identity, Refusal
 from grapevine.transport.pinning import certificate_to_pin, revoked_server
 from grapevine.transport.records import to_wire, valid_members
@@ -47,17 +49,35 @@ class NotAdmitted(PeerUnreachable):
     """Raised when a peer and this process do not accept each other's certificates, usually because they have different secrets."""
 
 
+class EmptyForwarder(PeerUnreachable):
+    """Raised when a standalone forwarder answers, but has no peers. keyring: the one that it has accepted."""
+
+    def __init__(self, address: str, keyring: Keyring) -> None:
+        super().__init__(f"no peer is connected to the forwarder at {address}")
+        self.keyring = keyring
+
+
 async def connect(
     address: str, keyrings: Iterable[Keyring], timeout: float, *, connect_seconds: float | None = None
 ) -> tuple[PeerClient, wire.StatusReply]:
     """Return (a client for the peer at an address, its status). The secrets are tried in order, each for `timeout` seconds.
 
-    connect_seconds: how much of this time the connection may need; by default all of it."""
+    connect_seconds: how much of this time the connection may need; by default all of it.
+
+    At a standalone forwarder, this connects to its oldest peer. The fields of the status about forwarding are those of the forwarder."""
     refusal = PeerUnreachable(f"there is no secret for the peer at {address}")
     for keyring in keyrings:
         client = PeerClient(address, keyring.credentials(), connect_seconds or timeout)
         try:
-            return client, await client.status(timeout)
+            status = await client.status(timeout)
+            if status.only_forwards:
+                if not (peers := status.forwarded_peers):
+                    raise EmptyForwarder(address, keyring)
+                await client.close()
+                client = PeerClient(route_to(peers[0], address), client.credentials, connect_seconds or timeout)
+                status = await client.status(timeout)
+                status.only_forwards, status.forwarded_peers[:] = True, peers
+            return client, status
         except BaseException as error:
             await client.close()
             if not isinstance(error, NotAdmitted):
@@ -70,12 +90,18 @@ class PeerClient:
     """Sends requests to one peer, all on the same event loop. It connects with the first one. All requests raise PeerUnreachable.
 
     connect_seconds: how long an attempt to connect may take, at least CONNECT_SECONDS. Then a request fails, even if it has time left.
+    address: HOST:PORT, or a route through a forwarder. fallbacks: further ones, if the first connection fails.
+    name: what the certificate of the peer must contain.
     on_revoked: called when a request fails because the certificate of either side is revoked."""
 
     def __init__(self, address: str, credentials: Credentials, connect_seconds: float = 0.0) -> None:
         self.credentials = credentials
         self.on_revoked: Callable[[Refusal], None] = lambda refusal: None
+        self.name = ANY_MEMBER
+        self.fallbacks: list[str] = []
         self._address = address
+        self._dialed: str | None = None  # the address itself, or the local end of its route
+        self._tunnel = AsyncExitStack()
         self._connect_seconds = max(connect_seconds, CONNECT_SECONDS)
         self._channel: grpc.aio.Channel | None = None
         self._pinned: bytes | None = None
@@ -86,6 +112,10 @@ class PeerClient:
 
     async def invitation(self, timeout: float = REQUEST_SECONDS) -> wire.Invitation:
         return await self._call("Invite", wire.InviteRequest(), wire.Invitation, timeout)
+
+    async def claim(self) -> bool:
+        """Ask a standalone forwarder whether this process may begin a run."""
+        return (await self._call("Claim", wire.ClaimRequest(), wire.ClaimReply, REQUEST_SECONDS)).may_begin
 
     async def introduce(self, identity: Identity, member: Member) -> list[Member]:
         """Send the record of this peer. Return all records that the remote peer has, its own first."""
@@ -131,6 +161,11 @@ class PeerClient:
         return content
 
     async def close(self) -> None:
+        await self._close_channel()
+        self._dialed = None
+        await self._tunnel.aclose()
+
+    async def _close_channel(self) -> None:
         channel, self._channel = self._channel, None
         if channel is not None:
             await channel.close()
@@ -192,22 +227,57 @@ class PeerClient:
             call.cancel()
 
     async def _open_channel(self) -> grpc.aio.Channel:
-        """Return the channel. With a revocation list, first check the certificate of the peer, which may have a new one by now."""
+        """Return the channel to the first address that works, or else to the last one."""
         async with self._opening:
-            is_ready = self._channel is not None and self._channel.get_state() is grpc.ChannelConnectivity.READY
-            if not (is_ready and self._pinned) and (pinned := await self._fetch_certificate()) != self._pinned:
+            while self.fallbacks:
+                with suppress(PeerUnreachable):
+                    if await self._becomes_ready(await self._checked_channel()):
+                        break
                 await self.close()
-                self._pinned = pinned
-            self._check_revocation()
-            if self._channel is None:
-                self._channel = open_channel(
-                    self._address, self.credentials, timeout=self._connect_seconds, pinned=self._pinned
-                )
-            return self._channel
+                self._address = self.fallbacks.pop(0)
+            channel = await self._checked_channel()
+            if is_route(self._address):  # the time limit of a request does not allow for opening a tunnel
+                await self._becomes_ready(channel)
+            return channel
 
-    async def _fetch_certificate(self) -> bytes | None:
+    async def _becomes_ready(self, channel: grpc.aio.Channel) -> bool:
+        waiting = grpc.ChannelConnectivity.IDLE, grpc.ChannelConnectivity.CONNECTING
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self._opening_seconds):
+                while (state := channel.get_state(try_to_connect=True)) in waiting:
+                    await channel.wait_for_state_change(state)
+        return channel.get_state() is grpc.ChannelConnectivity.READY
+
+    @property
+    def _opening_seconds(self) -> float:
+        return self._connect_seconds * (TUNNEL_FACTOR if is_route(self._address) else 1)
+
+    async def _checked_channel(self) -> grpc.aio.Channel:
+        """Return the channel. With a revocation list, first check the certificate of the peer, which may have a new one by now."""
+        if self._dialed is None:
+            self._dialed = await self._tunnel.enter_async_context(
+                local_end(self._address, self.credentials, self._connect_seconds)
+            )
+        dialed = self._dialed
+        is_ready = self._channel is not None and self._channel.get_state() is grpc.ChannelConnectivity.READY
+        if not (is_ready and self._pinned) and (pinned := await self._fetch_certificate(dialed)) != self._pinned:
+            await self._close_channel()
+            self._pinned = pinned
+        self._check_revocation()
+        if self._channel is None:
+            self._channel = open_channel(
+                dialed,
+                self.credentials,
+                self.name,
+                self._connect_seconds,
+                self._pinned,
+                is_tunneled=is_route(self._address),
+            )
+        return self._channel
+
+    async def _fetch_certificate(self, dialed: str) -> bytes | None:
         try:
-            return await certificate_to_pin(self._address, self.credentials, self._connect_seconds)
+            return await certificate_to_pin(dialed, self.credentials, self._opening_seconds)
         except OSError as error:
             if (refusal := refusal_of(self._address, str(error))) is not None:
                 raise NotAdmitted(refusal.sentence) from error

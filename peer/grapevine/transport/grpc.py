@@ -13,13 +13,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import secrets
 import struct
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, NoReturn, Protocol, TypeAlias
+from typing import Any, Final, Protocol, TypeAlias
 
 import grpc
 import grpc.aio
@@ -29,14 +29,21 @@ from torch import Tensor
 from grapevine.members.digest import NO_DIGEST
 from grapevine.members.records import Member
 from grapevine.security.certificates import Credentials, peer_name
+from grapevine.security.keyring import is_local
 from grapevine.transport.base import Listener, Transport
 from grapevine.transport.client import PACKAGE_SERVICE, PeerClient
 from grapevine.transport.codec import DType, ExchangeKey, encode_frames
 from grapevine.transport.exchange import byte_view
-from grapevine.transport.grpc_channel import listen_error, open_channel, refusal_of, server_credentials, server_options
+from grapevine.transport.forwarding.fallback import Fallback
+from grapevine.transport.forwarding.forwarder import MAX_CALLS, REVOCATION_SECONDS, Forwarder
+from grapevine.transport.forwarding.registrations import Registrations, Route
+from grapevine.transport.forwarding.tunnel import local_end, route_to
+from grapevine.transport.grpc_channel import open_channel, refusal_of
+from grapevine.transport.grpc_server import Handshakes, start_server
+from grapevine.transport.grpc_stream import Call, Context, GrpcStream, certificate_names, client_certificate, end
 from grapevine.transport.handshake import Handshake, Identity, Refusal
 from grapevine.transport.local import LocalConnection, LocalSocket, connect_local
-from grapevine.transport.message_stream import Bytes, SlowNetwork, StreamClosed
+from grapevine.transport.message_stream import SlowNetwork, StreamClosed
 from grapevine.transport.pinning import REVOKED, certificate_to_pin, revoked_server
 from grapevine.transport.records import to_wire, valid_members
 from grapevine.wire import gossip_pb2 as wire
@@ -54,25 +61,13 @@ SPARE_CALLS: Final = 1024
 SNAPSHOT_WRITE_SECONDS: Final = 60.0
 """The time limit for sending one frame of a snapshot, after which the call ends. A frame has up to 2 MiB, and connections can be slow."""
 
-REVOCATION_SECONDS: Final = 1.0
-"""How often the certificate of each open link is checked against the revocation list."""
-
-Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
-
-Call: TypeAlias = grpc.aio.StreamStreamCall[bytes, bytes]
+ROUTING_SECONDS: Final = 0.25
+"""How often a peer renews its registrations at forwarders, and looks for routes that can replace missing links."""
 
 ExpectedStreams: TypeAlias = dict[int, "asyncio.Future[GrpcStream | LocalConnection]"]
 """The streams for vectors that remote peers will open after their handshakes, by session token."""
 
 _TOKEN = struct.Struct("<Q")
-
-
-def _is_error(record: logging.LogRecord) -> bool:
-    """gRPC logs a traceback if a client disappears while the server ends its call. Peers may leave at any time."""
-    return not (record.exc_info and type(record.exc_info[1]).__name__ == "ExecuteBatchError")
-
-
-logging.getLogger("grpc._cython.cygrpc").addFilter(_is_error)
 
 
 class PeerService(Protocol):
@@ -104,7 +99,9 @@ class PeerService(Protocol):
 
 
 class GrpcTransport(Transport):
-    """listen: the "host:port" at which other peers can connect to this one. Port 0 selects a free port."""
+    """listen: the "host:port" at which other peers can connect to this one. Port 0 selects a free port.
+
+    forwarders: addresses at which it registers besides those of other peers (forwarding/)."""
 
     def __init__(
         self,
@@ -115,6 +112,7 @@ class GrpcTransport(Transport):
         credentials: Credentials,
         timeout: float = 2.0,
         network: SlowNetwork | None = None,
+        forwarders: Sequence[str] = (),
     ) -> None:
         super().__init__(identity, timeout=timeout, network=network)
         self._timeout = timeout
@@ -122,6 +120,17 @@ class GrpcTransport(Transport):
         self._service = service
         self._credentials = credentials
         self._server: grpc.aio.Server | None = None
+        self._tunnel_server: asyncio.Task[tuple[grpc.aio.Server, int]] | None = None
+        self._handshakes = Handshakes()
+        self._forwarder = Forwarder(
+            credentials,
+            lambda sentence: self._listener.on_refused(None, "forwarding", sentence),
+            identity.run,
+            identity.peer,
+        )
+        own = wire.Registration(run=identity.run, peer=identity.peer)
+        self._registrations = Registrations(own, credentials, timeout, forwarders, self._tunnel_port)
+        self._routing: asyncio.Task[None] | None = None
         self._tls_refused: set[int] = set()  # peers whose TLS error has been reported already
         self._expected_streams: ExpectedStreams = {}
         self._local_socket = LocalSocket(self._expected_streams)
@@ -130,29 +139,45 @@ class GrpcTransport(Transport):
 
     async def start(self, listener: Listener) -> str:
         self._listener = listener
-        server = grpc.aio.server(
-            options=server_options(self._timeout), maximum_concurrent_rpcs=2 * self.identity.num_peers + SPARE_CALLS
-        )
-        server.add_generic_rpc_handlers((self._methods(),))
-        try:
-            port = server.add_secure_port(self._listen, server_credentials(self._credentials))
-        except RuntimeError:
-            raise listen_error(self._listen) from None
-        await server.start()
-        self._server = server
+        self._server, port = await self._start_server(self._listen, self._timeout)
         if self._slow_network is None and sys.platform == "linux":
             await self._local_socket.start()
-        return f"{self._listen.rpartition(':')[0]}:{port}"
+        self._listen = f"{self._listen.rpartition(':')[0]}:{port}"
+        return self._listen
 
-    def donor(self, address: str) -> PeerClient:
+    def set_members(self, addresses: Mapping[int, str]) -> None:
+        own = addresses.get(self.identity.peer)
+        self._registrations.set_members(
+            each for _, each in sorted(addresses.items()) if each != own and not is_local(each)
+        )
+        if self._routing is None and self._server is not None and self._registrations.has_candidates:
+            self._routing = self._spawn(self._keep_routing(), "route through forwarders")
+
+    def donor(self, address: str, peer: int) -> PeerClient:
+        routes = [each.address for each in self._registrations.routes(peer)]
+        if peer in self._forwarder.peers:
+            here = self._listen.replace("0.0.0.0:", "127.0.0.1:") if self._listen.startswith("0.") else self._listen
+            routes.append(route_to(peer, here.replace("[::]", "[::1]")))
+        link = self._links.get(peer)
+        if routes and link is not None and link.session.forwarder:
+            address = routes.pop(0)
         client = PeerClient(address, self._credentials)
-        peer = next((peer for peer, known in self._addresses.items() if address == known[0]), None)
         client.on_revoked = partial(self._report_refusal, peer)
+        if routes:  # hosts behind different routers can have the same address
+            client.name, client.fallbacks = peer_name(peer), routes[:2]
         return client
 
+    def num_unauthenticated(self) -> int:
+        return self._handshakes.num_failed(time.monotonic())
+
     async def stop(self) -> None:
+        if self._routing is not None:
+            self._routing.cancel()
         await super().stop()
+        await self._registrations.close()
         self._local_socket.close()
+        if self._tunnel_server is not None:
+            await (await self._tunnel_server)[0].stop(0)
         if self._server is not None:
             await self._server.stop(0.2)
             self._server = None
@@ -164,7 +189,30 @@ class GrpcTransport(Transport):
 
     # connecting
 
-    async def _connect_once(self, peer: int, address: str) -> bool:
+    async def _keep_routing(self) -> None:
+        """Connect through a forwarder to each neighbour without a link. Direct attempts go on meanwhile, and their links win."""
+        fallback, attempts = Fallback(self.identity.peer), dict[int, asyncio.Task[None]]()
+
+        async def connect(peer: int, route: Route) -> None:
+            try:
+                async with local_end(route.address, self._credentials, self._timeout) as address:
+                    await self._connect_once(peer, address, route.forwarder)
+            finally:
+                del attempts[peer]
+
+        try:
+            while True:
+                self._registrations.renew(now := time.monotonic())
+                missing = self._addresses.keys() - self._links.keys() - attempts.keys()
+                missing -= set(self._forwarder.peers)  # these peers can connect directly
+                for peer, route in fallback.choose({j: self._registrations.routes(j) for j in missing}, now).items():
+                    attempts[peer] = self._spawn(connect(peer, route), f"connect to {route.address}")
+                await asyncio.sleep(ROUTING_SECONDS)
+        finally:
+            for peer in attempts.keys() - self._links.keys():
+                attempts[peer].cancel()
+
+    async def _connect_once(self, peer: int, address: str, forwarder: str = "") -> bool:
         try:
             pinned = await certificate_to_pin(address, self._credentials, self._handshake_seconds)
         except OSError as error:
@@ -174,14 +222,16 @@ class GrpcTransport(Transport):
             self._report_once(peer, Refusal("revoked", revoked_server(address)))
             return False
         async with contextlib.AsyncExitStack() as cleanup:
-            channel = open_channel(address, self._credentials, peer_name(peer), self._timeout, pinned)
+            channel = open_channel(
+                address, self._credentials, peer_name(peer), self._timeout, pinned, is_tunneled=bool(forwarder)
+            )
             cleanup.push_async_callback(channel.close)
             try:
                 async with asyncio.timeout(self._handshake_seconds):
                     await self._wait_until_connected(channel, peer, address)
                     control = GrpcStream(channel.stream_stream(CONTROL)(wait_for_ready=True))
                     cleanup.callback(control.close)
-                    session = await self._handshake(control, peer, secrets.randbits(64))
+                    session = await self._handshake(control, peer, secrets.randbits(64), forwarder=forwarder)
                     if session is None:
                         return False
                     frames = await self._open_frames(channel, session)
@@ -198,8 +248,8 @@ class GrpcTransport(Transport):
 
     async def _open_frames(self, channel: grpc.aio.Channel, session: Handshake) -> GrpcStream | LocalConnection:
         """Open the connection for vectors: a local one if that is possible. Raises `StreamClosed` if the remote peer refuses it."""
-        is_local = session.socket_name and self._local_socket.name
-        if is_local and (local := await connect_local(session.socket_name, session.tag_out)) is not None:
+        has_socket = session.socket_name and self._local_socket.name
+        if has_socket and (local := await connect_local(session.socket_name, session.tag_out)) is not None:
             return local
         call: Call = channel.stream_stream(EXCHANGE)(metadata=((SESSION_KEY, _TOKEN.pack(session.tag_out)),))
         await call.initial_metadata()
@@ -257,6 +307,19 @@ class GrpcTransport(Transport):
 
     # accepting
 
+    async def _start_server(self, listen: str, timeout: float | None) -> tuple[grpc.aio.Server, int]:
+        handlers, max_calls = (
+            (self._methods(), self._forwarder.handler()),
+            2 * self.identity.num_peers + SPARE_CALLS + MAX_CALLS,
+        )
+        return await start_server(listen, self._credentials, handlers, max_calls, timeout, self._handshakes)
+
+    async def _tunnel_port(self) -> int:
+        """Return the port of a second server for forwarded connections, which sends no keepalive pings."""
+        if self._tunnel_server is None:
+            self._tunnel_server = asyncio.create_task(self._start_server("127.0.0.1:0", None))
+        return (await asyncio.shield(self._tunnel_server))[1]
+
     def _methods(self) -> grpc.GenericRpcHandler:
         def checked(answer: Callable[[Any, Context], Awaitable[Any]]) -> Any:
             async def check_and_answer(request: Any, context: Context) -> Any:
@@ -279,8 +342,8 @@ class GrpcTransport(Transport):
         return grpc.method_handlers_generic_handler(PACKAGE_SERVICE, methods)
 
     async def _refuse_if_revoked(self, context: Context) -> None:
-        if self._credentials.is_revoked(_certificate(context)):
-            names = _certificate_names(context)
+        if self._credentials.is_revoked(client_certificate(context)):
+            names = certificate_names(context)
             self._report_revoked(next((i for i in range(self.identity.num_peers) if peer_name(i) in names), None))
             await end(context, grpc.StatusCode.PERMISSION_DENIED, REVOKED)
 
@@ -291,12 +354,12 @@ class GrpcTransport(Transport):
         frame_stream = self._expected_streams[token] = asyncio.get_running_loop().create_future()
         try:
             async with asyncio.timeout(self._handshake_seconds):
-                name, names = self._local_socket.name, _certificate_names(context)
+                name, names = self._local_socket.name, certificate_names(context)
                 session = await self._handshake(control, None, token, socket_name=name, certificate_names=names)
                 if session is None:
                     return
                 frames = await frame_stream
-            await self._run_streams(session, control, frames, _certificate(context))
+            await self._run_streams(session, control, frames, client_certificate(context))
         except StreamClosed:
             return
         except TimeoutError:
@@ -322,18 +385,20 @@ class GrpcTransport(Transport):
         await frames.over
 
     async def _status(self, _request: wire.StatusRequest, _context: Context) -> wire.StatusReply:
-        return self._service.status()
+        reply = self._service.status()
+        reply.forwarded_peers[:] = self._forwarder.peers
+        return reply
 
     async def _invite(self, _request: wire.InviteRequest, _context: Context) -> wire.Invitation:
         return self._service.invitation()
 
     async def _introduce(self, request: wire.IntroduceRequest, context: Context) -> wire.IntroduceReply:
         members = valid_members([request.member], self.identity.num_peers)
-        if members and peer_name(members[0].slot) in _certificate_names(context):
+        if members and peer_name(members[0].slot) in certificate_names(context):
             self._service.on_caller(members[0], request.run)
         if request.run != self.identity.run or not members:
             await end(context, grpc.StatusCode.FAILED_PRECONDITION, f"this peer belongs to run {self.identity.run!r}")
-        if peer_name(members[0].slot) not in _certificate_names(context):
+        if peer_name(members[0].slot) not in certificate_names(context):
             await end(context, grpc.StatusCode.PERMISSION_DENIED, "the certificate names another peer")
         answer = self._service.introduce(members[0])
         return wire.IntroduceReply(members=to_wire(member._replace(digest=NO_DIGEST) for member in answer).members)
@@ -365,63 +430,3 @@ class GrpcTransport(Transport):
                         await context.write(message)
         except TimeoutError:
             await end(context, grpc.StatusCode.DEADLINE_EXCEEDED, "the client did not read the snapshot in time")
-
-
-def _certificate(context: Context) -> bytes:
-    """Return the TLS certificate of the client in PEM format."""
-    return b"".join(context.auth_context().get("x509_pem_cert", ()))
-
-
-def _certificate_names(context: Context) -> frozenset[str]:
-    """Return the names in the TLS certificate of the client. One of them contains the id of the peer."""
-    return frozenset(name.decode() for name in context.auth_context().get("x509_subject_alternative_name", ()))
-
-
-class GrpcStream:
-    """One end of a gRPC stream: a call of this peer, or the context of a call that it serves.
-
-    over: is done after `close`. gRPC ends a stream when the method that serves it returns, so that method waits for this future."""
-
-    def __init__(self, call: Call | Context) -> None:
-        self._call = call
-        self.over: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-
-    async def read(self) -> bytes:
-        try:
-            message = await self._call.read()
-        except (grpc.RpcError, grpc.aio.BaseError) as error:
-            raise _closed_by(error) from error
-        if not isinstance(message, bytes):
-            raise StreamClosed("the remote peer closed the stream")
-        return message
-
-    async def wait_for_room(self, num_bytes: int) -> None:
-        """Return at once, because `write` copies the message before it waits."""
-
-    async def write(self, *parts: Bytes) -> None:
-        try:
-            await self._call.write(b"".join(parts))
-        except (grpc.RpcError, grpc.aio.BaseError, asyncio.InvalidStateError) as error:
-            raise _closed_by(error) from error
-
-    def close(self) -> None:
-        if isinstance(self._call, grpc.aio.StreamStreamCall):
-            self._call.cancel()
-        elif not self.over.done():
-            self.over.set_result(None)
-
-
-def _closed_by(error: BaseException) -> StreamClosed:
-    if not isinstance(error, grpc.aio.AioRpcError):
-        return StreamClosed("the gRPC stream failed")
-    # gRPC reports a message that is too large only to the peer that opened the stream.
-    is_oversized = "CLIENT: Received message larger than max" in (error.details() or "")
-    return StreamClosed(f"the gRPC stream failed: {error.code().name.lower()}", "oversized" if is_oversized else "")
-
-
-async def end(context: Context, code: grpc.StatusCode, why: str) -> NoReturn:
-    """End a call with an error and an explanation for the client. The method that serves the call must not catch the AbortError."""
-    try:
-        await context.abort(code, why)
-    except grpc.aio.InternalError as error:
-        raise asyncio.CancelledError from error  # the client has already closed the connection

@@ -41,6 +41,8 @@ HANDSHAKE_SECONDS: Final = 5.0
 MAX_CONNECTIONS: Final = 4096
 """The maximum number of connections that a peer accepts at the same time, including those in the TLS handshake."""
 
+TUNNEL_FACTOR: Final = 3
+"""A connection through a forwarder may take this many times as long to open as a direct one."""
 
 KEEPALIVE_SECONDS: Final = 0.5
 """If no data arrives for this time, gRPC sends a ping. With its defaults, it would detect a lost connection only after minutes."""
@@ -50,19 +52,26 @@ STALL_SECONDS: Final = 1.5
 TCP_USER_TIMEOUT, after which the system closes a connection with unacknowledged data. So pings begin early, and have a long timeout."""
 
 
-def channel_options(timeout: float) -> list[tuple[str, int]]:
-    """Return the gRPC options that both ends of a connection need. timeout: see `open_channel`."""
+def _keepalive_options(timeout: float) -> list[tuple[str, int]]:
     stall = STALL_SECONDS + timeout / 2
-    silence = KEEPALIVE_SECONDS + stall
     return [
         # While another ping of gRPC is unanswered, gRPC sends no keepalive ping. This option limits that time. With the default of 60 s,
         # gRPC would detect a lost connection too late.
-        ("grpc.http2.ping_timeout_ms", int(silence * 1000)),
-        ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
-        ("grpc.max_receive_message_length", MAX_RECEIVED_BYTES),
+        ("grpc.http2.ping_timeout_ms", int((KEEPALIVE_SECONDS + stall) * 1000)),
         ("grpc.keepalive_time_ms", int(KEEPALIVE_SECONDS * 1000)),
         ("grpc.keepalive_timeout_ms", int(stall * 1000)),
         ("grpc.keepalive_permit_without_calls", 1),
+    ]
+
+
+def channel_options(timeout: float | None) -> list[tuple[str, int]]:
+    """Return the gRPC options that both ends of a connection need.
+
+    timeout: see `open_channel`. None inside a tunnel, where pings would wait behind its buffers. Its own connections detect a loss."""
+    return [
+        *([] if timeout is None else _keepalive_options(timeout)),
+        ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
+        ("grpc.max_receive_message_length", MAX_RECEIVED_BYTES),
         ("grpc.http2.max_pings_without_data", 0),
         ("grpc.enable_retries", 0),
         ("grpc.http2.bdp_probe", 0),
@@ -73,7 +82,7 @@ def channel_options(timeout: float) -> list[tuple[str, int]]:
     ]
 
 
-def server_options(timeout: float) -> list[tuple[str, int]]:
+def server_options(timeout: float | None) -> list[tuple[str, int]]:
     """Return the gRPC options of the peer that accepts connections."""
     return [
         *channel_options(timeout),
@@ -86,7 +95,13 @@ def server_options(timeout: float) -> list[tuple[str, int]]:
 
 
 def open_channel(
-    address: str, credentials: Credentials, name: str = ANY_MEMBER, timeout: float = 2.0, pinned: bytes | None = None
+    address: str,
+    credentials: Credentials,
+    name: str = ANY_MEMBER,
+    timeout: float = 2.0,
+    pinned: bytes | None = None,
+    *,
+    is_tunneled: bool = False,
 ) -> grpc.aio.Channel:
     """Return a channel to the peer at an address. name: a name that the certificate of that peer must contain.
 
@@ -96,20 +111,14 @@ def open_channel(
     options = [
         # By default, gRPC would pause up to 120 s between two attempts.
         ("grpc.initial_reconnect_backoff_ms", int(FIRST_BACKOFF_SECONDS * 1000)),
-        ("grpc.min_reconnect_backoff_ms", int(timeout * 1000)),
+        ("grpc.min_reconnect_backoff_ms", int(timeout * (TUNNEL_FACTOR if is_tunneled else 1) * 1000)),
         ("grpc.max_reconnect_backoff_ms", int(LAST_BACKOFF_SECONDS * 1000)),
         ("grpc.use_local_subchannel_pool", 1),
         # Peers connect directly. An HTTP proxy, as in the variable https_proxy, is for web pages, and can't reach them.
         ("grpc.enable_http_proxy", 0),
         ("grpc.ssl_target_name_override", name),
     ]
-    return grpc.aio.secure_channel(address, tls, options=[*channel_options(timeout), *options])
-
-
-def server_credentials(credentials: Credentials) -> grpc.ServerCredentials:
-    """Return TLS credentials with which a gRPC server accepts only clients of its own cluster."""
-    pair = (credentials.key, credentials.certificate)
-    return grpc.ssl_server_credentials([pair], credentials.authorities, require_client_auth=True)
+    return grpc.aio.secure_channel(address, tls, options=[*channel_options(None if is_tunneled else timeout), *options])
 
 
 def listen_error(address: str) -> OSError:

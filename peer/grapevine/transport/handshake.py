@@ -49,7 +49,7 @@ class Handshake:
 
     tag_out, tag_in: the random numbers in each sent and each received frame, so that the peers refuse data of other links.
     socket_name: the Unix socket for a faster connection on the same machine, or "". grace_seconds: see `Transport`.
-    is_from_lower: whether the peer with the lower id has opened the connection."""
+    is_from_lower: whether the peer with the lower id has opened the connection. forwarder: its name, or "" for a direct link."""
 
     peer: int
     num_peers: int
@@ -59,6 +59,12 @@ class Handshake:
     grace_seconds: float
     socket_name: str
     is_from_lower: bool
+    forwarder: str = ""
+
+    @property
+    def preference(self) -> tuple[bool, bool]:
+        """Of two links between the same processes, both keep the one with the greater value."""
+        return not self.forwarder, self.is_from_lower
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,9 +154,13 @@ def refusal_in_verdict(peer: int, message: Bytes) -> Refusal | None:
     return None
 
 
-def encode_hello(identity: Identity, tag_in: int) -> bytes:
-    hello = wire.Hello(protocol=PROTOCOL, release=__version__, session=tag_in, **asdict(identity))
+def encode_hello(identity: Identity, tag_in: int, forwarder: str = "") -> bytes:
+    hello = wire.Hello(protocol=PROTOCOL, release=__version__, session=tag_in, forwarder=forwarder, **asdict(identity))
     return wire.ControlMessage(hello=hello).SerializeToString()
+
+
+def forwarder_in(hello: wire.Hello) -> str:
+    return _printable(hello.forwarder[:_QUOTED])
 
 
 def identity_in(hello: wire.Hello) -> Identity:

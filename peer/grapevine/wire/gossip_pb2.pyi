@@ -85,6 +85,105 @@ STATE_RESTING: State.ValueType  # 6
 Global___State: _TypeAlias = State  # noqa: Y015
 
 @_typing.final
+class Registration(_message.Message):
+    """The peer that registers at a forwarder."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RUN_FIELD_NUMBER: _builtins.int
+    PEER_FIELD_NUMBER: _builtins.int
+    run: _builtins.str
+    """Name of its run."""
+    peer: _builtins.int
+    """Its id, which its certificate must contain."""
+    def __init__(
+        self,
+        *,
+        run: _builtins.str = ...,
+        peer: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["peer", b"peer", "run", b"run"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Registration: _TypeAlias = Registration  # noqa: Y015
+
+@_typing.final
+class ForwarderUpdate(_message.Message):
+    """Sent to a registered peer whenever one of the fields changes."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FORWARDER_FIELD_NUMBER: _builtins.int
+    PEERS_FIELD_NUMBER: _builtins.int
+    TOKENS_FIELD_NUMBER: _builtins.int
+    forwarder: _builtins.int
+    """The id of the forwarder, if it is a peer."""
+    @_builtins.property
+    def peers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """All registered peers."""
+
+    @_builtins.property
+    def tokens(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """One token for each new tunnel that the receiver should accept."""
+
+    def __init__(
+        self,
+        *,
+        forwarder: _builtins.int | None = ...,
+        peers: _abc.Iterable[_builtins.int] | None = ...,
+        tokens: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_forwarder", b"_forwarder", "forwarder", b"forwarder"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_forwarder", b"_forwarder", "forwarder", b"forwarder", "peers", b"peers", "tokens", b"tokens"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__forwarder: _TypeAlias = _typing.Literal["forwarder"]  # noqa: Y015
+    _WhichOneofArgType__forwarder: _TypeAlias = _typing.Literal["_forwarder", b"_forwarder"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__forwarder) -> _WhichOneofReturnType__forwarder | None: ...
+
+Global___ForwarderUpdate: _TypeAlias = ForwarderUpdate  # noqa: Y015
+
+@_typing.final
+class ClaimRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ClaimRequest: _TypeAlias = ClaimRequest  # noqa: Y015
+
+@_typing.final
+class ClaimReply(_message.Message):
+    """The answer to Claim."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MAY_BEGIN_FIELD_NUMBER: _builtins.int
+    may_begin: _builtins.bool
+    """True for only one client at a time, and only while the forwarder has no peers."""
+    def __init__(
+        self,
+        *,
+        may_begin: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["may_begin", b"may_begin"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ClaimReply: _TypeAlias = ClaimReply  # noqa: Y015
+
+@_typing.final
 class RawFrame(_message.Message):
     """Declares a message that is not protobuf; see peer/grapevine/transport/codec.py."""
 
@@ -136,6 +235,7 @@ class Hello(_message.Message):
     SESSION_FIELD_NUMBER: _builtins.int
     PROCESS_FIELD_NUMBER: _builtins.int
     RELEASE_FIELD_NUMBER: _builtins.int
+    FORWARDER_FIELD_NUMBER: _builtins.int
     protocol: _builtins.int
     """Version of this protocol. Both peers must use the same one."""
     run: _builtins.str
@@ -152,6 +252,8 @@ class Hello(_message.Message):
     """A number that identifies the process of the sender. It is the same for all links of one process, and changes when the peer restarts."""
     release: _builtins.str
     """Version of Grapevine. Both peers must have the same one. Empty for 0.1.0."""
+    forwarder: _builtins.str
+    """From the connecting peer: the name of the forwarder of this connection. Empty if it is direct."""
     @_builtins.property
     def settings(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Options that must be equal on all peers, as text, by option name."""
@@ -168,10 +270,11 @@ class Hello(_message.Message):
         session: _builtins.int = ...,
         process: _builtins.int = ...,
         release: _builtins.str = ...,
+        forwarder: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["fingerprint", b"fingerprint", "num_peers", b"num_peers", "peer", b"peer", "process", b"process", "protocol", b"protocol", "release", b"release", "run", b"run", "session", b"session", "settings", b"settings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fingerprint", b"fingerprint", "forwarder", b"forwarder", "num_peers", b"num_peers", "peer", b"peer", "process", b"process", "protocol", b"protocol", "release", b"release", "run", b"run", "session", b"session", "settings", b"settings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1406,6 +1509,8 @@ class StatusReply(_message.Message):
     ROUNDS_ALONE_FIELD_NUMBER: _builtins.int
     FURTHER_FIELD_NUMBER: _builtins.int
     GAIN_REASON_FIELD_NUMBER: _builtins.int
+    FORWARDED_PEERS_FIELD_NUMBER: _builtins.int
+    ONLY_FORWARDS_FIELD_NUMBER: _builtins.int
     SCRIPT_FIELD_NUMBER: _builtins.int
     peer: _builtins.int
     """Id of the peer that answers."""
@@ -1477,6 +1582,8 @@ class StatusReply(_message.Message):
     """The number of latest rounds in a row in which all exchanges failed."""
     gain_reason: _builtins.str
     """Why peers that share their batches are not much faster than one of them. Empty if they are."""
+    only_forwards: _builtins.bool
+    """Whether it is a standalone forwarder. Then only forwarded_peers is set besides this field."""
     @_builtins.property
     def rounds_by_reason(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """Closed rounds by the reason for closing."""
@@ -1488,6 +1595,10 @@ class StatusReply(_message.Message):
     @_builtins.property
     def further(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
         """Figures without a field of their own (peer/grapevine/monitoring/report/figures.py)."""
+
+    @_builtins.property
+    def forwarded_peers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The peers that can be reached through this process."""
 
     @_builtins.property
     def script(self) -> Global___ScriptStatus:
@@ -1534,11 +1645,13 @@ class StatusReply(_message.Message):
         rounds_alone: _builtins.int = ...,
         further: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
         gain_reason: _builtins.str = ...,
+        forwarded_peers: _abc.Iterable[_builtins.int] | None = ...,
+        only_forwards: _builtins.bool = ...,
         script: Global___ScriptStatus | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_head", b"_head", "head", b"head", "script", b"script"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_head", b"_head", "algorithm", b"algorithm", "bytes_received", b"bytes_received", "bytes_sent", b"bytes_sent", "chunks_finished", b"chunks_finished", "consensus_distance", b"consensus_distance", "fingerprint", b"fingerprint", "finished_fraction", b"finished_fraction", "further", b"further", "gain_reason", b"gain_reason", "head", b"head", "idle_fraction", b"idle_fraction", "max_staleness", b"max_staleness", "metrics_port", b"metrics_port", "neighbors", b"neighbors", "num_peers", b"num_peers", "peer", b"peer", "pid", b"pid", "process", b"process", "round", b"round", "rounds_alone", b"rounds_alone", "rounds_by_reason", b"rounds_by_reason", "run", b"run", "samples", b"samples", "samples_abandoned", b"samples_abandoned", "samples_clock", b"samples_clock", "samples_nonfinite", b"samples_nonfinite", "samples_redone", b"samples_redone", "samples_started", b"samples_started", "script", b"script", "seconds", b"seconds", "seconds_computing", b"seconds_computing", "seconds_exchanging", b"seconds_exchanging", "seconds_mixing", b"seconds_mixing", "seconds_waiting", b"seconds_waiting", "state", b"state", "task", b"task", "topology", b"topology", "train_loss", b"train_loss", "trainer", b"trainer"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_head", b"_head", "algorithm", b"algorithm", "bytes_received", b"bytes_received", "bytes_sent", b"bytes_sent", "chunks_finished", b"chunks_finished", "consensus_distance", b"consensus_distance", "fingerprint", b"fingerprint", "finished_fraction", b"finished_fraction", "forwarded_peers", b"forwarded_peers", "further", b"further", "gain_reason", b"gain_reason", "head", b"head", "idle_fraction", b"idle_fraction", "max_staleness", b"max_staleness", "metrics_port", b"metrics_port", "neighbors", b"neighbors", "num_peers", b"num_peers", "only_forwards", b"only_forwards", "peer", b"peer", "pid", b"pid", "process", b"process", "round", b"round", "rounds_alone", b"rounds_alone", "rounds_by_reason", b"rounds_by_reason", "run", b"run", "samples", b"samples", "samples_abandoned", b"samples_abandoned", "samples_clock", b"samples_clock", "samples_nonfinite", b"samples_nonfinite", "samples_redone", b"samples_redone", "samples_started", b"samples_started", "script", b"script", "seconds", b"seconds", "seconds_computing", b"seconds_computing", "seconds_exchanging", b"seconds_exchanging", "seconds_mixing", b"seconds_mixing", "seconds_waiting", b"seconds_waiting", "state", b"state", "task", b"task", "topology", b"topology", "train_loss", b"train_loss", "trainer", b"trainer"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__head: _TypeAlias = _typing.Literal["head"]  # noqa: Y015
     _WhichOneofArgType__head: _TypeAlias = _typing.Literal["_head", b"_head"]  # noqa: Y015

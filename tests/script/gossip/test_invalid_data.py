@@ -102,5 +102,7 @@ async def test_the_next_peer_is_asked_if_the_model_of_a_phase_has_nan(monkeypatc
     )
     client.__aenter__.return_value.ask_script = AsyncMock(side_effect=replies)
     monkeypatch.setattr(earlier_phases, "PeerClient", lambda *_: client)
-    await earlier_phases.fetch_phase(Mock(addresses={1: "", 2: ""}), SendPhase(1, ""), vector := torch.zeros(2))
+    await earlier_phases.fetch_phase(
+        Mock(addresses={1: "", 2: ""}, forwarders=()), SendPhase(1, ""), vector := torch.zeros(2)
+    )
     assert vector.tolist() == [1, 1]

@@ -91,7 +91,7 @@ class FrozenCopy:
                 piece, num_bytes = {}, 0
 
     async def _ask(self, peer: int, request: Request, most: int) -> bytearray:
-        async with self._control.transport.donor(self._control.neighbors.addresses[peer]) as donor:
+        async with self._control.transport.donor(self._control.neighbors.addresses[peer], peer) as donor:
             return await donor.ask_script(REQUESTS.encode(request), most, self._timeout)
 
     async def answer(self, request: ListFrozen | SendFrozen) -> Tensor | None:

@@ -245,7 +245,7 @@ class CallDriver:
             if (neighbor := self._neighbors.get(download.donor)) is not None and neighbor.state is not None:
                 content = neighbor.state.numpy().data
             else:
-                async with self._transport.donor(self._addresses[download.donor]) as donor:
+                async with self._transport.donor(self._addresses[download.donor], download.donor) as donor:
                     content = memoryview(await donor.complete_snapshot(2 * download.num_bytes, of_script=True))
             file = str(await asyncio.to_thread(self._store, content))
         except (PeerUnreachable, OSError, KeyError) as error:

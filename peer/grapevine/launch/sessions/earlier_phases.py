@@ -20,6 +20,7 @@ from grapevine.members.site_lengths import Lengths, SitePlan
 from grapevine.protocols.gossip.algorithm import is_finite
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.transport.client import PeerClient, PeerUnreachable
+from grapevine.transport.forwarding.tunnel import route_to
 
 STEPS_BYTES: Final = 4
 
@@ -41,7 +42,8 @@ class ModelFile:
 async def fetch_phase(slot: Slot, request: SendPhase, vector: Tensor) -> int:
     """Copy the final model of a phase into the vector [d], from any peer, and return its number of steps. Raises Fatal."""
     size = vector.nbytes + STEPS_BYTES
-    for address in (each for peer, each in slot.addresses.items() if peer != slot.number):
+    others = {peer: each for peer, each in slot.addresses.items() if peer != slot.number}
+    for address in (*others.values(), *(route_to(peer, each) for each in slot.forwarders for peer in others)):
         with suppress(PeerUnreachable):
             async with PeerClient(address, slot.keyring.credentials()) as client:
                 data = await client.ask_script(REQUESTS.encode(request), size, slot.config.round_timeout)

@@ -15,6 +15,7 @@ from grapevine.security.keyring import keyrings_for
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.own_process import print_notice
 from grapevine.transport.client import PeerClient, PeerUnreachable
+from grapevine.transport.forwarding.tunnel import route_to
 
 #: After a normal end, the daemon tries so many seconds to reach the first machine, which only listens from its first step on.
 REPORT_SECONDS: Final = 8.0
@@ -69,8 +70,9 @@ async def report(absent: Absent, search: SlotSearch) -> None:
         async with asyncio.timeout(REPORT_SECONDS):
             while True:
                 with suppress(PeerUnreachable):
-                    keyring, _, invitation = await request_invitation(first, keyrings_for(first, search.chosen))
+                    keyring, status, invitation = await request_invitation(first, keyrings_for(first, search.chosen))
                     addresses = {first, *filter(None, invitation.addresses)}
+                    addresses.update(route_to(peer, first) for peer in status.forwarded_peers)
                     await asyncio.gather(*(send(PeerClient(each, keyring.credentials())) for each in addresses))
                     return
                 if absent.may_return or await search.is_first():

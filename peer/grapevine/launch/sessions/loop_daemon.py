@@ -35,7 +35,7 @@ def make_session(request: ClusterRequest, stopped: asyncio.Event | None = None) 
 
 def request_of_join(addresses: list[str], file: str | None, typed: Mapping[str, Any]) -> ClusterRequest:
     """Return the request for these arguments of `grapevine.join`. Raises ConfigError."""
-    for each in [*addresses, *filter(None, [typed.get("listen")])]:
+    for each in [*addresses, *filter(None, [typed.get("listen"), typed.get("announce")])]:
         host, _, port = str(each).rpartition(":")
         if not host or not port.isdecimal() or int(port) >= 1 << 16:
             raise ConfigError(f"{each!r} is not an address; write HOST:PORT")

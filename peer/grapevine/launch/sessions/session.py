@@ -71,7 +71,13 @@ class Session:
         seed = next(each for each in (request.run_seed, request.seed, secrets.randbits(32)) if each is not None)
         new_run = {**NEW_RUN, "run": run_id(request.run, request.script, seed)}
         return SlotSearch(
-            request.addresses, chosen, print_notice, new_run=new_run, listen=request.listen, name=request.run
+            request.addresses,
+            chosen,
+            print_notice,
+            new_run=new_run,
+            listen=request.listen,
+            name=request.run,
+            announce=request.announce,
         )
 
     @cached_property

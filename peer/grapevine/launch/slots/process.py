@@ -128,7 +128,13 @@ def _prepare_process(config: Config) -> None:
 def _make_transport(slot: Slot, host: BasePeer, network: SlowNetwork | None = None) -> GrpcTransport:
     credentials, timeout = slot.keyring.credentials(slot.number), PRESETS[slot.config.preset].least
     return GrpcTransport(
-        host.identity, slot.config.listen, service=host, credentials=credentials, timeout=timeout, network=network
+        host.identity,
+        slot.config.listen,
+        service=host,
+        credentials=credentials,
+        timeout=timeout,
+        network=network,
+        forwarders=slot.forwarders,
     )
 
 

@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import os
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
@@ -30,9 +32,17 @@ from grapevine.members.records import SLOT_KEPT_SECONDS
 from grapevine.options.config import SCRIPT, Config, flag, is_alike, options_of_run, validated
 from grapevine.options.run_names import has_name, name_of
 from grapevine.security.certificates import names_in, peer_name
-from grapevine.security.keyring import Keyring, find_keyring, keyring_for, keyrings_for
+from grapevine.security.keyring import Keyring, find_keyring, is_local, keyring_for, keyrings_for
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal, SlotTaken
-from grapevine.transport.client import CONNECT_SECONDS, NotAdmitted, PeerUnreachable, connect
+from grapevine.transport.client import (
+    CONNECT_SECONDS,
+    EmptyForwarder,
+    NotAdmitted,
+    PeerClient,
+    PeerUnreachable,
+    connect,
+)
+from grapevine.transport.forwarding.standalone import RETURN_SECONDS, serve_forwarder
 from grapevine.transport.handshake import other_release
 from grapevine.wire.gossip_pb2 import STATE_DRAINING, Invitation, StatusReply
 
@@ -55,13 +65,15 @@ class Slot(NamedTuple):
     """The place of a peer in a run, and everything that is needed to start this peer.
 
     number: the id of the peer. keyring: the keys for the connections to the others. addresses: the known addresses of the peers, by id.
-    begins: whether the peer may begin the training together with others; otherwise it waits for peers that already train."""
+    begins: whether the peer may begin the training together with others; otherwise it waits for peers that already train.
+    forwarders: the addresses from the command at which the peer registers, so that others can reach it."""
 
     number: int
     config: Config
     keyring: Keyring
     addresses: Mapping[int, str]
     begins: bool = True
+    forwarders: Sequence[str] = ()
 
     def address(self, bound: str) -> str:
         """Return the address at which others reach the peer. bound: where it listens. If its address has port 0, it uses any free port."""
@@ -117,7 +129,9 @@ class SlotSearch:
 
     new_run: only for scripts, the options of a new run. A script also asks the peers that it has known before a restart. If none answers,
     it begins a new run if the first address belongs to this machine, and otherwise waits. So only one machine can begin a run.
-    listen: where the connections to the first address arrive, if a router passes them on. name: the one that the run must have."""
+    If the first address is that of a standalone forwarder, the forwarder chooses that machine.
+    announce: the public address of this machine; with `listen`, the first address by default. listen: where its connections arrive.
+    name: the one that the run must have."""
 
     addresses: Sequence[str]
     chosen: Keyring | None
@@ -126,6 +140,9 @@ class SlotSearch:
     new_run: Mapping[str, object] | None = None
     listen: str | None = None
     name: str | None = None
+    announce: str | None = None
+    _has_forwarder: bool = False  # whether a standalone one has answered
+    _public_slot: int | None = None  # the peer of this process that has the public address
     _tried: set[int] = field(default_factory=set)
     _hints: dict[str, str] = field(default_factory=dict)  # address -> the run that a peer had there; "": any run
     _finding: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -136,10 +153,11 @@ class SlotSearch:
         until = time.monotonic() + WAIT_SECONDS
         while True:
             async with self._finding:
-                slot = await self.find(own)
+                slot = self._with_routes(await self.find(own), own)
             try:
                 return await run_peer(slot)
             except SlotTaken:
+                self._free_address(slot)
                 self.on_taken(slot.number)
             except Fatal as fatal:
                 if self.new_run is None or not _has_run_changed(slot, fatal) or time.monotonic() > until:
@@ -150,10 +168,36 @@ class SlotSearch:
     def release(self, slot: Slot) -> None:
         """Let a later search find this slot again."""
         self._tried.discard(slot.number)
+        self._free_address(slot)
+
+    def _free_address(self, slot: Slot) -> None:
+        if self._public_slot == slot.number:
+            self._public_slot = None
+
+    def _with_routes(self, slot: Slot, own: Mapping[str, object]) -> Slot:
+        """Add the forwarders to a slot. The first slot of this process also gets the public address."""
+        if self.announce not in (None, self.addresses[0]) and self._public_slot is None:
+            self._public_slot = slot.number
+            config = slot.config.model_copy(update={"listen": own.get("listen") or self._public_listen})
+            slot = slot._replace(config=config, addresses={**slot.addresses, slot.number: str(self.announce)})
+        others = [each for each in self.addresses if each != slot.addresses.get(slot.number)]
+        return slot._replace(forwarders=[each for each in others if self._has_forwarder or not is_local(each)])
+
+    @property
+    def _public_listen(self) -> str | None:
+        """Where the connections to the public address arrive."""
+        if self.listen or self.announce is None:
+            return self.listen
+        return self.announce if is_local(self.announce) else f"0.0.0.0:{self.announce.rpartition(':')[2]}"
+
+    @property
+    def _first_listen(self) -> str | None:
+        """Where the connections to the first address arrive, if a router passes them on to this machine."""
+        return self._public_listen if self.announce in (None, self.addresses[0]) else None
 
     async def is_first(self) -> bool:
         """Return whether this machine would begin the run."""
-        here = await asyncio.to_thread(lambda: self.listen or address_to_listen_at(self.addresses[0]))
+        here = await asyncio.to_thread(lambda: self._first_listen or address_to_listen_at(self.addresses[0]))
         return await self._is_free(here)
 
     def add_hint(self, address: str) -> bool:
@@ -164,34 +208,63 @@ class SlotSearch:
 
     async def find(self, own: Mapping[str, object]) -> Slot:
         """Return a slot that this process has not tried. own: the options of this machine."""
-        first, *others = self.addresses
+        first = self.addresses[0]
         if self.new_run is None:
             return take_slot(first, await request_invitation(first, keyrings_for(first, self.chosen)), self._tried, own)
         known = recall(first)
         self._hints = dict.fromkeys(known.addresses, known.run) | self._hints
         began, has_advised = time.monotonic(), False
         while True:
-            here = await asyncio.to_thread(lambda: self.listen or address_to_listen_at(first))
+            here = await asyncio.to_thread(lambda: self._first_listen or address_to_listen_at(first))
             # If a router passes connections on to this machine, the machine itself may not be able to use the address of the router.
-            near = [address_here(here, here.rpartition(":")[2])] if self.listen else []
+            near = [address_here(here, here.rpartition(":")[2])] if self._first_listen else []
             is_own = await self._is_free(here)
-            found = await self._ask_all(others if is_own else [*near, *self.addresses])
+            found = await (self._ask_as_first(here) if is_own else self._ask_all([*near, *self.addresses]))
             if isinstance(found, _Found):
+                is_own &= found.address != first  # otherwise, that address leads to another machine
                 place = Place(first, here if is_own else None)
                 return await asyncio.to_thread(take_slot, *found, self._tried, own, place)
             seconds = time.monotonic() - began
-            if is_own and seconds >= found.patience:
-                config = validated({**self.new_run, **own, "listen": here})
-                keyring = keyrings_for(first, self.chosen)[0]
-                number = _first_slot(keyring, config.peers)
-                return Slot(number, config, keyring, {number: first})
+            if seconds >= found.patience and found.forwarder is not None:
+                if await _claim(first, found.forwarder):
+                    listen = f"{await asyncio.to_thread(own_host, first)}:0"
+                    return self._begin(own, found.forwarder, listen, listen)
+            elif seconds >= found.patience and is_own:
+                return self._begin(own, keyrings_for(first, self.chosen)[0], here, first)
             if seconds > SILENT_SECONDS and not has_advised:
                 has_advised = True
-                self.notify(found.sentence if found.patience else f"{found.sentence}. {_advice(first)}")
+                self.notify(
+                    found.sentence if found.patience or found.forwarder else f"{found.sentence}. {_advice(first)}"
+                )
             if seconds > WAIT_SECONDS:
                 waited = f"no machine of the cluster has answered within {WAIT_SECONDS:g} s"
                 raise Fatal(ExitCode.ABSENT, f"{waited}: {found.sentence}")
             await asyncio.sleep(RETRY_SECONDS)
+
+    def _begin(self, own: Mapping[str, object], keyring: Keyring, listen: str, address: str) -> Slot:
+        """Return the slot of the peer that begins a new run."""
+        config = validated({**(self.new_run or {}), **own, "listen": listen})
+        number = _first_slot(keyring, config.peers)
+        return Slot(number, config, keyring, {number: address})
+
+    async def _ask_as_first(self, here: str) -> _Found | _NotFound:
+        """Search a run that has outlived an earlier process of this machine. Its peers may only be able to dial out, so wait for them."""
+        first = self.addresses[0]
+        found = await self._ask_all(self.addresses if self.listen and not self.announce else self.addresses[1:])
+        if isinstance(found, _Found) or found.forwarder or all(each == first or is_local(each) for each in self._hints):
+            return found
+        with suppress(OSError):  # another process of this machine has taken the port meanwhile
+            credentials = keyrings_for(first, self.chosen)[0].credentials()
+            async with serve_forwarder(here, credentials, wait_seconds=math.inf) as forwarder:
+                await forwarder.wait_for_peers(time.monotonic() + RETURN_SECONDS)
+                if forwarder.peers:
+                    answer = await self._ask(address_here(here, forwarder.port), 0.0, is_hint=False)
+                    return (
+                        answer._replace(address=f"{first} before its restart")
+                        if isinstance(answer, _Found)
+                        else _NotFound(answer.sentence, WAIT_SECONDS)
+                    )
+        return found
 
     async def _is_free(self, here: str) -> bool:
         """Return whether this process can listen at the first address. The name of a container is unknown while the container is down. So
@@ -229,6 +302,9 @@ class SlotSearch:
         try:
             keyrings = keyrings_for(self.addresses[0] if is_hint else address, self.chosen)
             answer = await request_invitation(address, keyrings)
+        except EmptyForwarder as error:
+            self._has_forwarder = True
+            return _NotFound(error.sentence, forwarder=error.keyring if address == self.addresses[0] else None)
         except PeerUnreachable as error:
             if isinstance(error, NotAdmitted) and not is_hint:
                 raise
@@ -238,6 +314,7 @@ class SlotSearch:
                 return _NotFound(f"the process at {address} does not answer; it may be paused", PAUSED_SECONDS)
             return _NotFound(error.sentence)
         status, invitation = answer.status, answer.invitation
+        self._has_forwarder |= status.only_forwards
         is_same_cluster = not set(self.addresses).isdisjoint(invitation.addresses[:1])
         if is_hint and not (status.task == SCRIPT and (is_same_cluster or self._hints[address] in ("", status.run))):
             return _NotFound(f"the peer at {address} belongs to another run")
@@ -258,10 +335,13 @@ class _Found(NamedTuple):
 
 
 class _NotFound(NamedTuple):
-    """Why an address gave no invitation. patience: a run may still live there, so no new one begins for so many seconds of the search."""
+    """Why an address gave no invitation. patience: a run may still live there, so no new one begins for so many seconds of the search.
+
+    forwarder: if a standalone forwarder without peers has the first address, the keyring that it has accepted."""
 
     sentence: str
     patience: float = 0.0
+    forwarder: Keyring | None = None
 
 
 class Place(NamedTuple):
@@ -269,6 +349,14 @@ class Place(NamedTuple):
 
     first: str
     listen: str | None = None
+
+
+async def _claim(forwarder: str, keyring: Keyring) -> bool:
+    """Return whether a standalone forwarder allows this process to begin a run."""
+    with suppress(PeerUnreachable):
+        async with PeerClient(forwarder, keyring.credentials()) as client:
+            return await client.claim()
+    return False
 
 
 def _has_run_changed(slot: Slot, fatal: Fatal) -> bool:

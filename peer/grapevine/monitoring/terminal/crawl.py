@@ -14,9 +14,10 @@ from dataclasses import dataclass
 from typing import Final
 
 from grapevine.monitoring.terminal.table import Row
-from grapevine.security.certificates import Credentials
+from grapevine.security.certificates import Credentials, peer_name
 from grapevine.security.keyring import Keyring
 from grapevine.transport.client import PeerClient, PeerUnreachable, connect
+from grapevine.transport.forwarding.tunnel import route_to
 from grapevine.wire.gossip_pb2 import StatusReply
 
 MAX_PEERS: Final = 1000
@@ -56,6 +57,7 @@ class Crawl:
         self._address = address
         self._keyrings = keyrings
         self._reached: dict[int, _Reached] = {}
+        self._forwarded: set[int] = set()  # the peers that can be reached through the first address
         self._limit = asyncio.Semaphore(MAX_REQUESTS)
         self._requested: set[int] = set()  # the peers whose status `refresh` has already requested
 
@@ -73,7 +75,9 @@ class Crawl:
         if not self.rows:
             client, self.first = await connect(self._address, self._keyrings, self._timeout)
             self._mine = client.credentials
-            self._reached[self.first.peer] = _Reached([self._address], client)
+            self._forwarded.update(self.first.forwarded_peers)
+            address = route_to(self.first.peer, self._address) if self.first.only_forwards else self._address
+            self._reached[self.first.peer] = _Reached([address], client)
             self.rows[self.first.peer] = Row(self.first.peer)
         self._requested.clear()
         with suppress(TimeoutError):  # the remaining peers count as peers that do not answer
@@ -106,6 +110,8 @@ class Crawl:
             row.problem = "another peer answers there"
             return
         row.update(reply)
+        if peer == self.first.peer:
+            self._forwarded.update(reply.forwarded_peers[:MAX_PEERS])
         for neighbor in reply.neighbors:
             if self._add_address(neighbor.peer, neighbor.address):
                 self._start_request(group, neighbor.peer)
@@ -120,7 +126,10 @@ class Crawl:
         if reached is None:
             if not address or peer >= self.first.num_peers or len(self._reached) >= MAX_PEERS:
                 return False
-            self._reached[peer] = _Reached([address], PeerClient(address, self._mine, self._timeout))
+            client = PeerClient(address, self._mine, self._timeout)
+            if peer in self._forwarded or self.first.only_forwards:
+                client.name, client.fallbacks = peer_name(peer), [route_to(peer, self._address)]
+            self._reached[peer] = _Reached([address, *client.fallbacks], client)
             self.rows[peer] = Row(peer)
         elif address and address not in reached.addresses and len(reached.addresses) < MAX_ADDRESSES:
             reached.addresses.append(address)

@@ -1,0 +1,152 @@
+"""Keeps a peer registered at the forwarders that it can reach, and accepts the tunnels that they announce.
+
+A peer can't tell whether others can reach it, so each peer with a remote neighbour registers. An idle registration costs only keepalives."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+import grpc
+import grpc.aio
+
+from grapevine.security.certificates import Credentials
+from grapevine.transport.forwarding.forwarder import MAX_TUNNELS
+from grapevine.transport.forwarding.tunnel import (
+    CHUNK_BYTES,
+    SERVICE,
+    SocketStream,
+    channel_to_forwarder,
+    open_stream,
+    route_to,
+    splice,
+)
+from grapevine.wire import gossip_pb2 as wire
+
+#: A peer registers at this many members, besides the addresses that the user has given.
+MAX_FORWARDERS: Final = 8
+#: The longest pause between two attempts at an address that has never answered.
+MAX_RETRY_SECONDS: Final = 10.0
+
+
+class Route(NamedTuple):
+    """A way to a peer. forwarder: the name that users see, or "" if the address is that of the peer itself."""
+
+    address: str
+    forwarder: str = ""
+
+
+@dataclass(slots=True)
+class _Candidate:
+    """update: the last message of the forwarder, while this peer is registered there."""
+
+    task: asyncio.Task[None] | None = None
+    update: wire.ForwarderUpdate | None = None
+    num_failures: int = 0
+    retry_at: float = 0.0
+
+
+class Registrations:
+    """The registrations of one peer.
+
+    Args:
+        given: The addresses of `--join`. They are retried without a pause, because a restarted host waits only briefly for its run.
+        local_port: Returns the loopback port at which this peer accepts forwarded connections.
+    """
+
+    def __init__(
+        self,
+        own: wire.Registration,
+        credentials: Credentials,
+        timeout: float,
+        given: Iterable[str],
+        local_port: Callable[[], Awaitable[int]],
+    ) -> None:
+        self._own, self._credentials, self._timeout, self._local_port = own, credentials, timeout, local_port
+        self._given = {address: _Candidate() for address in given}
+        self._members: dict[str, _Candidate] = {}
+
+    @property
+    def has_candidates(self) -> bool:
+        return bool(self._given or self._members)
+
+    def set_members(self, addresses: Iterable[str]) -> None:
+        """Set the addresses of the other peers. All peers must use the same order, so that they choose the same forwarders."""
+        active = {address: each for address, each in self._members.items() if each.task is not None}
+        new = {each: self._members.get(each, _Candidate()) for each in addresses if each not in self._given}
+        self._members = new | active
+
+    def routes(self, peer: int) -> list[Route]:
+        """Return the ways to a peer that are open now, the best one first."""
+        found = []
+        for address, candidate in (self._given | self._members).items():
+            if (update := candidate.update) is None:
+                continue
+            is_member = update.HasField("forwarder")
+            if is_member and update.forwarder == peer:
+                return [Route(address)]
+            if peer in update.peers:
+                found.append(Route(route_to(peer, address), f"peer {update.forwarder}" if is_member else address))
+        return found
+
+    def renew(self, now: float) -> None:
+        """Start the attempts that are due. One member of each host is enough, because they fail together."""
+        for address, candidate in self._given.items():
+            if candidate.task is None and candidate.retry_at <= now:
+                self._start(address, candidate)
+        hosts = {address.rpartition(":")[0] for address, each in self._members.items() if each.task is not None}
+        for address, candidate in sorted(self._members.items(), key=lambda item: item[1].num_failures):
+            host = address.rpartition(":")[0]
+            if len(hosts) < MAX_FORWARDERS and host not in hosts and candidate.retry_at <= now:
+                hosts.add(host)
+                self._start(address, candidate)
+
+    async def close(self) -> None:
+        tasks = [each.task for each in (self._given | self._members).values() if each.task is not None]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    def _start(self, address: str, candidate: _Candidate) -> None:
+        candidate.task = asyncio.create_task(self._attempt(address, candidate), name=f"register at {address}")
+
+    async def _attempt(self, address: str, candidate: _Candidate) -> None:
+        is_refused = False
+        try:
+            async with await channel_to_forwarder(address, self._credentials, self._timeout) as channel:
+                await self._stay_registered(channel, candidate)
+        except grpc.aio.AioRpcError as error:
+            is_refused = error.code() is not grpc.StatusCode.UNAVAILABLE
+        except OSError:
+            is_refused = False
+        finally:
+            candidate.task = candidate.update = None
+            candidate.num_failures += 1
+            if is_refused or address not in self._given:
+                candidate.retry_at = time.monotonic() + min(0.25 * candidate.num_failures, MAX_RETRY_SECONDS)
+
+    async def _stay_registered(self, channel: grpc.aio.Channel, candidate: _Candidate) -> None:
+        register: grpc.aio.UnaryStreamMultiCallable[wire.Registration, wire.ForwarderUpdate] = channel.unary_stream(
+            f"/{SERVICE}/Register", wire.Registration.SerializeToString, wire.ForwarderUpdate.FromString
+        )
+        tunnels: set[asyncio.Task[None]] = set()
+        try:
+            async for update in register(self._own):
+                candidate.update, candidate.num_failures = update, 0
+                for token in update.tokens[: MAX_TUNNELS - len(tunnels)]:
+                    tunnels.add(task := asyncio.create_task(self._accept(channel, token)))
+                    task.add_done_callback(tunnels.discard)
+        finally:
+            for task in tunnels:
+                task.cancel()
+            await asyncio.gather(*tunnels, return_exceptions=True)
+
+    async def _accept(self, channel: grpc.aio.Channel, token: str) -> None:
+        with suppress(OSError), open_stream(channel, "Accept", token) as stream:
+            ends = await asyncio.open_connection("127.0.0.1", await self._local_port(), limit=CHUNK_BYTES)
+            with closing(SocketStream(*ends)) as socket:
+                await splice(socket, stream)
