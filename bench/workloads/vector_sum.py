@@ -56,7 +56,8 @@ async def bare_stream(num_bytes: int, steps: int) -> float:
     server, credentials = grpc.aio.server(options=grpc_channel.server_options(2.0)), KEYRING.credentials(rank)
     methods: dict[str, Any] = {"Measure": grpc.stream_stream_rpc_method_handler(measure)}
     server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("Bare", methods)])
-    port = server.add_secure_port("127.0.0.1:0", grpc_channel.server_credentials(credentials))
+    tls = grpc.ssl_server_credentials([(credentials.key, credentials.certificate)], credentials.authorities, True)
+    port = server.add_secure_port("127.0.0.1:0", tls)
     await server.start()
     dist.all_gather_object(ports, port)
     async with grpc_channel.open_channel(f"127.0.0.1:{ports[0]}", credentials) as channel:

@@ -83,7 +83,7 @@ async def test_a_restarted_peer_joins_without_an_error_and_free_slots_are_no_nei
 async def test_a_request_for_the_model_is_refused() -> None:
     peer, _, running = await start(0, grpc_transport, {})
     try:
-        async with peer.transport.donor(peer.bound.address) as client:
+        async with peer.transport.donor(peer.bound.address, peer.peer) as client:
             with pytest.raises(PeerUnreachable, match="its model is in a script"):
                 await client.snapshot(torch.empty(0))
     finally:

@@ -4,10 +4,12 @@ A machine has the same child processes as usual. tests/script/shared_batches/tes
 
 from __future__ import annotations
 
+import ctypes
 import os
 import re
 import runpy
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -26,7 +28,7 @@ PATIENCE_SECONDS: Final = 100.0
 
 
 class Machine:
-    """A running command. words: `run` and the further words after `grapevine`, or a Python program and its arguments. If the first
+    """A running command. words: those of `grapevine`, from this word or from `run`, or a Python program and its arguments. If the first
     word is `sys.executable`, the command gets a new interpreter. folder: the current folder of the command.
     log: the file for both of its output streams."""
 
@@ -104,6 +106,8 @@ def machines(home: Path) -> Iterator[Start]:
 
 def _enter(words: list[str], folder: Path, log: Path, variables: Mapping[str, str]) -> None:
     os.setsid()
+    if namespace := variables.get("TEST_NAMESPACE"):
+        _become_host(namespace)
     os.chdir(folder)
     with log.open("a") as file:
         for number in (1, 2):
@@ -111,10 +115,19 @@ def _enter(words: list[str], folder: Path, log: Path, variables: Mapping[str, st
     if words[0] == sys.executable:
         os.execve(words[0], words, variables)
     subprocess.Popen = _Forked  # type: ignore[misc]
-    if words[0] == "run":
+    if words[0] in ("run", "grapevine"):
+        words = words[words[0] == "grapevine" :]
         _run(lambda: runpy.run_module("grapevine", run_name="__main__"), ["grapevine", *words], variables)
     sys.path.insert(0, str(Path(words[0]).resolve().parent))
     _run(lambda: runpy.run_path(words[0], run_name="__main__"), words, variables)
+
+
+def _become_host(namespace: str) -> None:
+    """Enter a network namespace, and take its name as the host name."""
+    libc, new_uts = ctypes.CDLL(None), 0x04000000
+    with Path("/run/netns", namespace).open() as file:
+        assert libc.setns(file.fileno(), 0) == 0 == libc.unshare(new_uts)
+    socket.sethostname(namespace)
 
 
 def _run(main: Callable[[], object], words: Sequence[str], variables: Mapping[str, str]) -> NoReturn:

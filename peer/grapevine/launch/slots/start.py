@@ -221,7 +221,9 @@ class SlotSearch:
             is_own = await self._is_free(here)
             found = await (self._ask_as_first(here) if is_own else self._ask_all([*near, *self.addresses]))
             if isinstance(found, _Found):
-                is_own &= found.address != first  # otherwise, that address leads to another machine
+                if is_own and found.address == first != here:
+                    is_own = False
+                    self.notify(f"--listen has no effect, because {first} leads to another host; add --announce")
                 place = Place(first, here if is_own else None)
                 return await asyncio.to_thread(take_slot, *found, self._tried, own, place)
             seconds = time.monotonic() - began
@@ -259,11 +261,7 @@ class SlotSearch:
                 await forwarder.wait_for_peers(time.monotonic() + RETURN_SECONDS)
                 if forwarder.peers:
                     answer = await self._ask(address_here(here, forwarder.port), 0.0, is_hint=False)
-                    return (
-                        answer._replace(address=f"{first} before its restart")
-                        if isinstance(answer, _Found)
-                        else _NotFound(answer.sentence, WAIT_SECONDS)
-                    )
+                    return answer if isinstance(answer, _Found) else _NotFound(answer.sentence, WAIT_SECONDS)
         return found
 
     async def _is_free(self, here: str) -> bool:

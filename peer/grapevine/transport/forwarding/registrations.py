@@ -1,6 +1,6 @@
 """Keeps a peer registered at the forwarders that it can reach, and accepts the tunnels that they announce.
 
-A peer can't tell whether others can reach it, so each peer with a remote neighbour registers. An idle registration costs only keepalives."""
+A peer can't tell whether others can reach it, so each peer with a remote neighbour registers. That costs only keepalive pings."""
 
 from __future__ import annotations
 
