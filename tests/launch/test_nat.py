@@ -98,12 +98,13 @@ def make(tmp_path: Path) -> Iterator[Make]:
         yield new
 
 
-def test_the_only_reachable_peer_forwards_and_rejoins_after_a_kill(make: Make) -> None:
+def test_the_only_reachable_peer_forwards_and_rejoins_after_a_kill(make: Make, tmp_path: Path) -> None:
     network, options = make(3, public=[0]), f"--join {FIRST} --min-peers 3"
     peers = {host: network.train(host, options) for host in range(3)}
     peers[1].wait_for("^step 5")
     network.wait_for_links(1, 2, {"", "peer 0"})
     peers[0].kill()
+    shutil.rmtree(tmp_path / "0")  # as in a new container
     peers[1].wait_for_more("^step", 3)
     peers[0] = network.train(0, options)
     assert peers[0].wait_for("joined|started a cluster") == "joined"

@@ -104,7 +104,7 @@ class Transport(ABC):
             if peer == self.identity.peer or known[:1] == [address]:
                 continue
             self._addresses[peer] = [address, *known[:1]]
-            if peer in self._links:
+            if peer in self._links and peer in self._connectors:
                 continue  # the new address is used when this link ends
             if (old := self._connectors.pop(peer, None)) is not None:
                 old.cancel()

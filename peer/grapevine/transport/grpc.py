@@ -30,7 +30,7 @@ from grapevine.members.digest import NO_DIGEST
 from grapevine.members.records import Member
 from grapevine.security.certificates import Credentials, peer_name
 from grapevine.security.keyring import is_local
-from grapevine.transport.base import Listener, Transport
+from grapevine.transport.base import READ_SECONDS, Listener, Transport
 from grapevine.transport.client import PACKAGE_SERVICE, PeerClient
 from grapevine.transport.codec import DType, ExchangeKey, encode_frames
 from grapevine.transport.exchange import byte_view
@@ -159,7 +159,12 @@ class GrpcTransport(Transport):
             here = self._listen.replace("0.0.0.0:", "127.0.0.1:") if self._listen.startswith("0.") else self._listen
             routes.append(route_to(peer, here.replace("[::]", "[::1]")))
         link = self._links.get(peer)
-        if routes and link is not None and link.session.forwarder:
+        # The lower peer connects first, so a link from the higher one shows that its address can't be reached.
+        is_hidden = link is not None and (
+            link.session.forwarder or (peer > self.identity.peer and not link.session.is_from_lower)
+        )
+        if routes and is_hidden:
+            routes.append(address)
             address = routes.pop(0)
         client = PeerClient(address, self._credentials)
         client.on_revoked = partial(self._report_refusal, peer)
@@ -175,9 +180,11 @@ class GrpcTransport(Transport):
             self._routing.cancel()
         await super().stop()
         await self._registrations.close()
+        await self._forwarder.drain(READ_SECONDS)
         self._local_socket.close()
         if self._tunnel_server is not None:
-            await (await self._tunnel_server)[0].stop(0)
+            with contextlib.suppress(OSError):
+                await (await self._tunnel_server)[0].stop(0)
         if self._server is not None:
             await self._server.stop(0.2)
             self._server = None

@@ -178,10 +178,18 @@ class SlotSearch:
         """Add the forwarders to a slot. The first slot of this process also gets the public address."""
         if self.announce not in (None, self.addresses[0]) and self._public_slot is None:
             self._public_slot = slot.number
-            config = slot.config.model_copy(update={"listen": own.get("listen") or self._public_listen})
+            listen = str(own.get("listen") or self._public_listen)
+            if slot.addresses.get(slot.number) == self.addresses[0]:  # the others join at this address
+                listen = self.listen or f"0.0.0.0:{slot.config.listen.rpartition(':')[2]}"
+            if not can_listen(listen):
+                raise Fatal(ExitCode.PORT, f"--announce: can't listen at {listen}; choose another port with --listen")
+            config = slot.config.model_copy(update={"listen": listen})
             slot = slot._replace(config=config, addresses={**slot.addresses, slot.number: str(self.announce)})
         others = [each for each in self.addresses if each != slot.addresses.get(slot.number)]
-        return slot._replace(forwarders=[each for each in others if self._has_forwarder or not is_local(each)])
+        forwarders = [each for each in others if self._has_forwarder or not is_local(each)]
+        if (here := self._first_listen) not in (None, slot.config.listen):  # a router may not lead back to its own host
+            forwarders.append(address_here(str(here), str(here).rpartition(":")[2]))
+        return slot._replace(forwarders=forwarders)
 
     @property
     def _public_listen(self) -> str | None:
@@ -291,7 +299,8 @@ class SlotSearch:
             for task in asking:
                 task.cancel()
             await asyncio.gather(*asking, return_exceptions=True)
-        return max(reasons, key=lambda each: each.patience, default=_NotFound(""))
+        best = max(reasons, key=lambda each: each.patience, default=_NotFound(""))
+        return best._replace(forwarder=next((each.forwarder for each in reasons if each.forwarder), None))
 
     async def _ask(self, address: str, delay: float, *, is_hint: bool) -> _Found | _NotFound:
         """Request an invitation after a delay. is_hint: the user has not given the address, so anything may be there by now."""
@@ -371,7 +380,7 @@ def _advice(first: str) -> str:
         problem = "Start the machine that has this address"
     return (
         f"{problem}. If a router, a container or that program passes connections on to this machine, add --listen 0.0.0.0:PORT here, with "
-        "the port at which they arrive"
+        "the port at which they arrive, and leave out --announce"
     )
 
 
@@ -421,6 +430,8 @@ def take_slot(
     addresses, former = list(answer.invitation.addresses), list[int]()
     if place is not None:
         former = former_slots(answer.invitation, place.first.rpartition(":")[2], place.listen and place.first)
+        # Hosts behind different routers can have the same name and address, but these peers are alive.
+        former = [slot for slot in former if slot not in (answer.status.peer, *answer.status.forwarded_peers)]
     folder = own.get("checkpoint") if is_script else None
     saved = [
         slot for slot in answer.invitation.empty_slots if folder and any(Path(str(folder), f"peer-{slot}").glob("*"))
@@ -429,6 +440,7 @@ def take_slot(
     is_taken = is_script and 0 not in (*former, *answer.invitation.lost_slots)
     if answer.keyring.certificates is not None and place is not None:  # then any id can begin the run
         is_taken &= place.first not in addresses[1:] and (address != place.first or answer.status.peer == 0)
+        is_taken &= not answer.status.only_forwards
     number = _next_slot(address, answer, tried | {0} if is_taken else tried, [*former, *saved])
     tried.add(number)
     others = {i: each for i, each in enumerate(addresses) if each and i != number}

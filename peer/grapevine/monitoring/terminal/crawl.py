@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from grapevine.monitoring.terminal.table import Row
-from grapevine.security.certificates import Credentials, peer_name
+from grapevine.security.certificates import Credentials
 from grapevine.security.keyring import Keyring
 from grapevine.transport.client import PeerClient, PeerUnreachable, connect
 from grapevine.transport.forwarding.tunnel import route_to
@@ -108,6 +108,7 @@ class Crawl:
         if not self._is_from(peer, reply):
             row.update(None)
             row.problem = "another peer answers there"
+            await reached.try_next(self._mine, self._timeout)
             return
         row.update(reply)
         if peer == self.first.peer:
@@ -126,10 +127,10 @@ class Crawl:
         if reached is None:
             if not address or peer >= self.first.num_peers or len(self._reached) >= MAX_PEERS:
                 return False
-            client = PeerClient(address, self._mine, self._timeout)
-            if peer in self._forwarded or self.first.only_forwards:
-                client.name, client.fallbacks = peer_name(peer), [route_to(peer, self._address)]
-            self._reached[peer] = _Reached([address, *client.fallbacks], client)
+            addresses = [address]
+            if peer in self._forwarded or self.first.only_forwards:  # this route is known to work, unlike the address
+                addresses.insert(0, route_to(peer, self._address))
+            self._reached[peer] = _Reached(addresses, PeerClient(addresses[0], self._mine, self._timeout))
             self.rows[peer] = Row(peer)
         elif address and address not in reached.addresses and len(reached.addresses) < MAX_ADDRESSES:
             reached.addresses.append(address)

@@ -37,6 +37,7 @@ class _Registration:
     """tokens: those of the tunnels that the peer has not been asked to accept yet."""
 
     peer: int
+    run: str
     tokens: set[str] = field(default_factory=set)
     has_news: asyncio.Event = field(default_factory=asyncio.Event)
 
@@ -46,7 +47,7 @@ class Forwarder:
 
     Args:
         on_refused: Called with a sentence for each request that is not allowed.
-        run: The only run whose peers may register; None: any run.
+        run: The only run whose peers may register; None: that of the first peer, until all have left.
         peer: The id of the peer that forwards; None for a standalone forwarder.
 
     Attributes:
@@ -81,6 +82,12 @@ class Forwarder:
         }
         return grpc.method_handlers_generic_handler(SERVICE, methods)
 
+    async def drain(self, seconds: float) -> None:
+        """Wait at most this long until all tunnels have ended, so that other peers can finish their last exchange."""
+        until = time.monotonic() + seconds
+        while self.num_tunnels and time.monotonic() < until:  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+
     async def refuse_if_revoked(self, context: Context) -> None:
         if self._is_revoked(context):
             await self._refuse(context, REVOKED)
@@ -89,11 +96,13 @@ class Forwarder:
         await self.refuse_if_revoked(context)
         if peer_name(request.peer) not in certificate_names(context):
             await self._refuse(context, f"the certificate is not that of peer {request.peer}")
-        if self._run not in (None, request.run) or request.peer == self._peer:
+        run = request.run.partition("-phase-")[0]
+        has_other_run = any(each.run != run for each in self._registrations)
+        if has_other_run or self._run not in (None, request.run) or request.peer == self._peer:
             await end(context, grpc.StatusCode.FAILED_PRECONDITION, "it forwards only to the other peers of its run")
         if len(self._registrations) >= MAX_REGISTRATIONS:
             await self._refuse(context, f"the forwarder has {MAX_REGISTRATIONS} peers already")
-        self._registrations.append(own := _Registration(request.peer))
+        self._registrations.append(own := _Registration(request.peer, run))
         self._notify_all()
         try:
             while not self._is_revoked(context):
@@ -110,8 +119,8 @@ class Forwarder:
 
     async def _connect(self, _requests: object, context: Context) -> None:
         await self.refuse_if_revoked(context)
-        # A restarted peer can register before the connection of its earlier process has timed out.
-        target = next((each for each in reversed(self._registrations) if str(each.peer) == _target(context)), None)
+        # If two processes have the same id, the older one keeps it until its connection ends.
+        target = next((each for each in self._registrations if str(each.peer) == _target(context)), None)
         if target is None:
             await end(context, grpc.StatusCode.NOT_FOUND, "no such peer is registered at this forwarder")
         if self.num_tunnels >= MAX_TUNNELS:

@@ -29,7 +29,8 @@ from grapevine.wire import gossip_pb2 as wire
 
 #: A peer registers at this many members, besides the addresses that the user has given.
 MAX_FORWARDERS: Final = 8
-#: The longest pause between two attempts at an address that has never answered.
+#: The pause after a failed attempt. For members, it grows with each failure.
+RETRY_SECONDS: Final = 0.25
 MAX_RETRY_SECONDS: Final = 10.0
 
 
@@ -54,7 +55,7 @@ class Registrations:
     """The registrations of one peer.
 
     Args:
-        given: The addresses of `--join`. They are retried without a pause, because a restarted host waits only briefly for its run.
+        given: The addresses of `--join`. They are retried without backoff, because a restarted host waits only briefly for its run.
         local_port: Returns the loopback port at which this peer accepts forwarded connections.
     """
 
@@ -94,13 +95,17 @@ class Registrations:
         return found
 
     def renew(self, now: float) -> None:
-        """Start the attempts that are due. One member of each host is enough, because they fail together."""
+        """Start the attempts that are due. In a large cluster, one member of each host is enough, because they fail together."""
         for address, candidate in self._given.items():
             if candidate.task is None and candidate.retry_at <= now:
                 self._start(address, candidate)
-        hosts = {address.rpartition(":")[0] for address, each in self._members.items() if each.task is not None}
+
+        def host_of(address: str) -> str:
+            return address.rpartition(":")[0] if len(self._members) > MAX_FORWARDERS else address
+
+        hosts = {host_of(address) for address, each in self._members.items() if each.task is not None}
         for address, candidate in sorted(self._members.items(), key=lambda item: item[1].num_failures):
-            host = address.rpartition(":")[0]
+            host = host_of(address)
             if len(hosts) < MAX_FORWARDERS and host not in hosts and candidate.retry_at <= now:
                 hosts.add(host)
                 self._start(address, candidate)
@@ -115,19 +120,15 @@ class Registrations:
         candidate.task = asyncio.create_task(self._attempt(address, candidate), name=f"register at {address}")
 
     async def _attempt(self, address: str, candidate: _Candidate) -> None:
-        is_refused = False
         try:
-            async with await channel_to_forwarder(address, self._credentials, self._timeout) as channel:
-                await self._stay_registered(channel, candidate)
-        except grpc.aio.AioRpcError as error:
-            is_refused = error.code() is not grpc.StatusCode.UNAVAILABLE
-        except OSError:
-            is_refused = False
+            with suppress(grpc.aio.AioRpcError, OSError):
+                async with await channel_to_forwarder(address, self._credentials, self._timeout) as channel:
+                    await self._stay_registered(channel, candidate)
         finally:
             candidate.task = candidate.update = None
             candidate.num_failures += 1
-            if is_refused or address not in self._given:
-                candidate.retry_at = time.monotonic() + min(0.25 * candidate.num_failures, MAX_RETRY_SECONDS)
+            factor = 1 if address in self._given else candidate.num_failures
+            candidate.retry_at = time.monotonic() + min(RETRY_SECONDS * factor, MAX_RETRY_SECONDS)
 
     async def _stay_registered(self, channel: grpc.aio.Channel, candidate: _Candidate) -> None:
         register: grpc.aio.UnaryStreamMultiCallable[wire.Registration, wire.ForwarderUpdate] = channel.unary_stream(

@@ -21,7 +21,7 @@ from grapevine.transport.grpc_server import Handshakes, start_server
 from grapevine.transport.grpc_stream import Context
 from grapevine.wire import gossip_pb2 as wire
 
-#: The peers of a living run register again within this time after a restart of their forwarder, or between two phases.
+#: The peers of a living run register again within this time after a restart of their forwarder. A new phase may take twice as long.
 RETURN_SECONDS: Final = 4.0
 #: A script that may begin a run has this long to register.
 CLAIM_SECONDS: Final = 30.0
@@ -40,7 +40,7 @@ class StandaloneForwarder(Forwarder):
     def claim(self, now: float) -> bool:
         """Return whether the caller may begin a run. Of several callers, only one may."""
         is_claimed = self.vacated_at < self._claimed_at and now < self._claimed_at + CLAIM_SECONDS
-        if self.peers or is_claimed or now < max(self._opens_at, self.vacated_at + RETURN_SECONDS):
+        if self.peers or is_claimed or now < max(self._opens_at, self.vacated_at + 2 * RETURN_SECONDS):
             return False
         self._claimed_at = now
         return True
