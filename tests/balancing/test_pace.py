@@ -96,3 +96,18 @@ def test_the_summary_counts_whole_first_steps_evaluations_and_pauses(monkeypatch
         pace.add(waiting, own, 64)
     assert pace.whole_gain == pytest.approx(15 / 11.4)
     assert "4 machines: 1.3 times as fast as the fastest one alone" in pace.summary()
+
+
+@pytest.mark.parametrize(
+    ("round_trip", "waiting", "num_bytes", "limit"),
+    [(0.04, 0.16, 400_000, "latency"), (0.04, 2.0, 10**8, "gradients"), (0.0005, 0.16, 400_000, "short")],
+)
+def test_latency_is_named_if_it_explains_the_wait(
+    round_trip: float, waiting: float, num_bytes: int, limit: str
+) -> None:
+    pace = Pace()
+    pace.use(Share(Part(0.0, 0.5), 0, 1.0, 2))
+    pace.round_trip = round_trip
+    for _ in range(5):
+        pace.add(waiting, 16, 32, num_bytes, computing=0.1)
+    assert pace.limit()[0] == limit

@@ -24,7 +24,7 @@ def test_figures_without_a_meaning_are_left_out_if_the_peers_share_each_batch() 
     shared = printed(algorithm="shared-batch", task="digits", train_loss=0.25)
     for text in (
         "dpsgd on ring",
-        "round",
+        "round  ",
         "redone",
         "gradient age",
         "dropped exchanges",

@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from grapevine.members.digest import Digest
+from grapevine.members.links import MAX_LINKS, LinkStatus
 from grapevine.members.records import MAX_IN_MESSAGE, Closed, State
 from grapevine.members.records import Member as Record
 from grapevine.protocols.gossip.closing import CloseReason
@@ -37,6 +38,7 @@ DIGEST = Digest(
     closed_by={0: 0.5, 1: 0.5},
     waits_for=(1,),
     waits_seconds=12.5,
+    links=(LinkStatus(1, "forwarded", "peer 2", 0.125),),
 )
 RECORD = Record(
     0,
@@ -118,3 +120,17 @@ def test_a_record_contains_all_reasons_for_closing_a_round() -> None:
 def test_reasons_without_a_protobuf_field_are_left_out() -> None:
     [back] = from_wire(to_wire([RECORD._replace(digest=DIGEST._replace(closed_rounds={"quota": 5, "whim": 1}))]), 2)
     assert back.digest.closed_rounds == {"quota": 5}
+
+
+@pytest.mark.parametrize(
+    "links",
+    [
+        (LinkStatus(2, "direct"),),
+        (LinkStatus(1, "other"),),
+        (LinkStatus(1, "forwarded", "two\nlines"),),
+        (LinkStatus(1, "direct", "", -1.0),),
+        (LinkStatus(1, "direct"),) * (MAX_LINKS + 1),
+    ],
+)
+def test_a_record_with_invalid_links_is_dropped(links: tuple[LinkStatus, ...]) -> None:
+    assert from_wire(to_wire([RECORD._replace(digest=DIGEST._replace(links=links))]), 2) == []

@@ -5,6 +5,7 @@ from __future__ import annotations
 from grafana_foundation_sdk.models.dashboard import Dashboard
 
 from dashboards.layout import Section, Variable, make_dashboard
+from dashboards.links import links_section
 from dashboards.panels import (
     GREEN,
     HALF,
@@ -51,6 +52,7 @@ def cluster_overview() -> Dashboard:
             _learning(),
             _progress(),
             _connections(),
+            links_section(SELECTOR),
             _time(),
             _failures(),
             _processes(),

@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 import numpy as np
 from numpy import median
 
+from grapevine.balancing.links import LATENCY, ROUND_TRIPS, is_latency_bound
 from grapevine.balancing.shards import Share
 from grapevine.balancing.verdict import GOOD, NEWS_SECONDS, gain_sentences, is_poor, steps_sentence
 
@@ -44,7 +45,8 @@ class Pace:
     num_steps: how many steps it has made with the cluster or alone. num_machines: the largest number of machines that were connected.
     num_making_steps: how many of them make the steps now. num_gone: how many of them have left.
     num_missing: how many samples of the batches were left out. is_whole: whether each machine computes whole batches.
-    whole_seconds: how long this machine has needed for whole batches. has_copied: whether it has loaded the state of another machine."""
+    whole_seconds: how long this machine has needed for whole batches. has_copied: whether it has loaded the state of another machine.
+    round_trip: the seconds to the farthest machine and back; 0: unknown."""
 
     def __init__(self, *, is_whole: bool = False, cure: str = FOR_LARGE, counts_samples: bool = False) -> None:
         """cure: what the user can do if the exchanges take too long. counts_samples: more machines give more samples, not shorter steps."""
@@ -58,6 +60,8 @@ class Pace:
         self._share = Share()
         self._whole = 0.0  # as in `_Step`, of the last step with samples
         self._num_bytes = 0
+        self.round_trip = 0.0
+        self._steps_per_exchange = 1
         self._steps: deque[_Step] = deque(maxlen=MAX_STEPS)
         self.whole_seconds: deque[float] = deque(maxlen=MAX_STEPS)
         self._first_at = self._last_at = self._changed_at = time.monotonic()
@@ -102,6 +106,7 @@ class Pace:
         """Record that this machine has also waited so many seconds for its last steps, for instance for the mean of the models."""
         self._last_at, self._num_bytes = self._last_at + waiting, max(self._num_bytes, num_bytes)
         self._waited += waiting
+        self._steps_per_exchange = max(num_steps, 1)
         for i in range(-min(num_steps, len(self._steps)), 0):
             self._steps[i] = self._steps[i]._replace(waiting=self._steps[i].waiting + waiting / num_steps)
 
@@ -180,13 +185,15 @@ class Pace:
                 f"some machines are slower: all together have only {possible:.1f} times the speed of the fastest one",
             )
         computing, waiting = median([step[:2] for step in self._steps], axis=0)
+        num_idle = self.num_machines - self.num_making_steps
+        if self._is_latency_bound(computing, waiting):
+            return "latency", LATENCY.format(round_trip=1000 * self.round_trip)
         if waiting > WAITING * (computing + waiting) and self._num_bytes > LARGE_BYTES:
             size = f"{self._num_bytes / 1e6:.0f} MB"
             return (
                 "gradients",
                 f"the exchange of {size} takes {waiting:.2f} s of each step; use {self.cure}",
             )
-        num_idle = self.num_machines - self.num_making_steps
         if num_idle and computing > SHORT_SECONDS:
             return "late", f"{num_idle} of them have not begun, or rest because a sum takes longer than it saves"
         if num_idle or waiting > WAITING * (computing + waiting):
@@ -195,6 +202,13 @@ class Pace:
             "flat",
             "the batches are too small: a part of one takes almost as long as a whole one; use larger batches",
         )
+
+    def _is_latency_bound(self, computing: float, waiting: float) -> bool:
+        # A ring has more hops with each machine. They only count for small vectors, whose bytes can't be the cause.
+        hops = self.num_machines - 1 if self._num_bytes <= LARGE_BYTES else 1
+        if waiting > WAITING * (computing + waiting):
+            return is_latency_bound(waiting * self._steps_per_exchange, self.round_trip, ROUND_TRIPS * hops)
+        return self.num_making_steps < self.num_machines and is_latency_bound(computing, self.round_trip)
 
 
 def cure_for(ratio: float) -> str:

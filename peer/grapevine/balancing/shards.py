@@ -62,6 +62,7 @@ class Share(NamedTuple):
     num_machines: int = 1
     link_seconds: tuple[float, ...] = ()
     lacking: float = 0.0
+    round_trip: float = 0.0  # as in `Pace`; only with gossip
 
 
 def divide(

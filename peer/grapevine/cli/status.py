@@ -12,6 +12,7 @@ from rich.table import Table
 from rich.text import Text
 
 from grapevine.members.digest import ALONE_ROUNDS
+from grapevine.members.links import format_round_trip
 from grapevine.members.script_status import MAX_TEXT, ScriptStatus
 from grapevine.monitoring.terminal.table import (
     by_reason,
@@ -106,10 +107,14 @@ def _about_script(script: ScriptStatus) -> dict[str, str]:
 
 
 def _neighbors(reply: StatusReply) -> Table:
-    columns = ["neighbour", "address", "state", "transport", "sent", "received"]
+    columns = ["neighbour", "address", "state", "link", "round trip", "transport", "sent", "received"]
     exchanges = [] if shares_batches(reply) else ["dropped exchanges"]
     table = Table(*columns, *exchanges, box=None, padding=(0, 1), header_style="dim")
+    for column in table.columns:
+        column.overflow = "fold"
     for j in reply.neighbors:
         moved = format_bytes(j.bytes_sent), format_bytes(j.bytes_received)
-        table.add_row(str(j.peer), j.address, j.state, j.data_plane, *moved, *(str(j.missed) for _ in exchanges))
+        route = f"forwarded through {printable(j.forwarder)}" if j.forwarder else printable(j.route) or "-"
+        link = Text(route, style="red" if j.route == "missing" else ""), format_round_trip(j.round_trip_seconds)
+        table.add_row(str(j.peer), j.address, j.state, *link, j.data_plane, *moved, *(str(j.missed) for _ in exchanges))
     return table

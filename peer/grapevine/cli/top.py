@@ -13,6 +13,7 @@ from rich.console import Console
 from rich.live import Live
 from rich.text import Text
 
+from grapevine.members.links import ROUTES, by_pair, describe, format_round_trip
 from grapevine.members.script_status import MAX_TEXT
 from grapevine.monitoring.terminal.crawl import Crawl
 from grapevine.monitoring.terminal.table import (
@@ -31,6 +32,7 @@ from grapevine.options.config import MAX_PEERS, SCRIPT
 from grapevine.options.run_names import name_of
 from grapevine.security.keyring import Keyring
 from grapevine.system.event_loop import Interrupted, add_signal_handler, unless_stopped
+from grapevine.transport.records import decode_link
 
 #: The command ends when no peer has answered for so many seconds.
 SILENT_SECONDS = 10.0
@@ -64,7 +66,11 @@ async def _watch(crawl: Crawl, console: Console, every: float) -> None:
     """Show the table on the alternate screen of the terminal, and at the end on the normal one. A file or a pipe gets only the totals."""
     if not console.is_interactive:
         await _repeat(
-            crawl, every, lambda: console.print(_totals(crawl), *_about_scripts(crawl), sep="; ", soft_wrap=True)
+            crawl,
+            every,
+            lambda: console.print(
+                _totals(crawl), *_about_scripts(crawl), *_about_links(crawl), sep="; ", soft_wrap=True
+            ),
         )
         return
     try:
@@ -92,7 +98,7 @@ def _print(crawl: Crawl, console: Console, span: str = RECENT) -> None:
 
 
 def _header(crawl: Crawl) -> Text:
-    """Return a line with the options of the run, a line with its totals, and those about its scripts."""
+    """Return a line with the options of the run, a line with its totals, and those about its scripts and links."""
     first = crawl.first
     run, algorithm, topology, what = map(
         printable, (name_of(first.run), first.algorithm, first.topology, what_trains(first))
@@ -103,7 +109,7 @@ def _header(crawl: Crawl) -> Text:
         how = (f" on {num_hosts} hosts" if num_hosts > 1 else " on one host") + ("" if shares_batches(first) else how)
     text = Text(f"run {run!r}: {_num_peers(crawl)} peers{how}, {what}\n", style="dim")
     text.append_text(_totals(crawl))
-    for line in _about_scripts(crawl):
+    for line in (*_about_scripts(crawl), *_about_links(crawl)):
         text.append("\n").append_text(line)
     return text
 
@@ -122,6 +128,22 @@ def _about_scripts(crawl: Crawl) -> Iterator[Text]:
     for peer, row in sorted(crawl.rows.items()):
         if row.answers and (own := row.script) is not None and own.problem:
             yield Text(f"peer {peer} {printable(own.problem, MAX_TEXT)}", style="red not dim")
+
+
+def _about_links(crawl: Crawl) -> Iterator[Text]:
+    """Yield a line for each route that links have. Direct links are only counted."""
+    reports = {
+        status.peer: [link for link in map(decode_link, status.neighbors) if link.is_valid(MAX_PEERS)]
+        for status in crawl.answering
+    }
+    links = by_pair(reports)
+    if direct := [link for link in links.values() if link.route == "direct"]:
+        times = sorted(link.round_trip_seconds for link in direct if link.answers)
+        span = " to ".join(dict.fromkeys(map(format_round_trip, times[:1] + times[-1:])))
+        yield Text(f"direct links: {len(direct)}{span and f', round trip {span}'}")
+    for route in ROUTES:
+        if route != "direct" and (sentence := describe(links, route)):
+            yield Text(sentence, style="red not dim" if route == "missing" else "not dim")
 
 
 def _totals(crawl: Crawl) -> Text:

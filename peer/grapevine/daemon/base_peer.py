@@ -17,6 +17,7 @@ from torch import Tensor
 from grapevine.assembly.parts import parameter_server_of
 from grapevine.daemon.control_links import Change, ControlLinks
 from grapevine.daemon.joining import Joining
+from grapevine.daemon.link_watch import LinkWatch
 from grapevine.daemon.peer_parts import Parts
 from grapevine.members.deadlines import PRESETS
 from grapevine.members.digest import Digest
@@ -115,6 +116,7 @@ class BasePeer(ABC):
         self.control = ControlLinks(
             config, identity, schedule, parts, self.transport, self.metrics, self.monitor, spans, self._rival_seen.set
         )
+        self._link_watch = LinkWatch(self.control.coordination, self.transport, prints=config.task == SCRIPT)
         self.monitor.parts = lambda: self.control.progress().parts
         self.monitor.end, self.monitor.reason = self._end_of_training, self._reason
 
@@ -134,6 +136,7 @@ class BasePeer(ABC):
             measure=self._measure,
             deadline=deadline,
             transport=self.transport,
+            link=self._link_watch.status,
             fates=fates,
             evaluation=evaluation,
             figures=PeerSummary,
@@ -174,6 +177,7 @@ class BasePeer(ABC):
         lag.start()
         try:
             self.monitor.start(control.coordination)
+            self._background.append(asyncio.create_task(self._link_watch.run()))
             yield
         finally:
             for task in self._background:
@@ -324,7 +328,7 @@ class BasePeer(ABC):
         """Return the present statistics of this peer, which it publishes for the web pages of all peers."""
         digest = self.monitor.recent_rounds.digest(self.totals, self.exchanges, self.seconds())
         figures = with_further(PeerSummary.shown_in("state", self._measure()), Digest._fields)
-        return digest._replace(**figures, script=self.script_status())
+        return digest._replace(**figures, script=self.script_status(), links=self._link_watch.published())
 
     def summary(self) -> PeerSummary:
         return PeerSummary.of(self._measure())
@@ -348,22 +352,22 @@ class BasePeer(ABC):
         )
 
     def links(self) -> list[Neighbor]:
-        """Return the status of each neighbour, and of the link to it."""
+        """Return the status of each neighbour, and of the link to it. Links outside the graph count too, unless they are direct."""
         neighbors = self.schedule.control_graph(self.control.round).neighbors(self.peer)
         if self.is_elastic:
             neighbors = tuple(j for j in neighbors if self.monitor.membership(j) != Status.ABSENT)
-        return list(map(self._link, neighbors))
+        others = (link.peer for link in self._link_watch.published() if link.route in ("forwarded", "missing"))
+        return list(map(self._link, sorted({*neighbors, *others})))
 
     def _link(self, neighbor: int) -> Neighbor:
         broadcast, traffic = self._broadcast, self.transport.traffic().get(neighbor, Traffic())
         return Neighbor(
-            peer=neighbor,
+            **self._link_watch.status(neighbor)._asdict(),
             address=self.control.neighbors.addresses.get(neighbor, ""),
             state=str(self.control.coordination.status(neighbor)),
             bytes_sent=traffic.bytes_sent,
             bytes_received=traffic.bytes_received,
             missed=self.totals.lost_by_neighbor[neighbor],
-            round_trip_seconds=traffic.round_trip_seconds,
             data_plane=traffic.data_plane,
             messages_behind=None if broadcast is None else broadcast.messages_behind(neighbor),
         )

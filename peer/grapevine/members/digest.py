@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
+from grapevine.members.links import MAX_LINKS, LinkStatus
 from grapevine.members.script_status import ScriptStatus
 
 #: In a small cluster, each peer publishes a record about itself after this number of seconds.
@@ -46,6 +47,7 @@ class Digest(NamedTuple):
     rounds_alone: int = 0
     further: Mapping[str, float] = _NOTHING
     script: ScriptStatus | None = None
+    links: tuple[LinkStatus, ...] = ()
 
     @property
     def is_alone(self) -> bool:
@@ -77,6 +79,7 @@ def invalid_field(digest: Digest, num_slots: int) -> str | None:
         "lengths": max(len(digest.waited_for), len(digest.closed_by), len(digest.waits_for)) <= MAX_SHARES
         and len(digest.further) <= MAX_FURTHER
         and all(len(name) <= MAX_FURTHER for name in digest.further),
+        "links": len(digest.links) <= MAX_LINKS and all(link.is_valid(num_slots) for link in digest.links),
         "script": digest.script is None or digest.script.is_valid(num_slots),
     }
     return next((field for field, valid in checks.items() if not valid), None)

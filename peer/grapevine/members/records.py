@@ -91,7 +91,7 @@ class Closed(NamedTuple):
 
 
 class Member(NamedTuple):
-    """The record of a peer. proto/grapevine/v1/gossip.proto explains all fields. The protocol makes no decision with the last two."""
+    """The record of a peer. proto/grapevine/v1/gossip.proto explains all fields. Membership does not depend on the last two."""
 
     slot: int
     incarnation: int = 0
@@ -240,7 +240,8 @@ class Members:
         self.held[slot] = Held(member, now - member.age_seconds)
         up_to_date = {sender, slot}
         if slot != self.slot and member.state >= State.TRAINING:  # before that, it may not have all its links
-            up_to_date.update(j for j in self.neighbors(slot) if not self.is_broken(slot, j))
+            silent = {link.peer for link in member.digest.links if not link.answers}
+            up_to_date.update(j for j in self.neighbors(slot) if j not in silent and not self.is_broken(slot, j))
         for link, unsent in self._unsent.items():
             if link not in up_to_date:
                 unsent.pop(slot, None)

@@ -30,6 +30,7 @@ LIMITS: Final = {
     "flat": "shards as slow as batches",
     "results": "large results",
     "gradients": "large gradients",
+    "latency": "network latency",
     "rows": "small batches",
     "norm": "BatchNorm",
     "waiting": "waiting for others",

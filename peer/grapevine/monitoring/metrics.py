@@ -19,6 +19,7 @@ import torch
 
 from grapevine.assembly.parts import in_effect
 from grapevine.members.absence import Absence
+from grapevine.members.links import ROUTES, LinkStatus
 from grapevine.members.records import State
 from grapevine.members.script_status import LIMITS, STATES, TIME_PARTS, ScriptStatus
 from grapevine.monitoring.evaluation import Evaluation
@@ -42,6 +43,7 @@ class MeteredPeer:
     state: returns the state of the peer.
     measure: returns the measurements for the figures of the peer, which `figures` declares.
     deadline: returns how many seconds the peer waits for the vector of a neighbour.
+    link: returns the status of the link to a neighbour.
     fates: the number of computed chunks, by what happened to them, for instance "finished" or "redone".
     evaluation: evaluates the model at regular intervals, if the user wants this.
     script: returns the status of the script, or None if the peer runs a task.
@@ -58,6 +60,7 @@ class MeteredPeer:
     measure: Callable[[], Measured]
     deadline: Callable[[int], float]
     transport: Transport
+    link: Callable[[int], LinkStatus]
     fates: Mapping[str, int]
     evaluation: Evaluation | None
     figures: type[PeerSummary] = PeerSummary
@@ -140,6 +143,7 @@ DROPS: Final = (
 REFUSALS: Final = (
     *("run", "num_peers", "fingerprint", "peer", "hello", "protocol", "duplicate", "certificate", "data", "secret"),
     "revoked",
+    "forwarding",
     "other",
 )
 #: The labels that every value has. Without them, values of different peers could not be told apart: Prometheus itself adds only the
@@ -463,13 +467,22 @@ SECTIONS["Neighbours and membership"] = [
         },
     ),
     Metric(
+        "grapevine_neighbor_route",
+        "1 for the current route of the link to a neighbour, 0 for the other routes. Absent before it starts and after it has exited",
+        {**_NEIGHBOR, "route": f"{', '.join(ROUTES)}. The guide on monitoring explains them"},
+        read=lambda peer: {
+            (link.peer, route): now
+            for link in map(peer.link, peer.neighbors)
+            if link.route
+            for route, now in _chosen(link.route, ROUTES).items()
+        },
+    ),
+    Metric(
         "grapevine_neighbor_round_trip_seconds",
         "Seconds until a neighbour answers a message, measured every 5 s. Absent while the neighbour does not answer",
         _NEIGHBOR,
         read=lambda peer: {
-            j: link.round_trip_seconds
-            for j in peer.neighbors
-            if (link := peer.traffic.get(j)) is not None and not math.isnan(link.round_trip_seconds)
+            link.peer: link.round_trip_seconds for link in map(peer.link, peer.neighbors) if link.answers
         },
     ),
     Metric(
@@ -539,10 +552,11 @@ SECTIONS["Neighbours and membership"] = [
         "grapevine_refused_links_total",
         "Refused connections to other peers, by reason",
         {
-            "field": "run, num_peers, secret, protocol, fingerprint, peer, certificate, revoked, duplicate, hello, data, other, "
+            "field": "run, num_peers, secret, protocol, fingerprint, peer, certificate, revoked, duplicate, hello, data, forwarding, other, "
             "or the name of an option. "
             "Run, num_peers, secret, protocol, options: the peers have different values. Fingerprint: they have different models. "
-            "Peer, certificate: the id is wrong. Duplicate: another process has this id. Hello, data: the other peer sent invalid data"
+            "Peer, certificate: the id is wrong. Duplicate: another process has this id. "
+            "Hello, data: the other peer sent invalid data. Forwarding: this peer refused a request to forward a connection"
         },
         first=REFUSALS,
     ),

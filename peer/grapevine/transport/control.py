@@ -27,6 +27,9 @@ MAX_QUEUED: Final = 1024
 PING_SECONDS: Final = 5.0
 """The pause between two measurements of the round-trip time. The remote peer has as much time to answer."""
 
+NUM_PINGS: Final = 60
+"""The round-trip time without load is the shortest of so many last pings. The others may have waited behind vectors, or for a core."""
+
 
 @dataclass(slots=True)
 class Traffic:
@@ -34,6 +37,7 @@ class Traffic:
 
     late_payloads: the number of vectors that arrived after their exchange had ended.
     round_trip_seconds: of the latest ping. NaN before the first one, and while the neighbour does not answer.
+    min_round_trip_seconds: the shortest recent one on the present link. 0 before the second ping.
     data_plane: how vectors travel over the present link: `grpc`, `local` (shared memory of one machine) or `memory` (within one
     process).
     forwarder: what forwards the bytes of the present link, such as "peer 0" or an address. Empty for a direct link."""
@@ -44,6 +48,7 @@ class Traffic:
     round_trip_seconds: float = math.nan
     data_plane: str = ""
     forwarder: str = ""
+    min_round_trip_seconds: float = 0.0
 
 
 class ControlSender:
@@ -113,10 +118,15 @@ class ControlSender:
             answer.set_result(None)
 
     async def keep_pinging(self) -> None:
+        recent: deque[float] = deque(maxlen=NUM_PINGS)
+        self._traffic.round_trip_seconds, self._traffic.min_round_trip_seconds = math.nan, 0.0
         while True:
             sent_at = time.monotonic()  # the clock of uvloop has a resolution of 1 ms only
             answered = await self.is_alive(PING_SECONDS)
             self._traffic.round_trip_seconds = time.monotonic() - sent_at if answered else math.nan
+            if answered:
+                recent.append(self._traffic.round_trip_seconds)
+                self._traffic.min_round_trip_seconds = min(recent) if len(recent) > 1 else 0.0
             await asyncio.sleep(PING_SECONDS)
 
     # goodbye

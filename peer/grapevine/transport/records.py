@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 
 from grapevine.members.absence import Absence
 from grapevine.members.digest import NUMBERS, Digest
+from grapevine.members.links import LinkStatus
 from grapevine.members.loop_progress import LoopProgress
 from grapevine.members.records import MAX_IN_MESSAGE, Checkpoint, Member, Proposal, State, invalid_member_field
 from grapevine.members.script_status import ScriptStatus
@@ -53,6 +54,7 @@ def _encode_digest(digest: Digest) -> wire.Digest:
         waits_for=digest.waits_for,
         further=digest.further,
         script=encode_script(digest.script),
+        links=[wire.Digest.Link(**link._asdict()) for link in digest.links],
     )
 
 
@@ -79,7 +81,12 @@ def _decode_digest(digest: wire.Digest) -> Digest:
         waits_for=tuple(digest.waits_for),
         further=dict(digest.further),
         script=decode_script(digest),
+        links=tuple(map(decode_link, digest.links)),
     )
+
+
+def decode_link(link: wire.Digest.Link | wire.Neighbor) -> LinkStatus:
+    return LinkStatus(link.peer, link.route, link.forwarder, link.round_trip_seconds)
 
 
 def encode_script(script: ScriptStatus | None) -> wire.ScriptStatus | None:

@@ -720,6 +720,34 @@ class Digest(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class Link(_message.Message):
+        """A link to a live peer, with the fields of Neighbor."""
+
+        DESCRIPTOR: _descriptor.Descriptor
+
+        PEER_FIELD_NUMBER: _builtins.int
+        ROUTE_FIELD_NUMBER: _builtins.int
+        FORWARDER_FIELD_NUMBER: _builtins.int
+        ROUND_TRIP_SECONDS_FIELD_NUMBER: _builtins.int
+        peer: _builtins.int
+        route: _builtins.str
+        forwarder: _builtins.str
+        round_trip_seconds: _builtins.float
+        def __init__(
+            self,
+            *,
+            peer: _builtins.int = ...,
+            route: _builtins.str = ...,
+            forwarder: _builtins.str = ...,
+            round_trip_seconds: _builtins.float = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["forwarder", b"forwarder", "peer", b"peer", "round_trip_seconds", b"round_trip_seconds", "route", b"route"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     SECONDS_FIELD_NUMBER: _builtins.int
     SAMPLES_FIELD_NUMBER: _builtins.int
     SAMPLES_PER_SECOND_FIELD_NUMBER: _builtins.int
@@ -738,6 +766,7 @@ class Digest(_message.Message):
     WAITS_SECONDS_FIELD_NUMBER: _builtins.int
     ROUNDS_ALONE_FIELD_NUMBER: _builtins.int
     FURTHER_FIELD_NUMBER: _builtins.int
+    LINKS_FIELD_NUMBER: _builtins.int
     SCRIPT_FIELD_NUMBER: _builtins.int
     seconds: _builtins.float
     """Seconds of training."""
@@ -786,6 +815,10 @@ class Digest(_message.Message):
         """Figures without a field of their own (peer/grapevine/monitoring/report/figures.py). At most 32."""
 
     @_builtins.property
+    def links(self) -> _containers.RepeatedCompositeFieldContainer[Global___Digest.Link]:
+        """The links of the member, the worst ones first. At most 16."""
+
+    @_builtins.property
     def script(self) -> Global___ScriptStatus:
         """Only if the member runs a script."""
 
@@ -810,11 +843,12 @@ class Digest(_message.Message):
         waits_seconds: _builtins.float = ...,
         rounds_alone: _builtins.int = ...,
         further: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
+        links: _abc.Iterable[Global___Digest.Link] | None = ...,
         script: Global___ScriptStatus | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["closed_rounds", b"closed_rounds", "script", b"script"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["closed_by", b"closed_by", "closed_rounds", b"closed_rounds", "computing", b"computing", "exchanging", b"exchanging", "finished_fraction", b"finished_fraction", "further", b"further", "max_staleness", b"max_staleness", "mixing", b"mixing", "neighbor_distance", b"neighbor_distance", "rounds_alone", b"rounds_alone", "samples", b"samples", "samples_per_second", b"samples_per_second", "script", b"script", "seconds", b"seconds", "train_loss", b"train_loss", "waited_for", b"waited_for", "waiting", b"waiting", "waits_for", b"waits_for", "waits_seconds", b"waits_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["closed_by", b"closed_by", "closed_rounds", b"closed_rounds", "computing", b"computing", "exchanging", b"exchanging", "finished_fraction", b"finished_fraction", "further", b"further", "links", b"links", "max_staleness", b"max_staleness", "mixing", b"mixing", "neighbor_distance", b"neighbor_distance", "rounds_alone", b"rounds_alone", "samples", b"samples", "samples_per_second", b"samples_per_second", "script", b"script", "seconds", b"seconds", "train_loss", b"train_loss", "waited_for", b"waited_for", "waiting", b"waiting", "waits_for", b"waits_for", "waits_seconds", b"waits_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1386,6 +1420,8 @@ class Neighbor(_message.Message):
     MISSED_FIELD_NUMBER: _builtins.int
     DATA_PLANE_FIELD_NUMBER: _builtins.int
     MESSAGES_BEHIND_FIELD_NUMBER: _builtins.int
+    ROUTE_FIELD_NUMBER: _builtins.int
+    FORWARDER_FIELD_NUMBER: _builtins.int
     peer: _builtins.int
     """Id of the neighbour."""
     address: _builtins.str
@@ -1404,6 +1440,10 @@ class Neighbor(_message.Message):
     """What transfers vectors on the present link: grpc, or local (shared memory)."""
     messages_behind: _builtins.int
     """Messages of the algorithm `relay` for which the neighbour has not confirmed the receipt. Absent for other algorithms."""
+    route: _builtins.str
+    """The link to the neighbour: direct, forwarded, connecting or missing. Empty if the neighbour has never started, or has left."""
+    forwarder: _builtins.str
+    """What forwards the bytes of a forwarded link, such as "peer 0" or an address."""
     def __init__(
         self,
         *,
@@ -1416,10 +1456,12 @@ class Neighbor(_message.Message):
         missed: _builtins.int = ...,
         data_plane: _builtins.str = ...,
         messages_behind: _builtins.int | None = ...,
+        route: _builtins.str = ...,
+        forwarder: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_messages_behind", b"_messages_behind", "messages_behind", b"messages_behind"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_messages_behind", b"_messages_behind", "address", b"address", "bytes_received", b"bytes_received", "bytes_sent", b"bytes_sent", "data_plane", b"data_plane", "messages_behind", b"messages_behind", "missed", b"missed", "peer", b"peer", "round_trip_seconds", b"round_trip_seconds", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_messages_behind", b"_messages_behind", "address", b"address", "bytes_received", b"bytes_received", "bytes_sent", b"bytes_sent", "data_plane", b"data_plane", "forwarder", b"forwarder", "messages_behind", b"messages_behind", "missed", b"missed", "peer", b"peer", "round_trip_seconds", b"round_trip_seconds", "route", b"route", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__messages_behind: _TypeAlias = _typing.Literal["messages_behind"]  # noqa: Y015
     _WhichOneofArgType__messages_behind: _TypeAlias = _typing.Literal["_messages_behind", b"_messages_behind"]  # noqa: Y015

@@ -16,6 +16,7 @@ import pytest
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 from grapevine.members.absence import Absence
+from grapevine.members.links import LinkStatus
 from grapevine.members.script_status import ScriptStatus
 from grapevine.monitoring.web.cluster_monitor import ClusterMonitor, PeerEnd
 from tests.launch.test_up import DONE_WITHIN, assert_no_orphans, start_command, wait_for
@@ -277,4 +278,22 @@ def test_a_rate_appears_only_when_it_is_known(browser: Browser, monkeypatch: pyt
         assert shown(0, 0, is_first=True) == shown(0.25, 4) == "\N{EN DASH}"
         assert shown(2.25, 1_800_000) == "800 kB/s"
         assert shown(60, 1_900_000, is_first=True) == "\N{EN DASH}", "the peer may have restarted"
+        page.close()
+
+
+@pytest.mark.slow
+def test_the_graph_shows_the_route_of_each_link(browser: Browser) -> None:
+    monitor = make_monitor()
+    monitor.every = 100.0
+    links = LinkStatus(0, "direct", "", 0.02), LinkStatus(2, "forwarded", "peer 0", 0.042), LinkStatus(3, "missing")
+    receive_records(monitor, member(1, version=11, links=links))
+    with server_thread(monitor) as server:
+        page = browser.new_page()
+        page.goto(f"http://127.0.0.1:{server.port}/")
+        expect(page.locator("#topology .forwarded")).to_have_text(
+            "peers 1 and 2: forwarded through peer 0, round trip 42 ms"
+        )
+        expect(page.locator("#topology .edge.lost")).to_have_text("peers 1 and 3: missing")
+        expect(page.locator("#round-trips text")).to_have_text(["20 ms", "42 ms"])
+        expect(page.locator("#warnings")).to_contain_text("Missing link between peers 1 and 3.")
         page.close()

@@ -125,3 +125,23 @@ def test_the_advice_is_for_the_largest_part_that_can_shrink(
 
 def test_every_limit_has_a_name_in_the_metrics() -> None:
     assert CURES.keys() == LIMITS.keys()
+
+
+@pytest.mark.parametrize(
+    ("round_trip", "link_seconds", "limit"),
+    [(0.04, 0.16, "latency"), (0.04, 1.0, "gradients"), (0.0, 0.16, "gradients")],
+)
+def test_latency_is_named_if_it_explains_the_time_on_the_link(
+    clock: SimpleNamespace, round_trip: float, link_seconds: float, limit: str
+) -> None:
+    gain, kind = Gain(0), Kind(1, "Net", 0)
+    kind.costs.trained_bytes, gain.kinds = 400_000, [kind]
+    gain.begin()
+    gain.see(View(num_machines=2, round_trip=round_trip))
+    with gain.sheet.on("link gradients"):
+        clock.now += link_seconds
+    gain.step()
+    gain.see(View())  # the other machine has ended
+    gain.report_at_once()
+    assert gain.report()[1].limit == limit
+    assert ("40 ms for each round trip" in gain.reason()) == (limit == "latency")

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 
 from grapevine.assembly.parts import in_effect
 from grapevine.members.digest import NUMBERS, Digest, publish_every
+from grapevine.members.links import LinkStatus, Pair, by_pair
 from grapevine.members.records import Held, NewRecord
 from grapevine.members.script_status import ScriptStatus, representative, rows_computed_again
 from grapevine.monitoring.report.event_log import Event, EventLog
@@ -158,6 +159,10 @@ class ClusterMonitor:
     def edges(self) -> Sequence[tuple[int, int]]:
         return self._schedule.control_graph(self._coordination.round if self._coordination is not None else 0).edges
 
+    def routes(self) -> dict[Pair, LinkStatus]:
+        """Return the links that the peers have published."""
+        return by_pair({peer: held.member.digest.links for peer, held in self.held.items()})
+
     def membership(self, peer: int) -> str:
         """Return how this peer sees another one: "alive", "suspect" (it does not answer), "left", or "absent" (it has not joined yet)."""
         return str(self._coordination.status(peer) if self._coordination is not None else Status.ABSENT)
@@ -244,8 +249,12 @@ def state_update(monitor: ClusterMonitor) -> str:
 def _current(monitor: ClusterMonitor, events: Iterable[Event]) -> dict[str, Any]:
     """Return the values that are both in the complete state and in an update."""
     now, held = monitor.now(), monitor.held
-    edges = monitor.edges()
+    routes = monitor.routes()
+    edges = sorted(
+        {*monitor.edges(), *(pair for pair, link in routes.items() if link.route in ("forwarded", "missing"))}
+    )
     shown, parts, end = _shown(monitor, edges), monitor.parts(), monitor.end()
+    edges = [edge for edge in edges if edge[0] in shown and edge[1] in shown] if len(edges) <= MAX_EDGES else []
     reasons: Counter[str] = Counter()
     for member, _ in held.values():
         reasons.update(member.digest.closed_rounds)
@@ -253,7 +262,8 @@ def _current(monitor: ClusterMonitor, events: Iterable[Event]) -> dict[str, Any]
         "at": round(time.time(), 3),
         "end": None if end is None else end._asdict(),
         "peers": [_row(monitor, held[i], now, parts.get(i)) if i in held else _unknown_row(monitor, i) for i in shown],
-        "edges": [edge for edge in edges if edge[0] in shown and edge[1] in shown] if len(edges) <= MAX_EDGES else [],
+        "edges": edges,
+        "routes": [{"peers": edge, **_route(routes[edge])} for edge in edges if edge in routes],
         "links": [_link(link) for link in monitor.links()],
         "evaluation": {name: _number(value) for name, value in monitor.evaluation().items()},
         "reasons": dict(reasons),
@@ -327,10 +337,14 @@ def _row(monitor: ClusterMonitor, held: Held, now: float, part: float | None) ->
     }
 
 
+def _route(link: Neighbor | LinkStatus) -> dict[str, Any]:
+    return {"route": link.route, "forwarder": link.forwarder, "round_trip": _number(link.round_trip_seconds)}
+
+
 def _link(link: Neighbor) -> dict[str, Any]:
     return {
         "peer": link.peer,
-        "round_trip": _number(link.round_trip_seconds),
+        **_route(link),
         "sent": link.bytes_sent,
         "received": link.bytes_received,
         "behind": link.messages_behind if link.HasField("messages_behind") else None,

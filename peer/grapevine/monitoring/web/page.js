@@ -30,6 +30,8 @@ function setText(node, text) { if (node.textContent !== text) node.textContent =
 const percent = (share) => share > 0 && share < 0.005 ? "<1\u00a0%" : `${Math.round(100 * share)}\u00a0%`; /* with a no-break space */
 const whole = (value) => value === null || value === undefined ? "–" : Math.round(value).toLocaleString("en").replace(/,/g, " ");
 function loss(value) { return value === null || value === undefined ? "–" : value >= 1000 || value < 0.001 && value > 0 ? value.toExponential(2) : value.toFixed(4); }
+const roundTrip = (seconds) => seconds === null ? "–" : `${+(1000 * seconds).toPrecision(2)} ms`;
+const routeOf = (link) => link.forwarder ? `forwarded through ${link.forwarder}` : link.route || "–";
 function duration(seconds) {
   if (seconds < 100) return `${seconds.toFixed(seconds < 10 ? 1 : 0)} s`;
   const minutes = Math.round(seconds / 60);
@@ -158,10 +160,18 @@ function warningOf(row) {
   if (sharesBatches()) return `${name} trains alone: it has lost all other machines.`;
   return `${name} trains alone: all its model exchanges in the last ${whole(row.rounds_alone)} rounds were lost. The log of peer ${row.peer} has the reasons.`;
 }
+const MAX_NAMED_LINKS = 8;
+function linkWarnings() {
+  const live = new Set(current.peers.filter((row) => !isOld(row) && !hasLeft(row)).map((row) => row.peer));
+  const names = current.routes.filter(({ route, peers }) => route === "missing" && peers.every((peer) => live.has(peer))).map(({ peers }) => peers.join(" and "));
+  if (current.end || !names.length) return [];
+  const more = names.length > MAX_NAMED_LINKS ? `, and ${names.length - MAX_NAMED_LINKS} more` : "";
+  return [`Missing ${names.length > 1 ? "links" : "link"} between peers ${names.slice(0, MAX_NAMED_LINKS).join(", ")}${more}. Check the firewalls.`];
+}
 function drawWarnings() {
   const script = current.peers.find((row) => row.peer === about.peer)?.script || current.script;
   const missing = (script?.missing || []).map(({ text }) => `${text[0].toUpperCase()}${text.slice(1)}.`);
-  const texts = [...missing, ...current.peers.filter(isAlone).map(warningOf)];
+  const texts = [...missing, ...linkWarnings(), ...current.peers.filter(isAlone).map(warningOf)];
   const box = $("warnings");
   box.hidden = !texts.length;
   if (box.children.length !== texts.length) box.replaceChildren(...texts.map(() => element("p")));
@@ -170,7 +180,7 @@ function drawWarnings() {
 
 /* topology */
 
-const CENTER = 200, RADIUS = 170;
+const CENTER = 200, RADIUS = 170, MAX_LABELLED_EDGES = 12;
 function position(index, count) {
   const angle = 2 * Math.PI * index / count - Math.PI / 2;
   return count === 1 ? [CENTER, CENTER] : [CENTER + RADIUS * Math.cos(angle), CENTER + RADIUS * Math.sin(angle)];
@@ -192,21 +202,29 @@ function drawTopology() {
     });
     const edges = current.edges.map(([i, j]) => {
       const [a, b] = [at.get(i), at.get(j)];
-      return element("line", { id: `edge-${i}-${j}`, class: "edge", x1: a[0], y1: a[1], x2: b[0], y2: b[1] });
+      return element("line", { id: `edge-${i}-${j}`, class: "edge", x1: a[0], y1: a[1], x2: b[0], y2: b[1] }, element("title"));
     });
-    svg.replaceChildren(element("g", { class: rows.length > 40 ? "many" : null }, ...edges), element("g", { id: "waits" }),
+    svg.replaceChildren(element("g", { class: rows.length > 40 ? "many" : null }, ...edges), element("g", { id: "round-trips" }), element("g", { id: "waits" }),
       element("g", { "stroke-width": Math.min(5, 0.32 * size + 0.4) }, ...peers));
   }
   const byPeer = new Map(rows.map((row) => [row.peer, row]));
+  const routes = new Map(current.routes.map((link) => [link.peers.join(), link])), labels = [];
   let lost = 0;
   for (const [i, j] of current.edges) {
     const ends = [byPeer.get(i), byPeer.get(j)];
     const gone = !current.end && ends.some(hasLeft) || ends.some((row) => row.membership === "absent");
     const isReported = !current.end && ends.some((row, e) => row.age !== null && !isOld(row) && row.broken_links.includes([j, i][e]));
-    const broken = !gone && (isReported || ends.some(isLost));
+    const link = routes.get(`${i},${j}`);
+    const broken = !gone && (isReported || link?.route === "missing" || ends.some(isLost));
     lost += broken;
-    set($(`edge-${i}-${j}`), { class: `edge${broken ? " lost" : gone || ends.every((row) => row.age === null) ? " unknown" : ""}` });
+    const isUnknown = gone || (link ? link.route === "connecting" : !current.end), edge = $(`edge-${i}-${j}`);
+    const time = broken || gone || !link || link.round_trip === null ? "" : roundTrip(link.round_trip);
+    set(edge, { class: `edge${broken ? " lost" : isUnknown ? " unknown" : link?.route === "forwarded" ? " forwarded" : ""}` });
+    setText(edge.firstChild, `peers ${i} and ${j}: ${broken ? "missing" : link && !gone ? routeOf(link) : "no data"}${time && `, round trip ${time}`}`);
+    const [x, y] = [0, 1].map((axis) => 0.58 * at.get(i)[axis] + 0.42 * at.get(j)[axis]); /* diagonals cross in the middle */
+    if (time && current.edges.length <= MAX_LABELLED_EDGES) labels.push(element("text", { x, y }, time));
   }
+  $("round-trips").replaceChildren(...labels);
   rows.forEach((row) => drawPeer(row));
   drawWaits(rows, at, size);
   const lostPeers = rows.filter((row) => isLost(row) || hasLeft(row)).length, waiting = rows.filter(waitOf).length;
@@ -393,7 +411,7 @@ function choosePanels() {
 
 /* connections of the peer that serves this page */
 
-const LINK_LABELS = ["round-trip time", "sent", "received"];
+const LINK_LABELS = ["round-trip time", "sent", "received", "link"];
 /* A peer sends in bursts, so a rate needs at least MIN_RATE_SECONDS. It is the mean of about RATE_SECONDS. */
 const MIN_RATE_SECONDS = 2, RATE_SECONDS = 5;
 let recent = [], rates = new Map(); /* the last states of this connection, and the bytes per second by neighbour */
@@ -420,8 +438,8 @@ function drawLinks() {
   links.forEach((link, i) => {
     const rate = (rates.get(link.peer) || [null, null]).map((bytes) => bytes === null ? "–" : `${amount(bytes)}/s`);
     const isGone = current.peers.some((row) => row.peer === link.peer && isLost(row));
-    const delay = isGone || link.round_trip === null ? "–" : `${+(1000 * link.round_trip).toPrecision(2)} ms`;
-    [delay, ...rate, whole(link.behind)].forEach((text, t) => setText(body.children[i].children[t + 1], text));
+    const delay = roundTrip(isGone ? null : link.round_trip);
+    [delay, ...rate, routeOf(link), whole(link.behind)].forEach((text, t) => setText(body.children[i].children[t + 1], text));
   });
 }
 

@@ -6,6 +6,8 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from grapevine.balancing.links import LATENCY, ROUND_TRIPS, is_latency_bound
+from grapevine.balancing.pace import LARGE_BYTES
 from grapevine.members.script_status import TIME_PARTS
 from grapevine.protocols.shared_calls.messages import SMALL_BYTES, Plan
 from grapevine.script.shared_calls.profile.kinds import Kind
@@ -28,6 +30,7 @@ CURES: Final = {
         "the results of {label} are too large for the link ({results:.1f} MB); compute the loss inside the model, or use --split loader"
     ),
     "gradients": "the all-reduce of the gradients ({gradients:.1f} MB) is slow; {fewer_bytes}",
+    "latency": LATENCY,
     "rows": "the batches of {label} are too small to divide; use larger ones",
     "norm": "BatchNorm needs {min_rows} samples on each machine; use larger batches, or lower --min-batch-norm",
     "waiting": "the others reach each exchange later; their summaries (with --local, add --log-dir) show what they do meanwhile",
@@ -47,7 +50,7 @@ def whole_account(kind: Kind) -> str:
 
 class Advice(NamedTuple):
     """sums: the accounts and counts of some steps, as in gain.py. gain: in these steps. steps: of the whole training.
-    is_remote: whether there are several hosts."""
+    is_remote: whether there are several hosts. round_trip: the seconds to the farthest one and back."""
 
     sums: defaultdict[str, float]
     gain: float
@@ -57,6 +60,7 @@ class Advice(NamedTuple):
     num_machines: int
     min_batch_norm: int
     is_remote: bool
+    round_trip: float
 
     def limit(self) -> tuple[str, str]:
         """Return (the key in CURES, a sentence with the part and its cure)."""
@@ -83,6 +87,7 @@ class Advice(NamedTuple):
             results=kind.costs.result_bytes / max(kind.costs.num_shared, 1) / 1e6,
             gradients=kind.costs.trained_bytes / 1e6,
             fewer_bytes=self._fewer_bytes(kind),
+            round_trip=1000 * self.round_trip,
             min_rows=self.min_batch_norm,
             obstacle="the script differentiates it with torch.autograd.grad"
             if kind.is_whole
@@ -97,6 +102,9 @@ class Advice(NamedTuple):
             return "whole"
         is_first = kind.costs.num_calls - kind.costs.num_shared <= FIRST_CALLS
         obstacle = self.plan.obstacles.get(kind.number, "trials" if is_first else "late")
+        has_few_bytes = obstacle == "short" or (obstacle == "gradients" and kind.costs.trained_bytes <= LARGE_BYTES)
+        if has_few_bytes and is_latency_bound(kind.costs.seconds * (1 - 1 / self.num_machines), self.round_trip):
+            return "latency"
         if obstacle == "short" and kind.costs.seconds > SHORT_SECONDS:
             return "flat"
         return _too_few(kind) if obstacle == "rows" else obstacle
@@ -114,6 +122,10 @@ class Advice(NamedTuple):
         return "late" if team and len(team) < self.num_machines - 1 else "slower"
 
     def _why_link(self, kind: Kind) -> str:
+        further_exchanges = max(sum(each.costs.num_exchanges for each in self.kinds) / max(self.steps, 1) - 1, 0)
+        num_round_trips = (ROUND_TRIPS + further_exchanges) * self.sums["steps"]
+        if is_latency_bound(parts_of(self.sums)["link"], self.round_trip, num_round_trips):
+            return "latency"
         costs, are_gradients = kind.costs, self.sums["link gradients"] > self.sums["link results"]
         if are_gradients:
             return "gradients" if costs.trained_bytes > SMALL_BYTES else "short"

@@ -45,6 +45,7 @@ class Gain:
         self._before = self.sheet.read()  # at `begin`
         self._slot = slot
         self._view = View()
+        self._round_trip = 0.0  # the last known one, because the others may have left before the summary
         self._obstacles: dict[int, Obstacle] = {}  # the last one of each kind, also if it is shared again
         self._sums = defaultdict[str, float](float)
         self._at_step = self._sums.copy()  # the same up to the last step
@@ -137,6 +138,7 @@ class Gain:
 
     def see(self, view: View) -> None:
         self._view, now = view, time.monotonic()
+        self._round_trip = view.round_trip or self._round_trip
         if view.plan.obstacles and view.num_machines > 1:
             known = self._obstacles | view.plan.obstacles
             self._obstacles = {kind.number: known[kind.number] for kind in self.kinds if kind.number in known}
@@ -215,7 +217,15 @@ class Gain:
             return "late", CURES["late"]
         plan, is_remote = self._view.plan._replace(obstacles=self._obstacles), self.num_machines > self.num_local
         return Advice(
-            sums, _gain(sums), self.steps, self.kinds, plan, self.num_machines, self.min_batch_norm, is_remote
+            sums,
+            _gain(sums),
+            self.steps,
+            self.kinds,
+            plan,
+            self.num_machines,
+            self.min_batch_norm,
+            is_remote,
+            self._round_trip,
         ).limit()
 
     def summary(self) -> Iterator[str]:
