@@ -81,6 +81,7 @@ class Summed(NamedTuple):
     saves: bool
     alone_seconds: float = 0.0
     has_rounded: bool = False
+    round_trip: float = 0.0  # as in `Pace`
 
 
 class Restore(NamedTuple):

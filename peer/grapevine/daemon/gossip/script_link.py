@@ -25,6 +25,7 @@ from grapevine.daemon.control_links import Change
 from grapevine.daemon.gossip.script_connection import ScriptConnection
 from grapevine.daemon.gossip.script_end import STUCK_SECONDS, ScriptEnd, other_loops
 from grapevine.daemon.gossip.script_trainer import ScriptTrainer
+from grapevine.daemon.link_watch import longest_round_trip
 from grapevine.daemon.peer import Peer
 from grapevine.members.digest import publish_every
 from grapevine.members.loop_progress import LoopProgress
@@ -256,7 +257,9 @@ class ScriptLink:
             part = Part([*speeds].index(peer) / len(speeds), 1.0)
         fastest = max(speeds.values())
         lacking = len(speeds) - sum(speeds.values()) / fastest
-        self.share = Share(part, 0, speeds[peer] / fastest, len(speeds), (), lacking)
+        self.share = Share(
+            part, 0, speeds[peer] / fastest, len(speeds), (), lacking, longest_round_trip(self._host.transport)
+        )
         work = {j: 1 / max(others.get(j, self.progress).stride, 1.0) for j in speeds} if self._is_site else speeds
         return work[peer] / sum(work.values())
 

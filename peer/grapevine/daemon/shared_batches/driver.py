@@ -19,6 +19,7 @@ from grapevine.allreduce.factor_sum import FactorSum, Project
 from grapevine.allreduce.low_rank import compressed_bytes
 from grapevine.allreduce.vector_sum import VectorSum, time_limit, wait_for
 from grapevine.balancing.pace import Pace, cure_for
+from grapevine.daemon.link_watch import longest_round_trip
 from grapevine.protocols.shared_batches.events import Begin, Copy, Donate, Failed, Result, StepEvent, Transfer
 from grapevine.protocols.shared_batches.leader import SMALL_BYTES
 from grapevine.protocols.shared_batches.leading.roster import OTHER_MODEL
@@ -236,6 +237,7 @@ class StepDriver:
         num_bytes = 0 if done.vector is None else done.vector.nbytes
         if num_bytes and own.about.shapes:
             num_bytes = compressed_bytes(own.about.shapes, own.about.num_exact, self.steps.ratio)
+        self.pace.round_trip = longest_round_trip(self._transport)
         self.pace.add(
             (self.now - asked_at) / (1 + max(num_alone, 0)), own.samples, done.sum.weight, num_bytes, own.seconds
         )

@@ -195,7 +195,10 @@ class LoopLink:
                 alone_seconds = ALONE_SECONDS if steps.may_train_alone() else 0.0
                 share = None if done.plan is None else done.plan.share_of(steps.slot)
                 summed = Summed(done.sum, share, steps.num_behind, bool(done.donates_to), alone_seconds)
-                self._answer(done.vector, summed._replace(has_rounded=self.stepping.has_rounded))
+                self._answer(
+                    done.vector,
+                    summed._replace(has_rounded=self.stepping.has_rounded, round_trip=self.stepping.pace.round_trip),
+                )
             case Load(is_final):
                 self.send(Restore(str(self._state), steps.share, is_final))
                 self._state = None

@@ -18,6 +18,7 @@ from torch import Tensor
 
 from grapevine.allreduce.host_sum import HostSum
 from grapevine.channel.shared_memory import make_file, remove_file, take_bytes
+from grapevine.daemon.link_watch import longest_round_trip
 from grapevine.daemon.script_socket import ScriptSocket
 from grapevine.daemon.shared_calls.checkpoints import CallCheckpoints
 from grapevine.daemon.shared_calls.plan_events import PlanEvents
@@ -174,6 +175,7 @@ class CallDriver:
         if not math.isnan(delay) and delay not in self._delays:
             self._delays.append(delay)
         peers.delay = 0.0 if leader in peers.local or not self._delays else min(*self._delays, MAX_DELAY_SECONDS)
+        peers.round_trip = longest_round_trip(self._transport)
         if now > self._saved_at + STATE_SECONDS and not any(each.is_copying for each in peers.statuses.values()):
             self.state = None
         if self.checkpoints is not None:

@@ -544,6 +544,7 @@ class Member:
             number=request.ask.number,
             stop=stop,
             has_rested=request.has_rested,
+            round_trip=self.peers.round_trip,
             data=join(encode(each) for each in messages if each is not None),
         )
         if self.status.is_exact and request.ask.kind is not None and request.ask.kind not in self.plan.teams:

@@ -368,6 +368,7 @@ class View(NamedTuple):
     stop: Literal["", "forgotten", "needless"] = ""
     busy: Amount | None = None
     has_rested: bool = False  # during this request
+    round_trip: Amount = 0.0  # seconds to the farthest host and back
     has_original_donor: bool = False  # whether a peer that has never loaded a state can send its own
     number: Number = 0
     data: Data = b""

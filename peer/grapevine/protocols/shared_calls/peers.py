@@ -28,6 +28,7 @@ class Peers:
         self.has_met_first = False
         self.num_transfers = 0
         self.delay = self.waited = 0.0
+        self.round_trip = 0.0  # as in `View`; the host sets it
         self._slot = slot
         self._heard_at: dict[int, float] = {}
         self._limits: dict[int, SilenceLimit] = {}

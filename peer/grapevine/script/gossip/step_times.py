@@ -51,6 +51,7 @@ class StepTimes:
             new.seconds, new.longest = new.seconds + seconds, max(new.longest, seconds)
             total = samples / mixed.work if self._has_own_batches else whole
             self.pace.use(mixed.share._replace(part=Part(0.0, min(samples / total, 1.0))))
+            self.pace.round_trip = mixed.share.round_trip or self.pace.round_trip
             self.pace.add(0.0, samples, total)
         self._stepped_at = now
 

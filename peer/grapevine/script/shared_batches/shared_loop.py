@@ -365,6 +365,7 @@ class SplitLoop:
         if result.num_behind > max(self._num_small, 0):
             self.batches.catch_up(result.num_behind - max(self._num_small, 0))
             self._num_small = result.num_behind
+        self.pace.round_trip = result.round_trip
         self._must_save = result.saves
         self._alone_until = time.monotonic() + result.alone_seconds if result.alone_seconds else 0.0
         total = result.sum
