@@ -46,7 +46,7 @@ class Run:
     threads: of one machine alone.
     options: more options for `grapevine run`.
     fault: `pause` pauses the last machine. `join` starts one more machine at half of the steps, and `kill` kills the last one then.
-    is_pinned: each command has one core of its own."""
+    is_pinned: each command has one core of its own. has_firewalls: with slow links, only the first host accepts connections."""
 
     name: str
     script: str
@@ -57,6 +57,7 @@ class Run:
     fault: Literal["", "pause", "join", "kill"] = ""
     mbit: int = MBIT
     is_pinned: bool = False
+    has_firewalls: bool = False
 
     @property
     def has_slow_links(self) -> bool:
@@ -126,6 +127,9 @@ def execute(run: Run, is_quick: bool, max_seconds: float = MAX_SECONDS, host: Se
         network = slow_links.hosts(run.machines, run.mbit)
     # Further processes of --local must write their ids where Grapevine expects no results.
     with tempfile.TemporaryDirectory(dir="/dev/shm" if run.fault == "pause" else None) as name, network as hosts:
+        if run.has_firewalls:
+            for prefix in hosts[1:]:
+                slow_links.drop_incoming(prefix)
         (folder := Path(name, "work")).mkdir()
         (folder / "secret").touch(0o600)
         (folder / "secret").write_text(secrets.token_hex(16))

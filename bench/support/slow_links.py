@@ -46,5 +46,10 @@ def hosts(count: int, mbit: int) -> Iterator[list[list[str]]]:
         yield [["ip", "netns", "exec", name] for name in names]
 
 
+def drop_incoming(host: list[str]) -> None:
+    """Let a host accept no TCP connections. host: the words that run a command on it."""
+    _run(f"{' '.join(host)} iptables -w -A INPUT -i {INTERFACE} -p tcp --syn -j DROP")
+
+
 def _run(command: str) -> None:
     subprocess.run(command.split(), check=True, timeout=30)

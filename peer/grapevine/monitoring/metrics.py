@@ -561,6 +561,12 @@ SECTIONS["Neighbours and membership"] = [
         first=REFUSALS,
     ),
     Metric(
+        "grapevine_unauthenticated_connections_total",
+        "Connections that made no authenticated request: clients without the secret, port scans, and the checks of this peer's "
+        "certificate by peers with a revocation list",
+        read=lambda peer: peer.transport.num_unauthenticated(),
+    ),
+    Metric(
         "grapevine_dropped_messages_total",
         "Dropped messages and refused clients, by reason",
         {"reason": f"{', '.join(DROPS)}. The file peer/grapevine/transport/README.md explains them"},

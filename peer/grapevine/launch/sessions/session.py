@@ -170,9 +170,9 @@ class Session:
         self._arrived[number].set()
         port = host.bound.metrics_port
         page = page_address(slot.config.listen, port, slot.keyring) if port > 0 else ""
-        return Joined(
-            seed_of(slot.config.run), slot.number, host.num_ready() - 1, slot.address(host.bound.address), page
-        )
+        first = self._request.addresses[0]
+        address = first if first in slot.forwarders else slot.address(host.bound.address)  # at which others can join
+        return Joined(seed_of(slot.config.run), slot.number, host.num_ready() - 1, address, page)
 
     async def _wait_for_other_loops(self, number: int) -> None:
         """Keep the first loop in the cluster until the others of this machine have joined. Otherwise they would begin a new one."""
