@@ -21,9 +21,9 @@ def main() -> None:
     for name, has_firewalls in ("full mesh", False), ("one reachable host", True):
         if (result := execute(replace(COMPRESS, has_firewalls=has_firewalls), is_quick=False)) is None:
             raise SystemExit(f"{name}: the run has failed")
-        reference = reference or result["step"]
-        figures = f"step {result['step']:.3f} s, whole command {result['whole']:.0f} s, loss {result['loss']:.4f}"
-        print(f"{name}: {figures}, throughput {reference / result['step']:.2f} of the full mesh", flush=True)
+        reference = reference or result["seconds"]
+        figures = f"step {result['seconds']:.3f} s, whole command {result['whole']:.0f} s, loss {result['loss']:.4f}"
+        print(f"{name}: {figures}, throughput {reference / result['seconds']:.2f} of the full mesh", flush=True)
 
 
 if __name__ == "__main__":

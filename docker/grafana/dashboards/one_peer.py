@@ -262,6 +262,7 @@ def _losses() -> Section:
                 "Refused connections/s",
                 "Connections of other peers that this peer refused, by the setting that differs.",
                 Query(rate("grapevine_refused_links_total", SELECTOR, "field"), "{{field}}"),
+                Query(rate("grapevine_unauthenticated_connections_total", SELECTOR, "peer"), "unauthenticated"),
                 unit="short",
                 width=HALF,
             ),

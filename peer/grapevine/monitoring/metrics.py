@@ -552,8 +552,8 @@ SECTIONS["Neighbours and membership"] = [
         "grapevine_refused_links_total",
         "Refused connections to other peers, by reason",
         {
-            "field": "run, num_peers, secret, protocol, fingerprint, peer, certificate, revoked, duplicate, hello, data, forwarding, other, "
-            "or the name of an option. "
+            "field": "run, num_peers, secret, protocol, fingerprint, peer, certificate, revoked, duplicate, hello, data, forwarding, "
+            "other, or the name of an option. "
             "Run, num_peers, secret, protocol, options: the peers have different values. Fingerprint: they have different models. "
             "Peer, certificate: the id is wrong. Duplicate: another process has this id. "
             "Hello, data: the other peer sent invalid data. Forwarding: this peer refused a request to forward a connection"
