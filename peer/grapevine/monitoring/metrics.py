@@ -482,7 +482,10 @@ SECTIONS["Neighbours and membership"] = [
         "Seconds until a neighbour answers a message, measured every 5 s. Absent while the neighbour does not answer",
         _NEIGHBOR,
         read=lambda peer: {
-            link.peer: link.round_trip_seconds for link in map(peer.link, peer.neighbors) if link.answers
+            j: link.round_trip_seconds
+            for j in peer.neighbors
+            if (link := peer.traffic.get(j)) is not None and not math.isnan(link.round_trip_seconds)
+            if peer.link(j).route != "missing"
         },
     ),
     Metric(
