@@ -34,6 +34,10 @@ class Laps:
     def add(self, way: Way, work: float) -> None:
         self._work[way] += work
 
+    def skip(self) -> None:
+        """Leave the present lap out of the measurement."""
+        self._work.clear()
+
     def end(self) -> None:
         """End the present lap. The first one of another way does not count, because new shapes are slow and machines catch up."""
         if self._work:
