@@ -29,6 +29,12 @@ EXAMPLES: list[Message] = [
     m.Progress(-1),
     m.Result(Close(1, 0, {0: 1.0, 1: 0.0}, (2,), (1 << 20, 0), "fp32"), m.Route({0: 0, 1: 0, 2: 2}), encode(ENTRY)),
     SHARDS._replace(size=1 << 20, is_streamed=True, num_exact=2, group_size=2, data=b""),
+    SHARDS._replace(size=1 << 20, is_streamed=True, offer=m.GroupOffer("cpu", "a", items=(("0", "ff"),)), data=b""),
+    m.Result(
+        Close(1, 0, {0: 1.0, 1: 1.0}, (), (1 << 20, 0), "fp32"),
+        m.Route({0: 0, 1: 1}, (), True, m.GroupPlan(1, {0: "a", 1: "b"}, (("0", "ff"),))),
+        encode(ENTRY),
+    ),
     m.Whole((2, 0), "it has hooks"),
     m.Heal((2, 0)),
     m.Mark((2, 0), Fingerprint((0.1,), (1.0,), ((2.0,),))),

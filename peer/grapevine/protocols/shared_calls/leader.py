@@ -30,7 +30,7 @@ from grapevine.protocols.shared_calls.messages import (
 )
 from grapevine.protocols.shared_calls.planning import History, Network, make_plan
 from grapevine.protocols.shared_calls.probing import Probing
-from grapevine.protocols.shared_calls.routes import make_route
+from grapevine.protocols.shared_calls.routes import group_obstacle, make_route
 
 #: How long the first training call waits until enough machines have reached it.
 START_SECONDS: Final = 120.0
@@ -227,6 +227,8 @@ class Leader:
             self._usual[key] = max(exchange.seconds, 0.8 * self._usual.get(key, 0.0))
             if 4 * used.size > SMALL_BYTES:
                 close = self._close(entry, exchange, statuses)
+                if obstacle := group_obstacle(close, exchange.received):
+                    self._announce(f"--trusted-network has no effect, because {obstacle}", statuses)
             if exchange.has_dissent:
                 self._send(min(entry.sources.values()), Heal(entry.position))
         is_steady = have_met and not (exchange.late or exchange.was_delayed)

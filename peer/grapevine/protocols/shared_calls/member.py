@@ -293,8 +293,10 @@ class Member:
         self._replica.serial = max(self._replica.serial, close.step)
         request, role = self._request, routes.role_of(self.slot, route, close)
         can_take_part = is_new and request.has_shards_of(self.slot, entry)
+        if route.group is not None and (request.shards is None or request.shards.offer is None):
+            can_take_part = False
         if role and (can_take_part := can_take_part and request.waits_for(entry.position)):
-            request.role = role
+            request.role, request.group = role, route.group
         elif can_take_part:
             self._reducing.add(entry.position)
         self.actions.append(Reduce(entry.position, close, route, can_take_part))
@@ -538,6 +540,7 @@ class Member:
             is_needed=any(not (each.is_secondary or (each.is_exact and each.is_near)) for each in others.values()),
             save_after=min(self._askers.values(), default=None),
             role=request.role,
+            group=request.group,
             busy=self._busy,
             offer=offer,
             state=file,

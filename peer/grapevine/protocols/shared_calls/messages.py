@@ -48,6 +48,35 @@ class Entry(NamedTuple):
     data: Data = b""
 
 
+#: The keys and hexadecimal values of a `torch.distributed.Store`.
+StoreItems: TypeAlias = tuple[tuple[str, Annotated[str, lambda text: bytes.fromhex(text).hex()]], ...]
+
+
+class GroupOffer(NamedTuple):
+    """The state of a process with `--trusted-network`, for the leader.
+
+    device: the type of its device; empty if torch.distributed has no backend for it. host: its name or IP address.
+    number, size: of its process group; 0 if it has none. items: its part of the rendezvous."""
+
+    device: str
+    host: str
+    state: Literal["unavailable", "connecting", "ready"] = "connecting"
+    number: Number = 0
+    size: Number = 0
+    items: StoreItems = ()
+
+
+class GroupPlan(NamedTuple):
+    """The process group between hosts, from the leader. A new number replaces the previous group.
+
+    hosts, items: those of all members' offers. is_ready: whether this all-reduce uses the group."""
+
+    number: Number
+    hosts: dict[Number, str]
+    items: StoreItems = ()
+    is_ready: bool = False
+
+
 class Shards(NamedTuple):
     """What one machine has computed for an entry. To the leader.
 
@@ -77,6 +106,7 @@ class Shards(NamedTuple):
     are_factors: bool = False
     obstacle: str = ""
     busy: Amount = 0.0
+    offer: GroupOffer | None = None
     data: Data = b""
 
 
@@ -110,11 +140,12 @@ class Mark(NamedTuple):
 
 class Route(NamedTuple):
     """gates: for each process in a large sum, the one that exchanges vectors with other hosts for it. grouped: the processes that add up
-    with torch.distributed on their hosts. is_streamed: as in `Shards`."""
+    with torch.distributed on their hosts. is_streamed: as in `Shards`. group: the one between hosts."""
 
     gates: dict[Number, Number]
     grouped: tuple[Number, ...] = ()
     is_streamed: bool = False
+    group: GroupPlan | None = None
 
 
 class Result(NamedTuple):
@@ -324,7 +355,8 @@ class Ask(NamedTuple):
 
 
 #: What a script does in a streamed sum. "vector": it fills its vector, and gets the sum there. "group": it adds up with the other processes
-#: of its host, and needs no daemon. "gate": it does both, and broadcasts the sum to the processes with the role "member". "": nothing.
+#: of its host or of a `GroupPlan`, and needs no daemon. "gate": it does both, and broadcasts the sum to the processes with the role
+#: "member". "": nothing.
 Role: TypeAlias = Literal["", "vector", "group", "gate", "member"]
 FAILED: Final = -1
 
@@ -370,6 +402,7 @@ class View(NamedTuple):
     has_rested: bool = False  # during this request
     round_trip: Amount = 0.0  # seconds to the farthest host and back
     has_original_donor: bool = False  # whether a peer that has never loaded a state can send its own
+    group: GroupPlan | None = None  # as in `Route`, for the sum of `role`
     number: Number = 0
     data: Data = b""
 

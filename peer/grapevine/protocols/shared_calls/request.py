@@ -4,7 +4,18 @@ from __future__ import annotations
 
 from enum import Enum, auto
 
-from grapevine.protocols.shared_calls.messages import Ask, Compute, Entry, Fact, Heal, Position, Role, Shards, Whole
+from grapevine.protocols.shared_calls.messages import (
+    Ask,
+    Compute,
+    Entry,
+    Fact,
+    GroupPlan,
+    Heal,
+    Position,
+    Role,
+    Shards,
+    Whole,
+)
 
 
 class Wait(Enum):
@@ -23,7 +34,7 @@ class Wait(Enum):
 class Request:
     """at: since when it waits. is_open: it has no reply yet. shards, fact: what the script has sent for the leader. compute: the leader's
     request for further shards, or for the whole call. heal: its request for the weights.
-    sent_to: the leader that has the shards or the fact. role: as in `View`.
+    sent_to: the leader that has the shards or the fact. role, group: as in `View`.
     needs_in_team: a machine with little memory that gets the state which this request has saved."""
 
     def __init__(self, ask: Ask, at: float, *, is_open: bool = True) -> None:
@@ -36,6 +47,7 @@ class Request:
         self.fact: Fact | None = None
         self.sent_to: int | None = None
         self.role: Role = ""
+        self.group: GroupPlan | None = None
         self.has_rested = False
         self.needs_in_team: int | None = None
 

@@ -25,6 +25,8 @@ from grapevine.protocols.shared_calls.messages import (
     Compute,
     Division,
     Entry,
+    GroupOffer,
+    GroupPlan,
     Heal,
     Mark,
     Message,
@@ -396,22 +398,32 @@ class Exchanges:
         total.fill(tuple(total.rows), vector)
         return vector
 
-    def open_stream(self, total: Sum, group_size: int, *, takes_part: bool = True) -> Stream | None:
+    def open_stream(
+        self,
+        total: Sum,
+        group_size: int,
+        *,
+        takes_part: bool = True,
+        offer: GroupOffer | None = None,
+        on_group: Callable[[GroupPlan], object] = lambda _: None,
+    ) -> Stream | None:
         """Announce an all-reduce before the vector is complete. None: the machines must use `add_up`. group_size: as in `Shards`.
-        takes_part: False refuses it."""
+        takes_part: False refuses it. on_group: gets the leader's answer to the offer, if there is one."""
         position = self.next_sum()
         entry = self.lookup(position, will_exchange=True)
         is_decided = entry is not None and entry.name == total.name and self.is_exact
         if not (is_decided or self.is_open(position)) or (vector := self._shared_vector(total)) is None:
             return None
         own = (self.slot,) if self.slot in total.rows and takes_part and not is_decided else ()
-        self._send(total.shards(position)._replace(shards=own, is_streamed=True, group_size=group_size))
+        self._send(total.shards(position)._replace(shards=own, is_streamed=True, group_size=group_size, offer=offer))
 
         @cache
         def role() -> Role | None:
             self._meet("gradients")
             self.gain.gap()
             view, entry = self.link.view, self.link.entry(position)
+            if view.group is not None:
+                on_group(view.group)
             has_sum = view.role or (entry is not None and self._accepts_sum(entry, total, has_sum=view.has_vector))
             return view.role if has_sum else None
 

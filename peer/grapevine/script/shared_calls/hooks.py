@@ -40,6 +40,7 @@ from grapevine.script.shared_calls.recovery.reads import Reads, seen_reads
 from grapevine.script.shared_calls.reduction.compressing import compressed_fraction, planned_bytes
 from grapevine.script.shared_calls.reduction.gradients import PendingGradients
 from grapevine.script.shared_calls.reduction.group import Group
+from grapevine.script.shared_calls.reduction.network_group import TrustedNetwork
 from grapevine.script.shared_calls.tensors.call_context import is_transformed
 from grapevine.script.shared_calls.tensors.digests import fingerprint, number_of
 from grapevine.script.shared_calls.tensors.trees import Opaque, Tree, take_apart
@@ -65,11 +66,11 @@ class Hooks:
     """connect: returns the interface to the protocol, when the script first needs it. on_first_step: called before the first training call.
     has_trained: whether there has been one."""
 
-    def __init__(self, connect: Callable[[], Exchanges], group: Group) -> None:
+    def __init__(self, connect: Callable[[], Exchanges], group: Group, network: TrustedNetwork | None = None) -> None:
         self.on_first_step: Callable[[], object] = lambda: None
         self.has_trained = False
         self.is_active = False
-        self._connect, self._group = connect, group
+        self._connect, self._group, self._network = connect, group, network
         self._parts: tuple[Exchanges, PendingGradients, FastForward] | None = None
         self._kinds: dict[int, dict[object, Kind]] = {}  # by the id of their module or trainer
         self._unread, self._replays = UnreadCalls(), Replays()
@@ -89,7 +90,7 @@ class Hooks:
     def parts(self) -> tuple[Exchanges, PendingGradients, FastForward]:
         if self._parts is None:
             exchanges = self._connect()
-            self._parts = exchanges, PendingGradients(exchanges, self._group), FastForward(exchanges)
+            self._parts = exchanges, PendingGradients(exchanges, self._group, self._network), FastForward(exchanges)
         return self._parts
 
     @property
@@ -112,6 +113,8 @@ class Hooks:
             patches.callback(register_optimizer_step_post_hook(outside_compiler(self._after_step)).remove)
             patches.callback(self._stop)
             patches.callback(self._group.close)
+            if self._network is not None:
+                patches.callback(self._network.close)
             self.is_active = True
             yield
 

@@ -20,7 +20,7 @@ from grapevine.script.devices.staging import Staging
 from grapevine.script.shared_calls.exchanges import Stream
 from grapevine.script.shared_calls.link import Link
 from grapevine.script.shared_calls.reduction.gradient_layout import GRAD, Gradients, Layout
-from grapevine.script.shared_calls.reduction.group import Group, GroupFailed
+from grapevine.script.shared_calls.reduction.group import BaseGroup, GroupFailed
 
 #: A vector has so many buckets, unless they would be smaller or larger than these numbers of bytes.
 NUM_BUCKETS: Final = 16
@@ -44,7 +44,7 @@ class Buckets:
         stream: Stream,
         flat: Tensor | None,
         staging: Staging | None,
-        group: Group | None,
+        group: BaseGroup | None,
         patience: float,
     ) -> None:
         self.is_spoiled, self.hook_seconds = False, 0.0
@@ -169,6 +169,8 @@ class Buckets:
                 self._send(layout.size)
                 self._pass_on(waits=True)
                 self._receive()
+                if self._group is not None:
+                    self._group.confirm()
         if self._has_failed:
             self._abort()
             return False

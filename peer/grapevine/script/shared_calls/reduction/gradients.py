@@ -26,6 +26,7 @@ from grapevine.script.shared_calls.reduction.buckets import Buckets
 from grapevine.script.shared_calls.reduction.compressing import Compressing
 from grapevine.script.shared_calls.reduction.gradient_layout import GRAD, Gradients, Layout
 from grapevine.script.shared_calls.reduction.group import Group
+from grapevine.script.shared_calls.reduction.network_group import TrustedNetwork
 from grapevine.script.shared_calls.reduction.streaming import Streaming
 from grapevine.script.shared_calls.tensors.digests import fingerprint, number_of
 from grapevine.system.torch_internals import storage_id, storage_use_count
@@ -90,11 +91,11 @@ class PendingGradients:
     """The backward passes since the last all-reduce. own: the gradients of this machine's shards in them.
     is_eager: whether each backward pass ends with an all-reduce."""
 
-    def __init__(self, exchanges: Exchanges, group: Group) -> None:
+    def __init__(self, exchanges: Exchanges, group: Group, network: TrustedNetwork | None) -> None:
         self.own: Gradients = {}
         self.is_eager = False
         self.compressing = Compressing(exchanges)
-        self._exchanges, self._streaming = exchanges, Streaming(exchanges, group)
+        self._exchanges, self._streaming = exchanges, Streaming(exchanges, group, network)
         self._passes: list[Backward] = []
         self._seconds = 0.0  # of this machine's shards in them
         self._last_seconds = 0.0  # of the last one

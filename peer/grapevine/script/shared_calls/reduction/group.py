@@ -1,12 +1,14 @@
 """A private group of torch.distributed for the processes of one host. Their gradients then stay on their devices.
 
-It is no default group, so the script and its frameworks do not see it. The leader decides for each sum whether all processes use it."""
+It is no default group, so the script and its frameworks do not see it. The leader decides for each sum whether all processes use it.
+network_group.py extends it to several hosts."""
 
 from __future__ import annotations
 
 import os
 import threading
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
@@ -35,56 +37,28 @@ class GroupFailed(Exception):
     """The group has failed, and is not used again."""
 
 
-class Group:
-    """folder: one that only the processes of this host use. rank: the number of this process; 0 is the gate."""
+class BaseGroup(ABC):
+    """The collectives of a backend, with deadlines."""
 
-    def __init__(self, folder: Path | None = None, rank: int = 0, size: int = 1) -> None:
-        self._folder, self._rank, self._size = folder, rank, size
+    def __init__(self, rank: int, size: int) -> None:
+        self._rank, self._size = rank, size
         self._backend: Any = None
-        self._device: torch.device | None = None
-        self._has_failed = folder is None or size < 2 or not dist.is_available() or os.environ.get(SWITCH) == "off"
 
-    def size_for(self, device: torch.device) -> int:
-        """Return the number of processes, or 0 if the group can't add up gradients on this device."""
-        if not self.is_intact() or self._device not in (None, device):
-            return 0
-        has_backend = os.environ.get(SWITCH) == "on" if device.type == "cpu" else _backend_class(device) is not None
-        return self._size if has_backend else 0
-
+    @abstractmethod
     def start(self, device: torch.device) -> None:
-        """Connect the processes unless they are, and prove the group with a small sum. Raises GroupFailed."""
-        if self._device is not None:
-            return
-        self._device, proofs = device, list[Any]()
+        """Prepare the group for a sum. Raises GroupFailed."""
 
-        def begin() -> None:
-            with suppress(GroupFailed):
-                self._backend = self._guarded(partial(self._connect, device))
-                proof = torch.full((self._size,), self._rank + 1.0, dtype=torch.float32, device=device)
-                self.wait(self.all_reduce(proof), START_SECONDS)
-                proofs.extend(proof.tolist())
+    @abstractmethod
+    def confirm(self) -> None:
+        """End a sum. Its result is valid if the group is intact afterwards. Raises GroupFailed."""
 
-        # NCCL connects in its first operation, and has no time limit there.
-        thread = threading.Thread(target=begin, name="start the group", daemon=True)
-        thread.start()
-        thread.join(START_SECONDS)
-        if proofs != [self._size * (self._size + 1) / 2] * self._size:
-            self.fail("its first sum was wrong" if proofs else LATE)
-            raise GroupFailed
+    @abstractmethod
+    def is_intact(self) -> bool:
+        """Return whether the group can still be used."""
 
-    def _connect(self, device: torch.device) -> Any:
-        assert self._folder is not None
-        store = dist.FileStore(str(self._folder / "group"), self._size)  # type: ignore[attr-defined]
-        store.set_timeout(timedelta(seconds=START_SECONDS))
-        make = _backend_class(device)
-        if device.type == "cpu":
-            options = gloo_options(make, "127.0.0.1")
-            set_timeout(options, timedelta(seconds=START_SECONDS))
-        else:
-            os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = "0"  # otherwise an error ends the process
-            options = make.Options()
-            set_timeout(options, timedelta(seconds=BACKEND_SECONDS))
-        return make(store, self._rank, self._size, options)
+    @abstractmethod
+    def fail(self, why: str) -> None:
+        """Give the group up."""
 
     def all_reduce(self, tensor: Tensor) -> Any:
         """Begin to add up a tensor in place, and return the work. Raises GroupFailed."""
@@ -122,6 +96,64 @@ class Group:
             self.fail(str(error).partition("\n")[0][:200])
             raise GroupFailed from None
 
+    def close(self) -> None:
+        """End all works, because they would block the device."""
+        with suppress(RuntimeError, AttributeError):
+            self._backend.abort()
+
+
+class Group(BaseGroup):
+    """The group of one host. folder: one that only its processes use. rank: the number of this process; 0 is the gate.
+
+    trusts_network: whether NCCL may listen on the network. It selects its interfaces once, for all groups of a process."""
+
+    def __init__(
+        self, folder: Path | None = None, rank: int = 0, size: int = 1, *, trusts_network: bool = False
+    ) -> None:
+        super().__init__(rank, size)
+        self._folder, self._trusts_network = folder, trusts_network
+        self._device: torch.device | None = None
+        self._has_failed = folder is None or size < 2 or not dist.is_available() or os.environ.get(SWITCH) == "off"
+
+    def size_for(self, device: torch.device) -> int:
+        """Return the number of processes, or 0 if the group can't add up gradients on this device."""
+        if not self.is_intact() or self._device not in (None, device):
+            return 0
+        is_usable = os.environ.get(SWITCH) == "on" if device.type == "cpu" else has_backend(device)
+        return self._size if is_usable else 0
+
+    def start(self, device: torch.device) -> None:
+        """Connect the processes unless they are, and prove the group with a small sum. Raises GroupFailed."""
+        if self._device is not None:
+            return
+        self._device, proofs = device, list[Any]()
+
+        def begin() -> None:
+            with suppress(GroupFailed):
+                self._backend = self._guarded(partial(self._connect, device))
+                proof = torch.full((self._size,), self._rank + 1.0, dtype=torch.float32, device=device)
+                self.wait(self.all_reduce(proof), START_SECONDS)
+                proofs.extend(proof.tolist())
+
+        # NCCL connects in its first operation, and has no time limit there.
+        thread = threading.Thread(target=begin, name="start the group", daemon=True)
+        thread.start()
+        thread.join(START_SECONDS)
+        if proofs != [self._size * (self._size + 1) / 2] * self._size:
+            self.fail("its first sum was wrong" if proofs else LATE)
+            raise GroupFailed
+
+    def _connect(self, device: torch.device) -> Any:
+        assert self._folder is not None
+        store = dist.FileStore(str(self._folder / "group"), self._size)  # type: ignore[attr-defined]
+        store.set_timeout(timedelta(seconds=START_SECONDS))
+        if device.type == "cuda" and not self._trusts_network:
+            os.environ.setdefault("NCCL_SOCKET_IFNAME", "lo")  # by default, NCCL listens on the network
+        return make_backend(device, store, self._rank, self._size, "127.0.0.1")
+
+    def confirm(self) -> None:
+        """The file that `is_intact` checks already shows an abort."""
+
     def is_intact(self) -> bool:
         """Return whether no process has given the group up."""
         if not self._has_failed and self._device is not None and self._failure.exists():
@@ -143,10 +175,22 @@ class Group:
             )
             self.close()
 
-    def close(self) -> None:
-        """End all works, because they would block the device."""
-        with suppress(RuntimeError, AttributeError):
-            self._backend.abort()
+
+def has_backend(device: torch.device) -> bool:
+    return dist.is_available() and _backend_class(device) is not None
+
+
+def make_backend(device: torch.device, store: Any, rank: int, size: int, address: str) -> Any:
+    """Return the backend for a device. address: where gloo listens."""
+    make = _backend_class(device)
+    if device.type == "cpu":
+        options = gloo_options(make, address)
+        set_timeout(options, timedelta(seconds=START_SECONDS))
+    else:
+        os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = "0"  # otherwise an error ends the process
+        options = make.Options()
+        set_timeout(options, timedelta(seconds=BACKEND_SECONDS))
+    return make(store, rank, size, options)
 
 
 def _backend_class(device: torch.device) -> Any:

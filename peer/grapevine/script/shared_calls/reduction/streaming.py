@@ -6,22 +6,26 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 import torch
 from torch import Tensor
 
-from grapevine.protocols.shared_calls.messages import Role
+from grapevine.protocols.shared_calls.messages import GroupPlan, Role
 from grapevine.script.devices.staging import Staging
 from grapevine.script.shared_calls.exchanges import Exchanges, Stream, Sum
-from grapevine.script.shared_calls.reduction.buckets import Buckets
+from grapevine.script.shared_calls.reduction.buckets import MAX_BYTES, Buckets
 from grapevine.script.shared_calls.reduction.gradient_layout import Gradients, Layout
 from grapevine.script.shared_calls.reduction.group import START_SECONDS, Group
+from grapevine.script.shared_calls.reduction.network_group import TrustedNetwork
 from grapevine.training.devices import has_streams
 
 #: The other processes of the group may be late by so many seconds, and by so many times the duration of the backward passes.
 GROUP_SECONDS: Final = 2.0
 GROUP_FACTOR: Final = 3.0
+#: Between hosts, a bucket also gets the time that it needs at this number of bytes per second.
+MIN_RATE: Final = 5e6
 #: The names of so many sums are remembered.
 NUM_NAMES: Final = 64
 
@@ -29,9 +33,9 @@ NUM_NAMES: Final = 64
 class Streaming:
     """num_passes: the backward passes of the present step so far; the caller counts them."""
 
-    def __init__(self, exchanges: Exchanges, group: Group) -> None:
+    def __init__(self, exchanges: Exchanges, group: Group, network: TrustedNetwork | None) -> None:
         self.num_passes = 0
-        self._exchanges, self._group = exchanges, group
+        self._exchanges, self._group, self._network = exchanges, group, network
         self._last_passes = deque([0, 0], maxlen=2)  # of the last steps
         self._may_overlap = True
         self._names: deque[str] = deque(maxlen=NUM_NAMES)
@@ -52,28 +56,45 @@ class Streaming:
         """Begin a streamed sum. Return its buckets, or only the stream if this machine has no part in it. None: there is no such sum."""
         assert layout.device is not None
         group_size, flat, has_room = self._group.size_for(layout.device), None, True
+        offer = None if self._network is None else self._network.offer(layout.device)
+        has_group = bool(group_size) or (offer is not None and offer.state == "ready")
         if self._exchanges.slot in total.rows and (group_size or layout.device.type != "cpu"):
             try:  # a backend would add in the type of the vector
                 flat = torch.empty(
-                    layout.size, dtype=torch.float32 if group_size else layout.dtype, device=layout.device
+                    layout.size, dtype=torch.float32 if has_group else layout.dtype, device=layout.device
                 )
             except torch.OutOfMemoryError:
                 self._may_overlap = has_room = False
-        if (opened := self._exchanges.open_stream(total, group_size, takes_part=has_room)) is None:
+        opened = self._exchanges.open_stream(
+            total, group_size, takes_part=has_room, offer=offer, on_group=partial(self._follow, layout.device)
+        )
+        if opened is None:
             return None
         # The backward pass does not wait for the leader's answer, unless a group of processes depends on it.
-        is_sender = self._exchanges.slot in total.rows and has_room and not group_size
+        is_sender = self._exchanges.slot in total.rows and has_room and not has_group
         role: Role | None = "vector" if is_sender else opened.role()
         if not role:
             return opened
         # The name has the sizes of the shards. With new ones, a compiler or cuDNN may need long in one of the processes.
         patience = (GROUP_SECONDS if total.name in self._names else START_SECONDS) + GROUP_FACTOR * total.seconds
         self._names += [] if total.name in self._names else [total.name]
+        if self._network is not None and (selected := self._network.selected) is not None:
+            if layout.device.type == "cpu":
+                flat, patience = selected.buffer(layout.size), GROUP_SECONDS + GROUP_FACTOR * total.seconds
+            selected.patience = patience + min(4 * layout.size, MAX_BYTES) / MIN_RATE
+            return Buckets(layout, role, self._exchanges.link, opened, flat, None, selected, selected.patience)
         staging, group = (
             self._staging_for(layout.device, role, opened.vector),
             None if role == "vector" else self._group,
         )
         return Buckets(layout, role, self._exchanges.link, opened, flat, staging, group, patience)
+
+    def _follow(self, device: torch.device, plan: GroupPlan) -> None:
+        if self._network is not None:  # without --trusted-network, no message can make this process listen
+            self._network.follow(plan, self._exchanges.slot, device)
+            if self._network.is_ready_soon:  # the speed of gRPC must not decide whether sharding pays
+                for kind in self._exchanges.gain.kinds:
+                    kind.costs.laps.skip()
 
     def _staging_for(self, device: torch.device, role: Role, vector: Tensor) -> Staging | None:
         if device.type == "cpu" or role in ("group", "member"):
