@@ -160,6 +160,12 @@ def test_a_refusal_has_a_reason(typed: dict[str, Any], sentence: str) -> None:
         ("--split calls --whole-batches", "--whole-batches: this option needs --split loader"),
         ("--split calls --local-steps 4", "--local-steps: this option needs --split loader"),
         ("--split loader --min-batch-norm 4", "--min-batch-norm: this option has no effect with --split loader"),
+        ("--trusted-network --partition own", "--trusted-network: with --partition own"),
+        ("--trusted-network --split loader", "--trusted-network: this option has no effect with --split loader"),
+        ("--trusted-network --local-steps 2", "--trusted-network: this option has no effect with --local-steps"),
+        ("--trusted-network --compress", "--trusted-network: this option has no effect with --compress"),
+        ("--trusted-network --local 2", "--trusted-network: this option needs several hosts"),
+        ("--trusted-network --hosts localhost", "--trusted-network: this option needs several hosts"),
         ("--local-steps 2 --min-batch-norm 4", "--min-batch-norm: this option has no effect with --local-steps"),
     ],
 )

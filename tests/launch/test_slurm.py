@@ -98,3 +98,6 @@ def test_the_first_node_has_the_name_of_the_cluster_although_it_joins_at_its_ip_
     assert [*map(number_in_cluster, range(3))] == [3, 8, 13], "no other task has these, however many processes it has"
     assert requests[0].options["peers"] == requests[0].min_peers == 40
     assert requests[0].torchrun
+    os.environ.update(VARIABLES)
+    assert grapevine("run", "--trusted-network", __file__).code == 0
+    assert [each.trusts_network for each in requests] == [False, True]

@@ -102,6 +102,7 @@ Port = Annotated[
     ),
 ]
 
+NEEDS_HOSTS: Final = "--trusted-network: this option needs several hosts, from --hosts, --join or Slurm"
 ONLY_WITH_HOSTS: Final = ("python", "copy", "env", "install", "requirements")
 #: The launcher handles these options of the run. The hosts get all others as they are.
 OF_LAUNCHER: Final = ("checkpoint", "secret_file", "peers")
@@ -121,6 +122,8 @@ def check_place(given: Mapping[str, Any], *, has_hosts: bool, has_tasks: bool) -
             raise ConfigError(f"--{name}: this option needs --hosts or --hostfile, before the script {given['script']}")
     if has_hosts or has_tasks:
         return
+    if given["trusted_network"] and not given["join"]:
+        raise ConfigError(NEEDS_HOSTS)
     if given["port"] is not None:
         raise ConfigError("--port: this option needs --hosts, or several tasks of Slurm; --join has its own port")
     if given["log_dir"] is not None and given["local"] is None:
@@ -142,6 +145,8 @@ def run_on_hosts(context: typer.Context, options: ScriptOptions, words: list[str
     """Return the exit code. words: the script and its arguments. Raise ConfigError."""
     given = context.params
     hosts = read_hostfile(Path(given["hostfile"])) if given["hosts"] is None else parse_hosts(given["hosts"])
+    if options.given.get("trusted_network") and len(hosts) < 2:
+        raise ConfigError(NEEDS_HOSTS)
     script = None if given["module"] or not os.path.isfile(words[0]) else _absolute(words[0])
     for path in given["copy"] or ():
         if not os.path.exists(path):

@@ -80,6 +80,14 @@ FullPrecision = Annotated[
     bool | None,
     switch("--full-precision", "Never send values with 8 bits, even on slow links", rich_help_panel=SHARING),
 ]
+TrustedNetwork = Annotated[
+    bool | None,
+    switch(
+        "--trusted-network",
+        "All-reduce gradients between hosts with torch.distributed (NCCL or gloo). It is faster, but has no encryption or authentication",
+        rich_help_panel=SHARING,
+    ),
+]
 ResumeChanged = Annotated[
     bool | None,
     switch(
@@ -174,6 +182,7 @@ def run(
     split: Split = None,
     min_batch_norm: MinBatchNorm = None,
     full_precision: FullPrecision = None,
+    trusted_network: TrustedNetwork = None,
     resume_changed: ResumeChanged = None,
     site_steps: SiteSteps = None,
     keep_training: KeepTraining = None,

@@ -45,6 +45,7 @@ class ClusterRequest(NamedTuple):
     whole_batches: bool = False
     min_batch_norm: int = MIN_BATCH_NORM
     full_precision: bool = False
+    trusts_network: bool = False
     resumes_changed: bool = False
     words: Sequence[str] = ()
     run_seed: int | None = None

@@ -142,6 +142,7 @@ class ScriptOptions:
             whole_batches=given.get("whole_batches", False),
             min_batch_norm=given.get("min_batch_norm", MIN_BATCH_NORM),
             full_precision=given.get("full_precision", False),
+            trusts_network=given.get("trusted_network", False),
             resumes_changed=given.get("resume_changed", False),
             torchrun=given.get("torchrun", False),
             site_steps=given.get("site_steps", 0),
@@ -267,7 +268,10 @@ def _refusals(config: Config, given: Mapping[str, Any]) -> Iterator[str]:
         yield f"--partition: {config.partition} needs the labels of a task; use iid, or own with a data set on each machine"
     if given.get("split") not in (None, "calls", "loader"):
         yield f"--split: use calls or loader, not {given['split']!r}"
-    for name in ("full_precision", "resume_changed", "torchrun", "keep_training", "trust_optimizer", "mix_gradients"):
+    for name in (
+        *("full_precision", "trusted_network", "resume_changed", "torchrun"),
+        *("keep_training", "trust_optimizer", "mix_gradients"),
+    ):
         if not isinstance(given.get(name, False), bool):
             yield f"{flag(name)}: use true or false, not {given[name]!r}"
     for name, least in (("min_batch_norm", 1), ("site_steps", 1), ("freeze_batch_norm", 0)):
@@ -278,6 +282,10 @@ def _refusals(config: Config, given: Mapping[str, Any]) -> Iterator[str]:
     for name in _OF_SITES:
         if given.get(name) and config.partition != "own":
             yield f"{flag(name)}: this option needs --partition own"
+    if given.get("trusted_network") and config.partition == "own":
+        yield "--trusted-network: with --partition own, updates are always encrypted; leave it out"
+    if given.get("trusted_network") and given.get("compress"):
+        yield "--trusted-network: this option has no effect with --compress; leave one of the two out"
     if given.get("compress") and given.get("full_precision"):
         yield "--full-precision: --compress rounds the gradients; leave one of the two out"
 
@@ -320,6 +328,8 @@ def _loader_conflicts(given: Mapping[str, Any], cause: str) -> Iterator[str]:
     """cause: the option that makes the script split its loader."""
     if given.get("split") == "calls":
         yield f"{cause}: this option needs --split loader, not --split calls"
+    if given.get("trusted_network"):
+        yield f"--trusted-network: this option has no effect with {cause}; leave it out"
     if given.get("min_batch_norm", MIN_BATCH_NORM) != MIN_BATCH_NORM:
         yield f"--min-batch-norm: this option has no effect with {cause}; leave it out"
 

@@ -35,6 +35,7 @@ from grapevine.script.shared_calls.hooks import Hooks
 from grapevine.script.shared_calls.recovery.sources import Sources
 from grapevine.script.shared_calls.recovery.state import trained_parameters
 from grapevine.script.shared_calls.reduction.group import Group
+from grapevine.script.shared_calls.reduction.network_group import TrustedNetwork
 from grapevine.script.state.constants import forget_constants, record_constants
 from grapevine.script.state.generators import random_state, restore_random
 from grapevine.script.state.optimizer_state import parameters_of
@@ -87,7 +88,9 @@ class Cluster:
         self._request, self._number, self._optimizers = request, number, optimizers
         self._daemon = DaemonConnection(connect(variable, number), variable)
         self._connection = connect(variable, number + FOR_CALLS)
-        self._hooks = Hooks(self._connect, Group(folder, number, request.num_loops))
+        group = Group(folder, number, request.num_loops, trusts_network=request.trusts_network)
+        network = TrustedNetwork(lambda: self._daemon.join().address) if request.trusts_network else None
+        self._hooks = Hooks(self._connect, group, network)
         self._exchanges: Exchanges | None = None
         self._split: SplitLoop | GossipLoop | None = None
         self._files = StaleWeightGuard(
@@ -149,6 +152,10 @@ class Cluster:
             return
         if self._request.checkpoint is not None:
             raise ClusterError(NO_CHECKPOINTS, ExitCode.CONFIG)
+        if self._request.trusts_network:
+            raise ClusterError(
+                "--trusted-network: this option has no effect with grapevine.part; leave it out", ExitCode.CONFIG
+            )
         if self._hooks.is_connected:
             self._hooks.parts[1].add_up()
             self._hooks.parts[2].finish()

@@ -175,13 +175,16 @@ def test_the_hosts_get_all_other_options(
 ) -> None:
     monkeypatch.chdir(Path(__file__).parent)
     options = "--hosts a,b:4 --local 2 --preset wan --full-precision --metrics-port -1 --checkpoint saved --checkpoint-every 0"
-    assert grapevine("run", *options.split(), "--torchrun", __file__, "--hosts", "two words").code == 0
+    assert (
+        grapevine("run", *options.split(), "--trusted-network", "--torchrun", __file__, "--hosts", "two words").code
+        == 0
+    )
     (job,) = jobs
     assert job.hosts == [Host("a", 2), Host("b", 2)]
     assert job.checkpoints == Path.cwd() / "saved"
     assert job.words == [
-        *("--checkpoint-every=0.0", "--metrics-port=-1", "--preset=wan", "--full-precision", "--torchrun"),
-        *("test_hosts.py", "--hosts", "two words"),
+        *("--checkpoint-every=0.0", "--metrics-port=-1", "--preset=wan", "--full-precision"),
+        *("--trusted-network", "--torchrun", "test_hosts.py", "--hosts", "two words"),
     ]
 
 

@@ -116,7 +116,7 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
             own = place.words(own) if place else own
             command = _command(number, request, ["module" if is_module else "path", *own])
             variables = {**shared, **_resources(number, request.num_loops), **gpus.of(number, request.num_loops)}
-            variables |= torchrun_variables() if request.torchrun else {}
+            variables |= torchrun_variables(trusts_network=request.trusts_network) if request.torchrun else {}
             variables |= {} if number else {WARNINGS: str(warnings.path)}
             variables |= {STARTED: str(started_at)} if any(places.copies) else {}
             variables |= {PRIVATE: str(place.folder)} if place else {}

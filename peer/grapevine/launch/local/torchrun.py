@@ -7,8 +7,10 @@ import socket
 from grapevine.launch.addresses import free_address
 
 
-def torchrun_variables() -> dict[str, str]:
-    """Return the variables for one process. Its group has no other member, so its backend listens only on the loopback interface."""
+def torchrun_variables(*, trusts_network: bool = False) -> dict[str, str]:
+    """Return the variables for one process. Its group has no other member, so its backend listens only on the loopback interface.
+
+    trusts_network: NCCL must reach other hosts, and selects its interfaces once for all groups."""
     variables = {
         **dict.fromkeys(("RANK", "LOCAL_RANK", "GROUP_RANK", "ROLE_RANK"), "0"),
         **dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_WORLD_SIZE", "ROLE_WORLD_SIZE"), "1"),
@@ -21,5 +23,5 @@ def torchrun_variables() -> dict[str, str]:
     }
     for _, name in socket.if_nameindex():
         if name in ("lo", "lo0"):
-            variables |= {"GLOO_SOCKET_IFNAME": name, "NCCL_SOCKET_IFNAME": name}
+            variables |= {"GLOO_SOCKET_IFNAME": name} | ({} if trusts_network else {"NCCL_SOCKET_IFNAME": name})
     return variables
