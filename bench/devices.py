@@ -1,6 +1,6 @@
-"""Measure the all-reduce of large gradients: on an emulated accelerator, on the CPU, over links of 1 Gbit/s, and over gRPC alone.
+"""Measure the all-reduce of large gradients: on an emulated accelerator, on the CPU, between hosts, and over gRPC alone.
 
-    python bench/devices.py [--only NAME ...] [--insert]    # each case beside its reference; about seven minutes
+    python bench/devices.py [--only NAME ...] [--insert]    # each case beside its reference; about nine minutes
     python bench/devices.py --accelerator                   # a real model on all accelerators of this machine, beside DDP
 
 All processes run on this machine, which should do nothing else. The links need root and the package iproute2.
@@ -66,6 +66,14 @@ def on_links(seconds: int, options: str, precision: str) -> Rows:
         yield from against_ddp(f"2 hosts, 1 Gbit/s, 25M parameters, {seconds} s alone, {precision}", run)
 
 
+def on_trusted_network(millions: int) -> Rows:
+    script = f"layers.py --parameters {millions}000000 --step-ms {20 * millions} --steps 17 --warm-up 10"
+    run = Run("", script, "slow links", 2, options="--trusted-network --full-precision", mbit=0)
+    case = f"2 hosts, `--trusted-network`, unthrottled, {millions}M parameters, {millions / 50:g} s alone"
+    if slow_links.is_possible():
+        yield from against_ddp(case, run)
+
+
 def transport() -> Rows:
     found = measure(Run("", "vector_sum.py", "ddp", 2))
     for case, name, reference in (
@@ -92,6 +100,8 @@ CASES: dict[str, Callable[[], Rows]] = {
     "cpu-100m": partial(on_cpu, 100),
     "links": partial(on_links, 2, "--full-precision", "full precision"),
     "links-8-bits": partial(on_links, 1, "", "8 bits"),
+    "trusted-25m": partial(on_trusted_network, 25),
+    "trusted-100m": partial(on_trusted_network, 100),
     "transport": transport,
 }
 

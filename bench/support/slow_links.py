@@ -27,7 +27,7 @@ def address(number: int) -> str:
 
 @contextmanager
 def hosts(count: int, mbit: int) -> Iterator[list[list[str]]]:
-    """Create hosts that exist inside a `with` block. For each of them, yield the words that run a command on it."""
+    """Create hosts that exist inside a `with` block. For each of them, yield the words that run a command on it. mbit: 0 means no limit."""
     switch, *names = (f"grapevine-{os.getpid()}-{name}" for name in ("switch", *range(count)))
     limit = f"root tbf rate {mbit}mbit burst 64kb latency 50ms"
     with ExitStack() as created:
@@ -41,8 +41,9 @@ def hosts(count: int, mbit: int) -> Iterator[list[list[str]]]:
             _run(f"ip -n {name} address add {address(number)}/24 dev {INTERFACE}")
             _run(f"ip -n {name} link set {INTERFACE} up")
             _run(f"ip -n {name} link set lo up")
-            _run(f"tc -n {switch} qdisc add dev port{number} {limit}")
-            _run(f"tc -n {name} qdisc add dev {INTERFACE} {limit}")
+            if mbit:
+                _run(f"tc -n {switch} qdisc add dev port{number} {limit}")
+                _run(f"tc -n {name} qdisc add dev {INTERFACE} {limit}")
         yield [["ip", "netns", "exec", name] for name in names]
 
 
