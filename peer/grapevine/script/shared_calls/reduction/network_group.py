@@ -79,7 +79,7 @@ class NetworkGroup(BaseGroup):
             raise GroupFailed
 
     def all_reduce(self, tensor: Tensor) -> Any:
-        options = dist.AllreduceOptions()  # type: ignore[attr-defined]
+        options = dist.AllreduceOptions()
         if tensor.is_cpu:  # this ends an abandoned work
             options.timeout = timedelta(seconds=START_SECONDS + 2 * self.patience)
         self._works.append(work := self._guarded(lambda: self._backend.allreduce([tensor], options)))

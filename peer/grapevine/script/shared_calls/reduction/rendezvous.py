@@ -7,7 +7,7 @@ import socket
 import threading
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import torch.distributed as dist
 
@@ -16,7 +16,7 @@ from grapevine.protocols.shared_calls.messages import StoreItems
 #: How long a backend may wait for a key. Keys arrive only once per step, and the training does not wait for them.
 KEY_SECONDS: Final = 3600.0
 
-_Store: Any = dist.Store if not TYPE_CHECKING and dist.is_available() else object
+_Store: Any = getattr(dist, "Store", object)  # some builds of torch lack it
 
 
 class MessageStore(_Store):  # type: ignore[misc]
