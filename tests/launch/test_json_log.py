@@ -66,6 +66,7 @@ def test_the_log_is_json_and_top_shows_the_cluster() -> None:
         lines = top(address)
         assert lines[0] == "run 'grapevine': 3 peers, dpsgd on a ring, task digits"
         assert "3 of 3 peers answer" in lines[1]
+        assert lines.pop(2).startswith("direct links: 3, round trip ")
         assert [line.split()[0] for line in lines[3:7]] == ["peer", "0", "1", "2"]
         assert all("%" in line for line in lines[4:7]), f"each peer has a bar with a percentage: {lines}"
         os.kill(asyncio.run(pid_of(2, address)), signal.SIGKILL)
@@ -74,7 +75,7 @@ def test_the_log_is_json_and_top_shows_the_cluster() -> None:
         assert (died["about"], died["reason"]) == (2, "killed by signal 9")
         lines = top(address)
         assert "2 of 3 peers answer" in lines[1]
-        assert "no answer" in lines[6]
+        assert "no answer" in lines[-2]
         process.send_signal(signal.SIGINT)
         summary = log.until("summary")
         assert summary["rounds"] > 0
