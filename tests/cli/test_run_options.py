@@ -63,7 +63,7 @@ def requested(grapevine: Grapevine, launched: list[tuple[ClusterRequest, list[st
         (
             {"partition": "own", "peers": 5},
             None,
-            {"algorithm": "ring-all-reduce", "weighting": "peers", "start_timeout": 600},
+            {"algorithm": "ring-all-reduce", "weighting": "samples", "closing": "barrier", "start_timeout": 600},
         ),
         ({"local_steps": 4}, 2, {**DILOCO, "peers": 2, "wire_dtype": None}),
         ({"local_steps": 4}, 1, {**DILOCO, "min_peers": 1}),

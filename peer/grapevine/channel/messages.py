@@ -58,7 +58,8 @@ class Interrupt(NamedTuple):
 class Joined(NamedTuple):
     """This machine is a part of the cluster now. seed: a random number that all machines have. peer: the number of this machine.
 
-    num_others: how many other machines are there. address: where more machines can join. page: the web page of this machine, or "".
+    num_others: how many other machines are there. address: that of this peer. page: its web page, or "".
+    entry: where more machines can join, if that is a forwarder.
     has_other_buffers: with gossip, whether the private buffers of the sites differ."""
 
     seed: int
@@ -67,6 +68,7 @@ class Joined(NamedTuple):
     address: str
     page: str
     has_other_buffers: bool = False
+    entry: str = ""
 
 
 class Others(NamedTuple):

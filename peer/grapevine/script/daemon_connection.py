@@ -110,7 +110,9 @@ class DaemonConnection:
             print_notice(f"joined {_peers(self.num_others)} as peer {joined.peer}")
         else:
             others = "processes of this machine" if joined.address.startswith("127.") else "machines"
-            print_notice(f"started a cluster as peer {joined.peer}; other {others} can join at {joined.address}")
+            print_notice(
+                f"started a cluster as peer {joined.peer}; other {others} can join at {joined.entry or joined.address}"
+            )
         if joined.page:
             print_notice(f"web page of this peer: {joined.page}")
         return joined

@@ -171,8 +171,8 @@ class Session:
         port = host.bound.metrics_port
         page = page_address(slot.config.listen, port, slot.keyring) if port > 0 else ""
         first = self._request.addresses[0]
-        address = first if first in slot.forwarders else slot.address(host.bound.address)  # at which others can join
-        return Joined(seed_of(slot.config.run), slot.number, host.num_ready() - 1, address, page)
+        address, entry = slot.address(host.bound.address), first if first in slot.forwarders else ""
+        return Joined(seed_of(slot.config.run), slot.number, host.num_ready() - 1, address, page, entry=entry)
 
     async def _wait_for_other_loops(self, number: int) -> None:
         """Keep the first loop in the cluster until the others of this machine have joined. Otherwise they would begin a new one."""
