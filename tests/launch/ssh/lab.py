@@ -150,8 +150,9 @@ class Lab:
             for each in (*self.processes(name, "grapevine").values(), *_named_grapevine(self.home(name)))
         ]
 
-    def start_sshd(self, *, shares_folder: bool = False, hidden: Sequence[str] = ()) -> None:
-        """The names of the hosts are only aliases in the laptop's configuration. hidden: folders that are empty on the hosts."""
+    def start_sshd(self, *, shares_folder: bool = False, hidden: Sequence[str] = (), settings: str = "") -> None:
+        """The names of the hosts are only aliases in the laptop's configuration. hidden: folders that are empty on the hosts.
+        settings: more lines for sshd_config."""
         key, config = self.folder / "key", self.folder / "ssh_config"
         subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", key], check=True)
         known = self.folder / "known_hosts"
@@ -167,12 +168,18 @@ class Lab:
             (home / ".bashrc").write_text("echo Welcome\n")
             (home / "sshd_config").write_text(
                 f"ListenAddress {self.address(name)}\nHostKey {key}\nAuthorizedKeysFile {key}.pub\nStrictModes no\nPidFile none\n"
-                f"SetEnv HOME={home} TMPDIR={home}/tmp PYTHONPATH={home}/modules OMP_NUM_THREADS=1\n"
+                f"SetEnv HOME={home} TMPDIR={home}/tmp PYTHONPATH={home}/modules OMP_NUM_THREADS=1\n{settings}\n"
             )
             empty = [*hidden, *[str(self.project.parent)] * (not shares_folder)]
             hide = "\n".join(f"mount -t tmpfs none {shlex.quote(each)}" for each in empty)
             script = f"cd /\n{hide}\nmount -t tmpfs none /run\nmkdir /run/sshd\nexec /usr/sbin/sshd -De -f {home}/sshd_config"
             self.start(script, on=name).wait_for("Server listening")
+
+    def accept_only_ssh(self, *names: str) -> None:
+        for name in names:
+            self.start(
+                f"iptables -A INPUT -i {slow_links.INTERFACE} -p tcp --syn ! --dport 22 -j DROP", on=name
+            ).finish()
 
     def start_slurm(self) -> None:
         """The nodes are node1 to node3. Only Slurm knows their addresses."""

@@ -25,6 +25,7 @@ pytestmark = [
     pytest.mark.skipif(not slow_links.is_possible(), reason="needs root and iproute2"),
 ]
 needs_slurm = pytest.mark.skipif(not shutil.which("slurmd"), reason="needs slurmd, slurmctld and srun")
+needs_iptables = pytest.mark.skipif(not shutil.which("iptables"), reason="needs iptables")
 RUN = "exec grapevine run --hosts alice,bob,carol"
 
 
@@ -197,13 +198,43 @@ def test_the_others_train_if_the_first_host_lacks_a_package_and_one_the_port(lab
     assert re.search("bob takes no part: it can't listen on port 7000: .* --port", done.err)
 
 
-def test_a_host_that_the_others_do_not_reach_is_named(lab: Lab, expected: Expected) -> None:
+@needs_iptables
+def test_sites_that_accept_only_ssh_survive_dropped_connections(lab: Lab) -> None:
     lab.start_sshd()
-    lab.start(f"ip route add prohibit {lab.address('alice')}", on="bob").finish()
-    lab.start(f"ip route add prohibit {lab.address('alice')}", on="carol").finish()
-    done = lab.start(f"{RUN} train.py --epochs 3").finish()
+    lab.accept_only_ssh(*NAMES)
+    shutil.copy(TRAIN, lab.project / "train.py")
+    options = f"--partition own --log-dir ../logs --env END={lab.folder}/end"
+    run = lab.start(f"{RUN} {options} train.py site={{peer}} epochs=100000")
+    run.wait_for("step 20 ")
+    logs = [lab.project.parent / "logs" / f"{name}.log" for name in NAMES[1:]]
+    lab.kill("laptop", "\0bob\0echo")  # only its tunnel
+    run.wait_for("the ssh tunnel of bob is open again")
+    lab.kill("laptop", "\0alice\0")  # also the connection to its agent
+    wait_until(lambda: "the run is at step" in logs[0].read_text(), lambda: run.err)
+    (lab.folder / "end").touch()
+    assert "bob is back" not in run.finish().err
+    check_same_model([each.read_text() for each in logs], error=0.5)
+    assert not lab.leftovers()
+    assert not lab.processes("laptop")
+
+
+@needs_iptables
+def test_without_port_forwarding_one_host_must_be_reachable_at_its_host_name(lab: Lab, expected: Expected) -> None:
+    lab.start_sshd(settings="AllowTcpForwarding no")
+    lab.accept_only_ssh("alice", "bob")
+    command = "exec grapevine run --hosts alice,bob --min-peers 2 train.py --epochs 3"
+    (line,) = lab.start(command).finish(ExitCode.CONFIG).err.splitlines()
+    assert re.search("bob can't take part: .* its sshd forbids port forwarding .*AllowTcpForwarding", line)
+
+    public, private, config = "10.80.0.1", lab.address("bob"), lab.folder / "ssh_config"
+    config.write_text(config.read_text().replace(private, public))
+    for name in ("laptop", "alice"):
+        lab.start(f"ip route add {public} via {private}", on=name).finish()
+    lab.start(f"iptables -t nat -A PREROUTING -d {public} -j DNAT --to {private}", on="bob").finish()
+    lab.start("iptables -I INPUT -m conntrack --ctstate DNAT -j ACCEPT", on="bob").finish()
+    done = lab.start(command).finish()
     expected.check(done, lab.project)
-    assert f"alice takes no part: no other host reaches {lab.address('alice')}:7000; open this port" in done.err
+    assert "2 machines" in done.err
 
 
 def test_an_error_of_the_script_appears_once_and_ends_all(lab: Lab) -> None:

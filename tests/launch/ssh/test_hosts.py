@@ -16,7 +16,7 @@ from grapevine.launch.ssh.attempt import Attempt
 from grapevine.launch.ssh.hosts import Host, parse_hosts, read_hostfile
 from grapevine.launch.ssh.job import Job
 from grapevine.launch.ssh.launcher import Launcher
-from grapevine.launch.ssh.messages import Probe, Ready, Start
+from grapevine.launch.ssh.messages import Ready, Start
 from grapevine.launch.ssh.pythons import agent_search
 from grapevine.launch.ssh.supervisor import Supervisor
 from grapevine.options.scripts import read_options
@@ -107,20 +107,21 @@ def test_the_hosts_get_the_values_of_the_config_file_and_the_graph(
     assert job.named == [graph]
 
 
-async def test_all_starts_of_a_gossip_run_have_the_same_size_with_a_slot_for_an_absent_host() -> None:
+async def test_all_starts_of_a_gossip_run_have_the_same_size_with_a_slot_for_an_absent_host(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("grapevine.launch.ssh.network.tunnels.Tunnels.open", AsyncMock(return_value=""))
     hosts, starts = [Host("a", 40), Host("b")], list[Start]()
     job = Job(hosts, None, [], "", 1, [], [], {}, None, None, read_options({"topology": "ring"}))
     supervisor = Supervisor(job, cast(Any, SimpleNamespace(follow=id, notify=id)))
-    connection: Any = SimpleNamespace(
-        closed=asyncio.Future(), post=starts.append, ask=AsyncMock(return_value=Probe([]))
-    )
+    connection: Any = SimpleNamespace(closed=asyncio.Future(), post=starts.append)
     first, second = (Ready("", True, True, 4, [f"{host.name}:1"], "") for host in hosts)
     supervisor._states[hosts[1]] = "lost"
     await supervisor._survey({hosts[0]: (connection, first)})
     supervisor._start(hosts[0], connection, first, is_late=False)
     supervisor._start(hosts[1], connection, second, is_late=True)
     supervisor._start(hosts[0], connection, first, is_late=True)
-    assert [[word for word in each.words if "--join" not in word] for each in starts] == [
+    assert [[word for word in each.words if "peers" in word or "--local" in word] for each in starts] == [
         ["--local=40", "--peers=41", "--min-peers=40"],
         ["--peers=41"],
         ["--local=40", "--peers=41"],
@@ -206,7 +207,7 @@ async def test_a_host_that_starts_again_keeps_the_name_of_its_cluster() -> None:
     """It joins at another host. In a shared folder, it must still not write the results at the same time as that one."""
     hosts, starts = [Host("a"), Host("b")], list[Start]()
     job = Job(hosts, None, [], "", 1, [], [], {}, None, None, read_options({}))
-    supervisor = Supervisor(job, cast(Any, SimpleNamespace(follow=id)))
+    supervisor = Supervisor(job, cast(Any, SimpleNamespace(follow=id, notify=id)))
     connection: Any = SimpleNamespace(closed=asyncio.Future(), post=starts.append)
     for number, host in enumerate([*hosts, hosts[0]]):
         if number == 2:

@@ -8,7 +8,6 @@ import fcntl
 import os
 import shutil
 import signal
-import socket
 import stat
 import subprocess
 import sys
@@ -16,7 +15,6 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -25,6 +23,7 @@ from typing import IO, Final
 from grapevine.channel.variables import HOLD, STEPS
 from grapevine.launch.folders.shared_folder import QUEUE
 from grapevine.launch.local.gpus import find_gpus
+from grapevine.launch.slots.known_peers import KnownPeers, remember
 from grapevine.launch.ssh import messages
 from grapevine.launch.ssh.messages import (
     DropCheckpoints,
@@ -38,12 +37,15 @@ from grapevine.launch.ssh.messages import (
     Part,
     Ping,
     Probe,
+    Probed,
     Ready,
     Release,
     Setup,
     Start,
     Stop,
+    Tunnel,
 )
+from grapevine.launch.ssh.network.ports import Entrance, ProbedPorts, probe
 from grapevine.launch.ssh.transfer import CHECKPOINTS, PART_BYTES, Receiver, parts, stamp
 from grapevine.system.own_process import command
 from grapevine.system.version import __version__
@@ -51,7 +53,6 @@ from grapevine.system.version import __version__
 PREFIX: Final = "grapevine-host-"
 #: Reads the process group of the scripts until its input ends. Its arguments are the folders.
 GUARD: Final = 'read group; read rest; [ -z "$group" ] || kill -9 "-$group"; rm -rf "$@" || { sleep 1; rm -rf "$@"; }'
-PROBE_SECONDS: Final = 3.0
 #: How long the scripts have to end after SIGTERM, and to deliver their last output.
 END_SECONDS: Final = 5.0
 
@@ -94,22 +95,6 @@ def _new_folder(parent: Path) -> Path:
     return folder
 
 
-def own_addresses() -> list[str]:
-    """Return the IP addresses at which other hosts may reach this one. The first is that at which ssh has reached it."""
-    found = os.environ.get("SSH_CONNECTION", "").split()[2:3]
-    with suppress(OSError):
-        found += subprocess.run(["hostname", "-I"], capture_output=True, text=True, check=False).stdout.split()
-    found.sort(key=lambda host: host.startswith("127.") or host == "::1")  # ssh may come through a tunnel
-    return list(dict.fromkeys(found)) or ["127.0.0.1"]
-
-
-def _accepts(address: str) -> bool:
-    host, _, port = address.rpartition(":")
-    with suppress(OSError), socket.create_connection((host.strip("[]"), int(port)), PROBE_SECONDS):
-        return True
-    return False
-
-
 class Agent:
     """heard_at: when the last message arrived."""
 
@@ -121,7 +106,8 @@ class Agent:
         self._owns_checkpoints = False
         self._receiver = Receiver()
         self._copied: dict[str, list[int]] = {}
-        self._listeners: list[socket.socket] = []
+        self._ports = ProbedPorts()
+        self._entrance: Entrance | None = None
         self._process: subprocess.Popen[bytes] | None = None
 
     def serve(self, source: IO[bytes]) -> None:
@@ -129,7 +115,9 @@ class Agent:
         for message, data in messages.frames(source):
             self.heard_at = time.monotonic()
             work = partial(self._try, partial(self._handle, message, data))
-            if isinstance(message, Setup | Start | Listing | Fetch):  # these can take long, and Pings need answers
+            if isinstance(
+                message, Setup | Probe | Start | Listing | Fetch
+            ):  # these can take long, and Pings need answers
                 threading.Thread(target=work, daemon=True).start()
             else:
                 work()
@@ -163,9 +151,9 @@ class Agent:
             case Setup():
                 self._send(self._set_up(message))
             case Probe(addresses):
-                with ThreadPoolExecutor(max(len(addresses), 1)) as threads:
-                    answers = list(threads.map(_accepts, addresses))
-                self._send(Probe([address for address, is_open in zip(addresses, answers, strict=True) if is_open]))
+                self._send(Probed(probe(addresses)))
+            case Tunnel(port) if self._entrance is not None:
+                self._entrance.target = port
             case Part(name):
                 self._receiver.add(message, data, self._path(name))
             case Start():
@@ -202,17 +190,21 @@ class Agent:
             cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
             own = cache / f"grapevine-checkpoints-{setup.key}"
             self._checkpoints = own if self._owns_checkpoints else Path(setup.checkpoints)
-        addresses, problem = [], ""
-        for host in own_addresses():
-            try:
-                family = socket.AF_INET6 if ":" in host else socket.AF_INET
-                self._listeners.append(socket.create_server((host, setup.port), family=family))
-                addresses.append(f"[{host}]:{setup.port}" if ":" in host else f"{host}:{setup.port}")
-            except OSError as error:
-                if not addresses:
-                    problem = os.strerror(error.errno or 0)
-                    break
-        return Ready(sys.executable, is_shared, not self._owns_checkpoints, len(find_gpus().names), addresses, problem)
+        try:
+            addresses, problem = self._ports.listen(setup.port), ""
+        except OSError as error:
+            addresses, problem = [], os.strerror(error.errno or 0)
+        self._entrance = Entrance()
+        return Ready(
+            sys.executable,
+            is_shared,
+            not self._owns_checkpoints,
+            len(find_gpus().names),
+            addresses,
+            problem,
+            self._ports.token,
+            self._entrance.address,
+        )
 
     def _path(self, name: str) -> Path:
         if name.startswith("/"):
@@ -243,8 +235,7 @@ class Agent:
 
     def _start(self, start: Start) -> None:
         self._copied, options = self._scan(), []
-        for listener in self._listeners:
-            listener.close()
+        self._ports.close()
         if start.secret:
             secret = self._place.temporary / ".secret"  # only this user can enter the folder
             secret.write_text(start.secret)
@@ -261,6 +252,9 @@ class Agent:
             "XDG_STATE_HOME": str(self._place.temporary / ".state"),
         }
         variables |= {HOLD: str(self._place.temporary / ".released")} if start.is_held else {}
+        if start.awaited:
+            os.environ["XDG_STATE_HOME"] = (variables | start.variables)["XDG_STATE_HOME"]
+            remember(start.address, KnownPeers(addresses=tuple(start.awaited)))
         process = self._process = subprocess.Popen(
             command("grapevine", "run", *options, *start.words),
             cwd=self._folder,

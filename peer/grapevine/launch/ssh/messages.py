@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import IO, Final, NamedTuple, TypeAlias, get_args
 
 #: The first line of an agent, before its version. The start files of a shell may print other lines before it.
@@ -33,7 +33,8 @@ class Setup(NamedTuple):
 
 
 class Ready(NamedTuple):
-    """addresses: those at which the agent listens until Start, the most likely one first. problem: why it can't listen."""
+    """addresses: those at which the agent listens until Start, the most likely one first. problem: why it can't listen.
+    token: identifies it in probes. entrance: the loopback address that leads to its ssh tunnel."""
 
     python: str
     is_shared: bool
@@ -41,12 +42,26 @@ class Ready(NamedTuple):
     num_gpus: int
     addresses: list[str]
     problem: str
+    token: str = ""
+    entrance: str = ""
 
 
 class Probe(NamedTuple):
-    """The answer is a Probe with the addresses that have accepted a connection."""
+    """Connect to these addresses of other hosts. The answer is Probed."""
 
     addresses: list[str]
+
+
+class Probed(NamedTuple):
+    """answers: what has arrived from each address, or ""."""
+
+    answers: list[str]
+
+
+class Tunnel(NamedTuple):
+    """From now on, this loopback port of the host leads to the launcher's forwarder."""
+
+    port: int
 
 
 class Part(NamedTuple):
@@ -60,12 +75,15 @@ class Part(NamedTuple):
 
 
 class Start(NamedTuple):
-    """words: those after `grapevine run`, except for `--secret-file` and `--checkpoint`. is_held: whether a Release follows."""
+    """words: those after `grapevine run`, except for `--secret-file` and `--checkpoint`. is_held: whether a Release follows.
+    awaited: the addresses of running hosts that will connect to this one at `address`, so that it must not begin a new run."""
 
     words: list[str]
     variables: dict[str, str]
     secret: str
     is_held: bool = False
+    address: str = ""
+    awaited: Sequence[str] = ()
 
 
 class Release(NamedTuple):
@@ -155,6 +173,8 @@ Message: TypeAlias = (
     Setup
     | Ready
     | Probe
+    | Probed
+    | Tunnel
     | Part
     | Start
     | Release

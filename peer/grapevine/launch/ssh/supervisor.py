@@ -6,7 +6,6 @@ import asyncio
 import re
 import time
 from collections.abc import Mapping
-from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
@@ -16,10 +15,11 @@ from grapevine.launch.ssh.connection import Connection, Lost, Unusable, connect
 from grapevine.launch.ssh.hosts import Host
 from grapevine.launch.ssh.install.client import Installations
 from grapevine.launch.ssh.job import Job
-from grapevine.launch.ssh.messages import Ended, Message, Output, Ping, Probe, Ready, Release, Start
+from grapevine.launch.ssh.messages import Ended, Message, Output, Ping, Ready, Release, Start
+from grapevine.launch.ssh.network.survey import Network
 from grapevine.launch.ssh.pythons import agent_search
 from grapevine.launch.ssh.terminal import Terminal
-from grapevine.system.exit_codes import ExitCode
+from grapevine.system.exit_codes import ConfigError, ExitCode
 from grapevine.system.passed_signals import FOR_SCRIPT
 
 #: The pause between two connections grows from the first number of seconds to the second.
@@ -52,7 +52,7 @@ class Supervisor:
         self.last_codes: dict[str, int] = {}
         self._job, self._terminal = job, terminal
         self._installations = Installations(job.install, job.pythons, terminal) if job.install else None
-        self._addresses: dict[Host, str] = {}
+        self._network = Network(job, terminal.notify)
         self._sizes: dict[Host, int] = {}
         self._numbers: dict[Host, range] = {}  # for `{peer}`
         self._joined: set[str] = set()
@@ -115,32 +115,22 @@ class Supervisor:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
+            await self._network.close()
 
     # the first start
 
     async def _survey(self, found: Mapping[Host, tuple[Connection, Ready]]) -> dict[Host, str]:
-        """Choose the address of each host at which most others reach it. Return the problems of the hosts that must stay out."""
-
-        async def probe(connection: Connection, own: Ready) -> list[str]:
-            # Several hosts can have the same private address, such as that of Docker's bridge.
-            others = [each for _, ready in found.values() for each in ready.addresses if each not in own.addresses]
-            with suppress(Lost, Unusable):
-                return (await connection.ask(Probe(others), Probe)).addresses
-            return []
-
-        reached = [
-            each for answer in await asyncio.gather(*(probe(*each) for each in found.values())) for each in answer
-        ]
-        problems = {}
-        for host, (_, ready) in found.items():
-            address = self._addresses[host] = max(ready.addresses, key=reached.count)
-            if address not in reached and (reached or host != next(iter(found))):
-                problems[host] = (
-                    f"no other host reaches {address}; open this port in its firewall, or choose another with --port"
-                )
-            else:
-                self._sizes[host] = host.slots or ready.num_gpus or 1
+        """Connect the hosts to each other. Return the problems of those that must stay out. Raise ConfigError."""
         absent = sum(host.slots or 1 for host, state in self._states.items() if state == "lost" and host not in found)
+        named = await self._network.survey({host.name: each for host, each in found.items()}, expects_more=absent > 0)
+        # A host that was lost during the survey connects again.
+        problems = {host: named[host.name] for host in found if host.name in named and not found[host][0].closed.done()}
+        if problems and (self._needs_all or len(found) - len(problems) < 2):
+            host, problem = next(iter(problems.items()))
+            raise ConfigError(f"--hosts: {host.name} can't take part: {problem}")
+        for host in sorted(found, key=lambda host: host.name != self._network.hub):
+            if host not in problems:
+                self._sizes[host] = host.slots or found[host][1].num_gpus or 1
         if self._sizes or absent:
             self._peers = self._job.count_peers(sum(self._sizes.values()), absent)
         if not all(found[host][1].is_shared for host in self._sizes):
@@ -177,6 +167,8 @@ class Supervisor:
                         first.set_result((connection, ready))
                     if (problem := (await asyncio.shield(verdicts)).get(host, "")) and not is_late:
                         raise Unusable(problem)
+                    if is_late:
+                        await self._network.add_late(host.name, connection, ready)
                     if self._states[host] == "lost":
                         self._terminal.notify(f"{host.name} is back")
                     self._states[host] = "starting"
@@ -250,11 +242,14 @@ class Supervisor:
         begun = {each.name for each in self.attempts if not each.is_dropped}
         return [host.name for host, state in self._states.items() if state == "starting" and host.name not in begun]
 
+    @property
+    def _needs_all(self) -> bool:
+        given = self._job.options.given
+        return given.get("partition") == "own" and "min_peers" not in given
+
     def _end_without(self, host: Host, code: int) -> None:
         """End a run that has not begun, if it would wait in vain for the data of this host."""
-        given = self._job.options.given
-        needs_all = given.get("partition") == "own" and "min_peers" not in given
-        if needs_all and not (self.is_ending or any(each.peer for each in self.attempts)):
+        if self._needs_all and not (self.is_ending or any(each.peer for each in self.attempts)):
             self.is_ending, self.code = True, code
             self._terminal.notify(
                 f"the script on {host.name} has made no step, and the run can't begin without its data"
@@ -277,27 +272,22 @@ class Supervisor:
             raise connection.closed.result()
 
     def _start(self, host: Host, connection: Connection, ready: Ready, *, is_late: bool) -> Attempt:
-        if self._addresses.get(host) not in ready.addresses:
-            self._addresses[host] = ready.addresses[0]
-        running = self.running
-        by_name = {each.name: address for each, address in self._addresses.items()}
-        # Only the host with the first address can begin a run. The others can join at any host.
-        others = [
-            *(by_name[each.name] for each in running),
-            *(by_name[each.name] for each in self._sizes if each != host),
-        ]
-        addresses = dict.fromkeys(others) if running else [self._addresses[host]]
+        network, running = self._network, [each.name for each in self.running]
+        address = network.routes.endpoint(host.name, ready).public
+        joining = network.routes.joining(host.name, running, [each.name for each in self._sizes], network.hub)
         attempt = Attempt(host.name, connection, ready, begins=not running, is_late=is_late and bool(running))
-        words = [f"--join={address}" for address in addresses]
+        words = network.words(host.name, ready, joining.addresses)
         # A gossip run has kept one slot for a host that was absent at its start.
         size = host.slots or (self._sizes.get(host, 1) if self._peers else ready.num_gpus or 1)
         self._sizes[host] = size
         words += [f"--local={size}"] * (size > 1)
         words += self._job.size_words(self._peers, sum(self._sizes.values()), is_late=is_late)
         connection.on_event = partial(self._see, attempt)
-        self._cluster = self._cluster or self._addresses[host]
+        self._cluster = self._cluster or address
         variables = {**self._job.variables, CLUSTER: self._cluster, FIRST: str(self._first_number(host))}
-        connection.post(Start([*words, *self._job.words], variables, self._job.secret, is_held=attempt.begins))
+        connection.post(
+            Start([*words, *self._job.words], variables, self._job.secret, attempt.begins, address, joining.awaited)
+        )
         self._held = attempt if attempt.begins else self._held
         self.attempts.append(attempt)
         self._follow()
