@@ -15,6 +15,7 @@ import grpc
 import grpc.aio
 
 from grapevine.security.certificates import Credentials
+from grapevine.security.keyring import is_local
 from grapevine.transport.forwarding.forwarder import MAX_TUNNELS
 from grapevine.transport.forwarding.tunnel import (
     CHUNK_BYTES,
@@ -92,7 +93,8 @@ class Registrations:
                 return [Route(address)]
             if peer in update.peers:
                 found.append(Route(route_to(peer, address), f"peer {update.forwarder}" if is_member else address))
-        return found
+        # A forwarder at a loopback address is behind an ssh tunnel, often on a laptop, so it is the last resort.
+        return [each for each in found if not is_local(each.forwarder)] or found
 
     def renew(self, now: float) -> None:
         """Start the attempts that are due. In a large cluster, one member of each host is enough, because they fail together."""
