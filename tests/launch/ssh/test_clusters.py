@@ -97,6 +97,11 @@ def test_the_failure_of_one_site_reaches_the_exit_code(lab: Lab, failure: str) -
 
 
 def test_a_host_that_is_lost_until_the_end_gives_an_error_and_the_model(lab: Lab) -> None:
+    for name in NAMES[1:]:  # the sites would wait a minute for its return
+        (lab.home(name) / "modules").mkdir()
+        (lab.home(name) / "modules/sitecustomize.py").write_text(
+            "from grapevine.protocols.gossip.scripts import ending\nending.RETURN_SECONDS = 2.0"
+        )
     lab.start_sshd()
     shutil.copy(TRAIN, lab.project / "train.py")
     options = f"--partition own --log-dir ../logs --env END={lab.folder}/end"
