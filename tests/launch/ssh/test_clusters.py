@@ -215,7 +215,10 @@ def test_sites_that_accept_only_ssh_survive_dropped_connections(lab: Lab) -> Non
     lab.kill("laptop", "\0bob\0echo")  # only its tunnel
     run.wait_for("the ssh tunnel of bob is open again")
     lab.kill("laptop", "\0alice\0")  # also the connection to its agent
-    wait_until(lambda: "the run is at step" in logs[0].read_text(), lambda: run.err)
+    run.wait_for("alice is back")
+    earlier = len(logs[0].read_text())
+    wait_until(lambda: "the run is at step" in logs[0].read_text()[earlier:], lambda: run.err)
+    wait_for_step(lab, int(re.findall(r"the run is at step (\d+)", logs[0].read_text())[-1]) + 60, "alice")
     (lab.folder / "end").touch()
     assert "bob is back" not in run.finish().err
     check_same_model([each.read_text() for each in logs], error=0.5)
