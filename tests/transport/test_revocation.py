@@ -12,8 +12,8 @@ import torch
 
 from grapevine.security.authority_folder import AuthorityFolder
 from grapevine.security.keyring import Keyring, find_keyring, new_keyring
-from grapevine.transport.client import PACKAGE_SERVICE, NotAdmitted, PeerClient
-from grapevine.transport.grpc_channel import open_channel
+from grapevine.transport.client import NotAdmitted, PeerClient
+from grapevine.transport.grpc_channel import PACKAGE_SERVICE, open_channel
 from grapevine.transport.pinning import REVOKED
 from grapevine.wire import gossip_pb2 as wire
 

@@ -29,6 +29,8 @@ log = logging.getLogger("grapevine.peer")
 
 #: How long a peer waits for links to all neighbours after its first link. Then it continues with the links that it has.
 LINK_SECONDS: Final = 1.0
+#: It waits this long instead if a missing link is about to come up through a forwarder.
+FORWARDED_LINK_SECONDS: Final = 10.0
 #: The pause between two checks whether the peer can start to train, and between two attempts to copy a state.
 RETRY_SECONDS: Final = 0.2
 #: A peer without links regularly sends its record to others, so that they get its address: the pause, and the number of receivers.
@@ -156,7 +158,9 @@ class Joining:
             return True
         if not linked and self._min_peers == 1:
             return self._is_alone or self._loop.time() >= self._deadline
-        return self._linked_at is not None and self._loop.time() >= self._linked_at + LINK_SECONDS
+        is_forwarded = any(self._transport.has_route(j) for j in wanted if j not in linked)
+        seconds = FORWARDED_LINK_SECONDS if is_forwarded else LINK_SECONDS
+        return self._linked_at is not None and self._loop.time() >= self._linked_at + seconds
 
     def _is_enough(self, members: list[int]) -> bool:
         """Return whether the training can start if only these peers take part."""

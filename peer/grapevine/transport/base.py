@@ -113,6 +113,10 @@ class Transport(ABC):
     def set_members(self, addresses: Mapping[int, str]) -> None:  # noqa: B027
         """Set the addresses of all known peers, also those that are no neighbours. Any of them can be a forwarder."""
 
+    def has_route(self, peer: int) -> bool:
+        """Return whether a forwarder can reach this peer, so that a link to it is about to come up."""
+        return False
+
     def num_unauthenticated(self) -> int:
         """Return how many connections have made no authenticated request."""
         return 0

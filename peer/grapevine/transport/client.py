@@ -18,7 +18,7 @@ from grapevine.security.keyring import Keyring
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.transport.codec import Assembly, DType, ExchangeKey, Malformed, decode
 from grapevine.transport.forwarding.tunnel import is_route, local_end, route_to
-from grapevine.transport.grpc_channel import TUNNEL_FACTOR, open_channel, refusal_of
+from grapevine.transport.grpc_channel import PACKAGE_SERVICE, TUNNEL_FACTOR, open_channel, refusal_of
 from grapevine.transport.handshake import Identity, Refusal
 from grapevine.transport.pinning import certificate_to_pin, revoked_server
 from grapevine.transport.records import to_wire, valid_members
@@ -30,7 +30,6 @@ if TYPE_CHECKING:
 
 Reply = TypeVar("Reply", bound=Message)
 
-PACKAGE_SERVICE = "grapevine.v1.Gossip"
 
 #: The time limit for requests that a peer can answer at once.
 REQUEST_SECONDS = 2.0

@@ -31,14 +31,14 @@ from grapevine.members.records import Member
 from grapevine.security.certificates import Credentials, peer_name
 from grapevine.security.keyring import is_local
 from grapevine.transport.base import READ_SECONDS, Listener, Transport
-from grapevine.transport.client import PACKAGE_SERVICE, PeerClient
+from grapevine.transport.client import PeerClient
 from grapevine.transport.codec import DType, ExchangeKey, encode_frames
 from grapevine.transport.exchange import byte_view
 from grapevine.transport.forwarding.fallback import Fallback
 from grapevine.transport.forwarding.forwarder import MAX_CALLS, REVOCATION_SECONDS, Forwarder
 from grapevine.transport.forwarding.registrations import Registrations, Route
 from grapevine.transport.forwarding.tunnel import local_end, route_to
-from grapevine.transport.grpc_channel import open_channel, refusal_of
+from grapevine.transport.grpc_channel import PACKAGE_SERVICE, open_channel, refusal_of
 from grapevine.transport.grpc_server import Handshakes, start_server
 from grapevine.transport.grpc_stream import Call, Context, GrpcStream, certificate_names, client_certificate, end
 from grapevine.transport.handshake import Handshake, Identity, Refusal
@@ -171,6 +171,9 @@ class GrpcTransport(Transport):
         if routes:  # hosts behind different routers can have the same address
             client.name, client.fallbacks = peer_name(peer), routes[:2]
         return client
+
+    def has_route(self, peer: int) -> bool:
+        return peer in self._forwarder.peers or bool(self._registrations.routes(peer))
 
     def num_unauthenticated(self) -> int:
         return self._handshakes.num_failed(time.monotonic())

@@ -16,6 +16,8 @@ from grapevine.transport.codec import FRAME_BYTES, MAX_MESSAGE_BYTES
 from grapevine.transport.handshake import Refusal
 from grapevine.transport.pinning import REVOKED
 
+PACKAGE_SERVICE: Final = "grapevine.v1.Gossip"
+
 FIRST_BACKOFF_SECONDS: Final = 0.05
 """The pause after the first failed attempt to connect to a peer. It doubles with each further failure."""
 

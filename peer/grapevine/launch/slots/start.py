@@ -431,7 +431,7 @@ def take_slot(
     if place is not None:
         former = former_slots(answer.invitation, place.first.rpartition(":")[2], place.listen and place.first)
         # Hosts behind different routers can have the same name and address, but these peers are alive.
-        former = [slot for slot in former if slot not in (answer.status.peer, *answer.status.forwarded_peers)]
+        former = [slot for slot in former if slot not in answer.status.forwarded_peers]
     folder = own.get("checkpoint") if is_script else None
     saved = [
         slot for slot in answer.invitation.empty_slots if folder and any(Path(str(folder), f"peer-{slot}").glob("*"))

@@ -15,8 +15,8 @@ import grpc
 
 from grapevine.members.deadlines import PRESETS
 from grapevine.security.certificates import Credentials
-from grapevine.transport.client import PACKAGE_SERVICE
 from grapevine.transport.forwarding.forwarder import MAX_CALLS, Forwarder
+from grapevine.transport.grpc_channel import PACKAGE_SERVICE
 from grapevine.transport.grpc_server import Handshakes, start_server
 from grapevine.transport.grpc_stream import Context
 from grapevine.wire import gossip_pb2 as wire
