@@ -40,12 +40,18 @@ def keys(folder: str) -> Keyring:
 async def test_every_method_refuses_a_revoked_client(grpc_rig: Rig, authority: AuthorityFolder) -> None:
     server = await start(grpc_rig, 0, keys("ca/peer-0"))
     authority.revoke(1)
-    methods = wire.DESCRIPTOR.services_by_name["Gossip"].methods_by_name
+    methods = wire.DESCRIPTOR.services_by_name["Gossip"].methods_by_name.keys()
+    methods = set(methods) - {"Claim"}  # only a standalone forwarder has it
     async with open_channel(server.address, keys("away").credentials()) as channel:
         for method in methods:
             call: grpc.aio.UnaryStreamMultiCallable[bytes, bytes] = channel.unary_stream(f"/{PACKAGE_SERVICE}/{method}")
             assert await call(b"").details() == REVOKED, method
     assert server.recorder.refused == [(1, "revoked", "the certificate of peer 1 is revoked")] * len(methods)
+    async with open_channel(server.address, keys("away").credentials()) as channel:
+        for method in wire.DESCRIPTOR.services_by_name["Forwarding"].methods_by_name:
+            call = channel.unary_stream(f"/grapevine.v1.Forwarding/{method}")
+            assert await call(b"").details() == REVOKED, method
+    assert [field for _, field, _ in server.recorder.refused[len(methods) :]] == ["forwarding"] * 3
 
 
 async def test_a_client_refuses_a_revoked_server(grpc_rig: Rig, authority: AuthorityFolder) -> None:
