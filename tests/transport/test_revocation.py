@@ -37,11 +37,20 @@ def keys(folder: str) -> Keyring:
     return keyring
 
 
+async def test_the_check_of_a_certificate_is_no_unauthenticated_connection(
+    grpc_rig: Rig, authority: AuthorityFolder
+) -> None:
+    server = await start(grpc_rig, 0, keys("ca/peer-0"))
+    async with PeerClient(server.address, keys("away").credentials()) as client:
+        await client.status()
+    assert vars(server.transport)["_handshakes"].num_failed(float("inf")) == 0
+
+
 async def test_every_method_refuses_a_revoked_client(grpc_rig: Rig, authority: AuthorityFolder) -> None:
     server = await start(grpc_rig, 0, keys("ca/peer-0"))
     authority.revoke(1)
-    methods = wire.DESCRIPTOR.services_by_name["Gossip"].methods_by_name.keys()
-    methods = set(methods) - {"Claim"}  # only a standalone forwarder has it
+    # Only a standalone forwarder has Claim.
+    methods = set(wire.DESCRIPTOR.services_by_name["Gossip"].methods_by_name) - {"Claim"}
     async with open_channel(server.address, keys("away").credentials()) as channel:
         for method in methods:
             call: grpc.aio.UnaryStreamMultiCallable[bytes, bytes] = channel.unary_stream(f"/{PACKAGE_SERVICE}/{method}")

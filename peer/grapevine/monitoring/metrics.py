@@ -565,8 +565,7 @@ SECTIONS["Neighbours and membership"] = [
     ),
     Metric(
         "grapevine_unauthenticated_connections_total",
-        "Connections that made no authenticated request: clients without the secret, port scans, and the checks of this peer's "
-        "certificate by peers with a revocation list",
+        "Connections that made no authenticated request: clients without the secret, port scans, and abandoned attempts",
         read=lambda peer: peer.transport.num_unauthenticated(),
     ),
     Metric(

@@ -35,15 +35,15 @@ class Handshakes:
             self._expire(now := time.monotonic())
             self._open.append(now)
 
-    def authenticate(self, client: str) -> None:
-        """Record a call from this address and port."""
+    def authenticate(self, client: str, *, has_checked: bool) -> None:
+        """Record a call from this address and port. has_checked: whether the client has first fetched the certificate (pinning.py)."""
         with self._lock:
             if client in self._clients:
                 return
             self._clients[client] = None
             if len(self._clients) > MAX_CONNECTIONS:
                 del self._clients[next(iter(self._clients))]
-            if self._open:
+            for _ in range(min(1 + has_checked, len(self._open))):
                 self._open.pop()
 
     def num_failed(self, now: float) -> int:
@@ -60,8 +60,8 @@ class Handshakes:
 class _Recording(grpc.GenericRpcHandler):
     """Passes the client of each call to `Handshakes`."""
 
-    def __init__(self, handler: grpc.GenericRpcHandler, handshakes: Handshakes) -> None:
-        self._handler, self._handshakes = handler, handshakes
+    def __init__(self, handler: grpc.GenericRpcHandler, handshakes: Handshakes, credentials: Credentials) -> None:
+        self._handler, self._handshakes, self._credentials = handler, handshakes, credentials
 
     def service(self, details: grpc.HandlerCallDetails) -> Any:
         if (method := self._handler.service(details)) is None:
@@ -69,7 +69,7 @@ class _Recording(grpc.GenericRpcHandler):
         kind = next(each for each in _KINDS if getattr(method, each))
 
         async def answer(request: Any, context: Context) -> Any:
-            self._handshakes.authenticate(context.peer())
+            self._handshakes.authenticate(context.peer(), has_checked=self._credentials.has_revocation_list())
             return await getattr(method, kind)(request, context)
 
         return getattr(grpc, f"{kind}_rpc_method_handler")(
@@ -87,7 +87,7 @@ async def start_server(
 ) -> tuple[grpc.aio.Server, int]:
     """Return a running server and its port. Raises OSError. timeout: as in `channel_options`."""
     server = grpc.aio.server(options=server_options(timeout), maximum_concurrent_rpcs=max_calls)
-    server.add_generic_rpc_handlers([_Recording(each, handshakes) for each in handlers])
+    server.add_generic_rpc_handlers([_Recording(each, handshakes, credentials) for each in handlers])
     own = grpc.ssl_server_certificate_configuration(
         [(credentials.key, credentials.certificate)], credentials.authorities
     )

@@ -150,6 +150,8 @@ class SlotSearch:
     async def run(self, own: Mapping[str, object], run_peer: Callable[[Slot], Awaitable[T]]) -> T:
         """Call `run_peer` with a slot, and with another one if the peer can't keep it. own: the options of this machine. Raise Fatal or
         ConfigError."""
+        if self.announce is not None and ("/" in self.announce or self.announce.startswith(("0.0.0.0:", "[::]:"))):
+            raise ConfigError(f"--announce: other hosts can't connect to {self.announce}; write the public HOST:PORT")
         until = time.monotonic() + WAIT_SECONDS
         while True:
             async with self._finding:

@@ -16,6 +16,7 @@ import grpc.aio
 
 from grapevine.security.certificates import Credentials
 from grapevine.security.keyring import is_local
+from grapevine.system.own_process import print_notice
 from grapevine.transport.forwarding.forwarder import MAX_TUNNELS
 from grapevine.transport.forwarding.tunnel import (
     CHUNK_BYTES,
@@ -126,6 +127,9 @@ class Registrations:
             with suppress(grpc.aio.AioRpcError, OSError):
                 async with await channel_to_forwarder(address, self._credentials, self._timeout) as channel:
                     await self._stay_registered(channel, candidate)
+            # The loss of a peer is reported elsewhere, and so is that of an ssh tunnel.
+            if candidate.update is not None and not (candidate.update.HasField("forwarder") or is_local(address)):
+                print_notice(f"the connection to the forwarder at {address} has ended; reconnecting")
         finally:
             candidate.task = candidate.update = None
             candidate.num_failures += 1
