@@ -36,7 +36,7 @@ _TEXTS: Final = {
     "topology": f"{described('topology')} (default: complete for noloco, star for sync-sgd, else ring)",
     "closing": "When a round ends. first: when the first peer has made its steps; barrier: when all peers have; quorum: when a share of "
     "the neighbours has; deadline: after a time limit; none: each peer has its own rounds (default: none for relay and ad-psgd, "
-    "barrier for local steps with --partition own, else first)",
+    "barrier for ring-all-reduce and local steps with --partition own, else first)",
     "in_flight": "What happens to a step that is not finished when the round ends. carry: it counts in the next round; drain: the peer "
     "waits for it (default: carry)",
     "weighting": f"{described('weighting')} (default: samples; peers with relay)",

@@ -188,7 +188,7 @@ class SlotSearch:
             config = slot.config.model_copy(update={"listen": listen})
             slot = slot._replace(config=config, addresses={**slot.addresses, slot.number: str(self.announce)})
         others = [each for each in self.addresses if each != slot.addresses.get(slot.number)]
-        forwarders = [each for each in others if self._has_forwarder or not is_local(each)]
+        forwarders = [each for each in others if self._has_forwarder or self.announce or not is_local(each)]
         if (here := self._first_listen) not in (None, slot.config.listen):  # a router may not lead back to its own host
             forwarders.append(address_here(str(here), str(here).rpartition(":")[2]))
         return slot._replace(forwarders=forwarders)

@@ -31,6 +31,9 @@ class Network:
         # Also with a hub: the tunnels keep the others connected if it fails. A late host may reach nobody.
         self._has_tunnels = expects_more or not self.routes.is_mesh
         reasons = await asyncio.gather(*(self._open_tunnel(name, *each) for name, each in found.items()))
+        for name, (connection, _) in found.items():
+            if connection.closed.done():  # its probes say nothing about the network
+                del self.routes.callers[name]
         self.hub, members = self.routes.choose_hub()
         self._needs_tunnels = self.hub is None and bool(members)
         if self._needs_tunnels:
@@ -38,11 +41,8 @@ class Network:
                 f"no host is reachable for all others at port {self._job.port}, so they connect through ssh and this machine; "
                 "opening that port on one host is usually faster"
             )
-        for name, (connection, _) in found.items():
-            if connection.closed.done():  # its probes say nothing about the network
-                del self.routes.callers[name]
         why = dict(zip(found, reasons, strict=True))
-        return {name: self._problem(name, why) for name in found if name not in members}
+        return {name: self._problem(name, why) for name in self.routes.callers if name not in members}
 
     async def add_late(self, name: str, connection: Connection, ready: Ready) -> None:
         """Prepare a host that has connected after the survey. Raise Lost."""
