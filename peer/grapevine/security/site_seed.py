@@ -12,6 +12,9 @@ from grapevine.security.secret import create_secret, state_folder
 
 #: The folder for seeds inside that of `--checkpoint`. `--hosts` never copies a folder with such a name.
 SEEDS: Final = ".grapevine-seeds"
+#: With `--hosts`, this variable has a random value for one host and one command. No other site learns it.
+NONCE: Final = "_GRAPEVINE_SITE_NONCE"
+MACHINE_ID: Final = Path("/etc/machine-id")
 
 
 def lacks_seeds(checkpoint: str | None) -> bool:
@@ -24,11 +27,13 @@ def lacks_seeds(checkpoint: str | None) -> bool:
 def seed_file(checkpoint: str | None, words: Sequence[str], cluster: str | None = None, first: int = 0) -> Path:
     """Return the file with this site's seed, and create it if necessary. Raises OSError.
 
-    words: the script and its arguments. cluster, first: with ssh or Slurm, the name of the cluster and the number of this machine's first
+    words: the script and its arguments. cluster, first: with Slurm, the name of the cluster and the number of this machine's first
     process."""
     if checkpoint is not None:
         path = Path(checkpoint, SEEDS, str(first))
-    elif cluster is not None:  # over ssh, each attempt has a new current folder and a new state folder
+    elif nonce := os.environ.get(NONCE):
+        return _derived_file(nonce)
+    elif cluster is not None:
         cache = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"))
         path = cache / f"grapevine-seed-{_digest(cluster, first)}"
     else:
@@ -37,6 +42,16 @@ def seed_file(checkpoint: str | None, words: Sequence[str], cluster: str | None 
     create_secret(path)
     if not path.read_bytes().strip():
         raise OSError(f"{path} is empty; delete it to get a new seed")
+    return path
+
+
+def _derived_file(nonce: str) -> Path:
+    """Over ssh, no file outlives an attempt. So each attempt derives the same seed, and writes it to its temporary state folder."""
+    of_host = MACHINE_ID.read_bytes() if os.access(MACHINE_ID, os.R_OK) else b""
+    path = state_folder() / "seed"
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    path.touch(mode=0o600)
+    path.write_text(hashlib.sha256(nonce.encode() + of_host).hexdigest())
     return path
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import secrets
 import time
 from collections.abc import Mapping
 from functools import partial
@@ -19,6 +20,7 @@ from grapevine.launch.ssh.messages import Ended, Message, Output, Ping, Ready, R
 from grapevine.launch.ssh.network.survey import Network
 from grapevine.launch.ssh.pythons import agent_search
 from grapevine.launch.ssh.terminal import Terminal
+from grapevine.security.site_seed import NONCE
 from grapevine.system.exit_codes import ConfigError, ExitCode
 from grapevine.system.passed_signals import FOR_SCRIPT
 
@@ -53,6 +55,7 @@ class Supervisor:
         self._job, self._terminal = job, terminal
         self._installations = Installations(job.install, job.pythons, terminal) if job.install else None
         self._network = Network(job, terminal.notify)
+        self._nonces: dict[str, str] = {}
         self._sizes: dict[Host, int] = {}
         self._numbers: dict[Host, range] = {}  # for `{peer}`
         self._joined: set[str] = set()
@@ -285,6 +288,7 @@ class Supervisor:
         connection.on_event = partial(self._see, attempt)
         self._cluster = self._cluster or address
         variables = {**self._job.variables, CLUSTER: self._cluster, FIRST: str(self._first_number(host))}
+        variables[NONCE] = self._nonces.setdefault(host.name, secrets.token_hex())
         connection.post(
             Start([*words, *self._job.words], variables, self._job.secret, attempt.begins, address, joining.awaited)
         )
