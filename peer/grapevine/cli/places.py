@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -176,7 +177,8 @@ def run_on_hosts(context: typer.Context, options: ScriptOptions, words: list[str
     )
     if given["install"] or given["requirements"]:
         job.install = make_plan(given["requirements"] and Path(given["requirements"]), job.variables)
-    return run_loop(launch_on_hosts(job))
+    # Not uvloop: it starts ssh with `fork`, and the fork handlers of a running gRPC forwarder sometimes abort the child.
+    return asyncio.run(launch_on_hosts(job))
 
 
 def passed_on(given: Mapping[str, object]) -> Iterator[str]:
