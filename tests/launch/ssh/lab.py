@@ -133,11 +133,14 @@ class Lab:
     def leftovers(self) -> list[object]:
         """Return the processes and the files of Grapevine on the hosts.
 
-        The command does not wait for an agent that is still starting. That one has no files and no script, and ends by itself."""
+        The command does not wait for an agent that is still starting. That one has no script, and removes its folders by itself."""
         end = time.monotonic() + SILENT_SECONDS / 2
         while (
             (found := self._on_hosts())
-            and all("grapevine.launch.ssh" in str(each) for each in found)
+            and any("grapevine.launch.ssh" in str(each) for each in found)
+            and all(
+                isinstance(each, Path) or re.search("grapevine.launch.ssh|\0guard\0|^rm\0", str(each)) for each in found
+            )
             and time.monotonic() < end
         ):
             time.sleep(0.1)
