@@ -176,7 +176,10 @@ class _Forked(subprocess.Popen[Any]):
         for number, end in enumerate((pipes[0], pipes[3], pipes[5])):
             if end != -1:
                 os.dup2(end, number)
-        for number in {*range(3, 1024)} - {*rest[3]}:
-            os.closerange(number, number + 1)
+        # The numbers stay in use, because libuv and multiprocessing close theirs in each later fork, such as a DataLoader's worker.
+        inherited_numbers = {*map(int, os.listdir("/proc/self/fd"))}
+        null = os.open(os.devnull, os.O_RDWR)
+        for number in inherited_numbers - {0, 1, 2, null, *rest[3]}:
+            os.dup2(null, number, inheritable=False)
         os.chdir(rest[4] or ".")
         _run(lambda: exec(args[3], {}), ["-c", *args[4:]], rest[5])
