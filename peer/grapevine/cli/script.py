@@ -88,6 +88,14 @@ TrustedNetwork = Annotated[
         rich_help_panel=SHARING,
     ),
 ]
+ReloadData = Annotated[
+    bool | None,
+    switch(
+        "--reload-data",
+        "Load all batches during a fast-forward instead of skipping them, for a dataset with side effects",
+        rich_help_panel=SHARING,
+    ),
+]
 ResumeChanged = Annotated[
     bool | None,
     switch(
@@ -184,6 +192,7 @@ def run(
     full_precision: FullPrecision = None,
     trusted_network: TrustedNetwork = None,
     resume_changed: ResumeChanged = None,
+    reload_data: ReloadData = None,
     site_steps: SiteSteps = None,
     keep_training: KeepTraining = None,
     trust_optimizer: TrustOptimizer = None,

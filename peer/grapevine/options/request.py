@@ -32,7 +32,8 @@ class ClusterRequest(NamedTuple):
     how many scripts one daemon connects. seed: that of the cluster, if it is a new one; its scripts then start before their daemon.
     short_seconds: as in `Rules`. words, run_seed: with checkpoints of shared calls, the script and its arguments, and the seed if this
     machine begins the run. run, script: the value of `--run`, and the path or module after which a run without it is named.
-    seed_file: where a site that can restart has its secret seed."""
+    seed_file: where a site that can restart has its secret seed. reloads: the loaders whose batches a fast-forward has
+    failed to skip, each with the reason."""
 
     addresses: list[str]
     options: Mapping[str, Any] = {}
@@ -47,6 +48,8 @@ class ClusterRequest(NamedTuple):
     full_precision: bool = False
     trusts_network: bool = False
     resumes_changed: bool = False
+    reloads_data: bool = False
+    reloads: Mapping[str, str] = {}
     words: Sequence[str] = ()
     run_seed: int | None = None
     torchrun: bool = False

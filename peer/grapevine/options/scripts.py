@@ -144,6 +144,7 @@ class ScriptOptions:
             full_precision=given.get("full_precision", False),
             trusts_network=given.get("trusted_network", False),
             resumes_changed=given.get("resume_changed", False),
+            reloads_data=given.get("reload_data", False),
             torchrun=given.get("torchrun", False),
             site_steps=given.get("site_steps", 0),
             mix_gradients=given.get("mix_gradients"),
@@ -269,7 +270,7 @@ def _refusals(config: Config, given: Mapping[str, Any]) -> Iterator[str]:
     if given.get("split") not in (None, "calls", "loader"):
         yield f"--split: use calls or loader, not {given['split']!r}"
     for name in (
-        *("full_precision", "trusted_network", "resume_changed", "torchrun"),
+        *("full_precision", "trusted_network", "resume_changed", "reload_data", "torchrun"),
         *("keep_training", "trust_optimizer", "mix_gradients"),
     ):
         if not isinstance(given.get(name, False), bool):
@@ -328,8 +329,9 @@ def _loader_conflicts(given: Mapping[str, Any], cause: str) -> Iterator[str]:
     """cause: the option that makes the script split its loader."""
     if given.get("split") == "calls":
         yield f"{cause}: this option needs --split loader, not --split calls"
-    if given.get("trusted_network"):
-        yield f"--trusted-network: this option has no effect with {cause}; leave it out"
+    for name in ("trusted_network", "reload_data"):
+        if given.get(name):
+            yield f"{flag(name)}: this option has no effect with {cause}; leave it out"
     if given.get("min_batch_norm", MIN_BATCH_NORM) != MIN_BATCH_NORM:
         yield f"--min-batch-norm: this option has no effect with {cause}; leave it out"
 

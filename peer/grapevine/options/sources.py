@@ -28,7 +28,7 @@ KUBERNETES_NAME = re.compile(r"_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT_\d+_(TCP|
 KUBERNETES_URL = re.compile(r"(tcp|udp|sctp)://\S+:\d+$")
 #: The options of `grapevine run` that no task has: those that `grapevine.join` has too, and those that start processes.
 ONLY_OF_SCRIPTS = (
-    *("split", "min_batch_norm", "full_precision", "trusted_network", "resume_changed", "announce"),
+    *("split", "min_batch_norm", "full_precision", "trusted_network", "resume_changed", "reload_data", "announce"),
     *("torchrun", "mix_gradients", "site_steps", "keep_training", "trust_optimizer", "freeze_batch_norm"),
 )
 OF_LAUNCHERS = (

@@ -7,6 +7,7 @@ import os
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -15,6 +16,7 @@ from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
 from grapevine.channel.messages import FOR_CALLS, Interrupt
 from grapevine.channel.reached import Reached
+from grapevine.channel.reloading import Reload
 from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
 from grapevine.options.request import NO_CHECKPOINTS, ClusterRequest
 from grapevine.protocols.shared_calls.messages import START, Fact
@@ -32,6 +34,9 @@ from grapevine.script.seeds import common_entropy, seed_generators, seeded_numpy
 from grapevine.script.shared_batches.shared_loop import SplitLoop
 from grapevine.script.shared_calls.exchanges import Exchanges, Needless
 from grapevine.script.shared_calls.hooks import Hooks
+from grapevine.script.shared_calls.loading.feed import Loaders
+from grapevine.script.shared_calls.loading.host_batches import HostBatches
+from grapevine.script.shared_calls.loading.skipping import Skipping
 from grapevine.script.shared_calls.recovery.sources import Sources
 from grapevine.script.shared_calls.recovery.state import trained_parameters
 from grapevine.script.shared_calls.reduction.group import Group
@@ -86,6 +91,7 @@ class Cluster:
         self.began_at = time.monotonic()  # of the command
         self.on_first_step: Callable[[], object] = lambda: None
         self._request, self._number, self._optimizers = request, number, optimizers
+        self._folder = folder
         self._daemon = DaemonConnection(connect(variable, number), variable)
         self._connection = connect(variable, number + FOR_CALLS)
         group = Group(folder, number, request.num_loops, trusts_network=request.trusts_network)
@@ -143,6 +149,8 @@ class Cluster:
         self._sharing.enter_context(seeded_numpy())
         self._sharing.enter_context(common_entropy(seed))
         self._sharing.enter_context(self._hooks.active())
+        host = HostBatches.open(self._folder, self._number, request.num_loops)
+        self._sharing.enter_context(Loaders(self._hooks.current_skipping, host).active())
         if not self._number:
             self._patches.enter_context(self._files.active())
 
@@ -206,6 +214,7 @@ class Cluster:
 
     def _begin(self) -> None:
         self._before_first_step()
+        self._begin_skipping()
         if self._scope is not None:
             self._scope.record_tensors()
         if self._sources is not None:
@@ -217,6 +226,13 @@ class Cluster:
         self._daemon.see_news()
         if self.num_others + 1 < self._request.min_peers and self._request.seed is None:
             print_notice(f"waiting until {self._request.min_peers} machines are connected, at most two minutes")
+
+    def _begin_skipping(self) -> None:
+        exchanges, _, forward = self._hooks.parts
+        restart = None if self._folder is None else partial(Reload.save, folder=self._folder)
+        skipping = Skipping(exchanges, self._request, forward.destination, restart, is_first=not self._number)
+        exchanges.before_event.insert(0, skipping.flush)
+        self._hooks.skipping = skipping
 
     def _describe(self) -> tuple[Mapping[str, str], object]:
         assert self._sources is not None
@@ -269,6 +285,10 @@ class Cluster:
     def lend(self) -> tuple[str, list[int]]:
         """As `DaemonConnection.lend`."""
         return self._daemon.lend(self._connection, joins=not self._request.is_gossip)
+
+    def blame(self, error: BaseException) -> BaseException:
+        """Return the error to report for a failed script. If skipped batches may be the cause, the script will be restarted."""
+        return error if self._hooks.skipping is None else self._hooks.skipping.blame(error)
 
     def reached(self) -> Reached:
         missing_sites = self._split.missing_sites if isinstance(self._split, GossipLoop) else ""

@@ -174,6 +174,8 @@ def _watch(daemon: Connection | None, parent: int, folder: Path | None, report: 
 
 def _report_end(error: BaseException, cluster: Cluster | None, hint: Callable[[BaseException], None]) -> int:
     """Print why an exception has ended the script, and return the exit code. hint: prints advice for an error."""
+    if cluster is not None:
+        error = cluster.blame(error)
     if isinstance(error, ClusterError | UntestedTorch):
         print_notice(str(error))
         return error.code

@@ -1,4 +1,4 @@
-"""All private names of torch that Grapevine uses, under plain names. No other module has any, and a test checks that.
+"""All private names of torch that Grapevine uses, under plain names. Only loader_internals.py has others, and a test checks that.
 
 The import of this module checks them, and raises UntestedTorch for the first one that is missing. The names inside torch's compiler are
 checked when the script has loaded it, because that takes a second. Most names are torch's own objects or an `attrgetter`, so they add no
@@ -203,6 +203,20 @@ dataset_of: Final[Callable[[Any], Any]] = attrgetter(_field(f"{_ITERATOR}._datas
 index_sampler: Final[Callable[[Any], Any]] = attrgetter(_member("torch.utils.data:DataLoader._index_sampler"))
 StreamFetcher: Final[Any] = _find("torch.utils.data._utils.fetch:_IterableDatasetFetcher")
 _find("torch.utils.data._utils.fetch:_IterableDatasetFetcher.fetch")
+_field("torch.utils.data._utils.fetch:_IterableDatasetFetcher.dataset_iter")
+_field("torch.utils.data._utils.fetch:_IterableDatasetFetcher.ended")
+MapFetcher: Final[Any] = _find("torch.utils.data._utils.fetch:_MapDatasetFetcher")
+GET_ITERATOR: Final = _member("torch.utils.data:DataLoader._get_iterator")
+pin_batch: Final[Callable[[Any, str | None], Any]] = _find("torch.utils.data._utils.pin_memory:pin_memory")
+# loader_internals.py derives from these two classes.
+_SINGLE: Final = "torch.utils.data.dataloader:_SingleProcessDataLoaderIter"
+_MULTI: Final = "torch.utils.data.dataloader:_MultiProcessingDataLoaderIter"
+SingleProcessIterator: Any = _find(_SINGLE)
+MultiProcessIterator: Any = _find(_MULTI)
+for _name in ("_next_data", "_dataset_fetcher", "_pin_memory", "_pin_memory_device"):
+    _field(f"{_SINGLE}.{_name}")
+for _name in ("_reset", "_try_put_index", "_get_data", "_index_queues", "_task_info", "_rcvd_idx"):
+    _field(f"{_MULTI}.{_name}")
 
 # torch.distributed, which some builds lack
 

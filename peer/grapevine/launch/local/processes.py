@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import IO, Final
 
 from grapevine.channel.reached import ENDED_WITHOUT, Reached
+from grapevine.channel.reloading import ALL_LOADERS, Reload
 from grapevine.channel.variables import CLUSTER, CORES, DAEMON, FILES, FIRST, PRIVATE, STARTED, WARNINGS
 from grapevine.launch.folders.workplaces import Workplaces, temporary_folder
 from grapevine.launch.local.gpus import Gpus, find_gpus
@@ -75,6 +76,17 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
     With private data, a missing site or the failure of any other worker gives `ExitCode.INCOMPLETE`.
     request: the cluster, and the number of workers. words: the script and its arguments. log_dir: the folder for the output of the workers.
     If it is None, the terminal shows the output of the first worker, and the last lines of each one that has failed."""
+    while isinstance(end := await _run_workers(request, words, is_module=is_module, log_dir=log_dir), Reload):
+        print_notice("starting the script again, to load these batches; --reload-data does that from the beginning")
+        loader = ALL_LOADERS if request.reloads else end.loader  # so there are at most two restarts
+        request = request._replace(reloads={**request.reloads, loader: end.reason})
+    return end
+
+
+async def _run_workers(
+    request: ClusterRequest, words: Sequence[str], *, is_module: bool, log_dir: Path | None
+) -> int | Reload:
+    """Run the workers once. Return the exit code, or the request of the first one to start again."""
     events, workers, stopped = asyncio.get_running_loop(), list[Worker](), asyncio.Event()
     request = with_site_seed(request, words, number_in_cluster(0))
 
@@ -140,6 +152,8 @@ async def launch(request: ClusterRequest, words: Sequence[str], *, is_module: bo
         _, unfinished = await asyncio.wait(connections, timeout=LEAVE_SECONDS)
         for connection in unfinished:
             connection.cancel()
+        if not stopped.is_set() and (reload := Reload.load(Path(files))) is not None:
+            return reload
         if not await asyncio.to_thread(places.finish, has_succeeded=not code):
             code = code or 1
         if _has_crashed(code) and request.seed is not None and 0 in others:

@@ -396,7 +396,7 @@ class Member:
         is_at_head = self._request.is_open and not self._has_reached(ask, others)
         if (donor := copying.begin(others, is_at_head, now)) is not None:
             self._publish(now)
-            self._send(donor, NeedState(ask.position))
+            self._send(donor, NeedState((ask.position[0] + ask.lead, 0) if ask.lead and ask.position else ask.position))
 
     def _forward(self, others: dict[int, Status], leader: int) -> None:
         """Send the open shards or the open fact of the script to the leader, also to a new one."""

@@ -335,7 +335,7 @@ class Ask(NamedTuple):
     cached: the last entry that the script has. vector: the file of the vector for a large sum. is_half: whether that has bfloat16.
     saved: the file of the state in `Offer`. data: encoded messages (`join`): the `Entry` of each call that it has computed whole, and
     `Shards`, `Offer`, `Fact`, `Mark` or `Notice`. kind: of the call at `position`, if the script is about to compute it.
-    costs, totals: None if they have not changed."""
+    costs, totals: None if they have not changed. lead: the state that ends a fast-forward must be this many training calls ahead."""
 
     position: Position
     until: Literal["", "entry", "step", "end"] = ""
@@ -350,6 +350,7 @@ class Ask(NamedTuple):
     is_half: bool = False
     saved: str = ""
     kind: Number | None = None
+    lead: Number = 0
     number: Number = 0
     data: Data = b""
 

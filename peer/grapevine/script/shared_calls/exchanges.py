@@ -145,7 +145,7 @@ class Exchanges:
         self.status = Ask(())
         self.on_reply: Callable[[], object] = lambda: None
         self.on_behind: Callable[[], object] = lambda: None
-        self.before_event: Callable[[], object] = lambda: None
+        self.before_event: list[Callable[[], object]] = []
         self.has_zeros, self.ratio = False, 0.0
         self.failure: ClusterError | None = None
         self.thread = threading.get_ident()
@@ -162,7 +162,8 @@ class Exchanges:
     def next_position(self, *, is_training: bool = False) -> Position:
         """Return the position of the next call or optimizer step."""
         if not self._scopes:
-            self.before_event()
+            for flush in self.before_event:
+                flush()
         if self.failure is not None:
             raise self.failure
         self._num_sums = 0
@@ -181,6 +182,11 @@ class Exchanges:
     def reads_position(self) -> Position:
         """Where the reads since the last event are logged: after its sums, also that of recovery/healing.py."""
         return *self.position[:2], 3 * LAST
+
+    @property
+    def batches_position(self) -> Position:
+        """Where the batches since the last event are logged: directly before the reads."""
+        return *self.position[:2], 3 * LAST - 1
 
     @contextmanager
     def scope(self, position: Position) -> Iterator[None]:

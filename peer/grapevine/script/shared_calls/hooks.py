@@ -32,6 +32,7 @@ from grapevine.script.shared_calls.calls.trainer import TrainerStep, is_worth_de
 from grapevine.script.shared_calls.calls.unread import UnreadCalls
 from grapevine.script.shared_calls.calls.work import Work, carry_out
 from grapevine.script.shared_calls.exchanges import Exchanges
+from grapevine.script.shared_calls.loading.skipping import Skipping, passed_to_model
 from grapevine.script.shared_calls.profile.advice import whole_account
 from grapevine.script.shared_calls.profile.kinds import Kind
 from grapevine.script.shared_calls.profile.recipe import ARGUMENTS, Recipe
@@ -70,6 +71,7 @@ class Hooks:
         self.on_first_step: Callable[[], object] = lambda: None
         self.has_trained = False
         self.is_active = False
+        self.skipping: Skipping | None = None
         self._connect, self._group, self._network = connect, group, network
         self._parts: tuple[Exchanges, PendingGradients, FastForward] | None = None
         self._kinds: dict[int, dict[object, Kind]] = {}  # by the id of their module or trainer
@@ -137,12 +139,19 @@ class Hooks:
             return None
         return self._parts[2].reads
 
+    def current_skipping(self) -> Skipping | None:
+        """Batches are logged wherever reads are."""
+        return None if self._reads() is None else self.skipping
+
     # calls
 
     def _calling(self, call: Method) -> Method:
         def __call__(module: nn.Module, *args: Any, **options: Any) -> Any:
             if torch.compiler.is_compiling() or not self._is_outside() or not _can_be_shared(module):
                 return call(module, *args, **options)
+            if self.skipping is not None and (placeholders := self.skipping.placeholders_in((args, options))):
+                with passed_to_model(placeholders):
+                    return __call__(module, *args, **options)
             if (scope := join_scope()) is not None and not scope.shares_call(module):
                 if scope.has_trained_part(module):  # the calls of this part are shared
                     return call(module, *args, **options)

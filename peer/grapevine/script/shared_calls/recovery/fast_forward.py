@@ -76,7 +76,7 @@ class FastForward:
         self.optimizers, self.modules, self.scalers = Used[Optimizer](), Used[nn.Module](), Used[GradScaler]()
         self.has_all_weights = True
         self.reads = Reads(exchanges, lambda: not exchanges.is_exact or self._follows_end)
-        exchanges.before_event = self.reads.flush
+        exchanges.before_event.append(self.reads.flush)
         self._exchanges = exchanges
         self._variables: Variables | None = None
         self._follows_end = False  # whether the last step has loaded a final state, which has no variables
@@ -101,6 +101,10 @@ class FastForward:
         if exchanges.link.view.can_resume and self._state is not None:
             return ClusterError(PREMATURE.format(exchanges.gain.steps, self._state["steps"]), ExitCode.CONFIG)
         return ClusterError(WITHOUT_WEIGHTS, ExitCode.INCOMPLETE)
+
+    def destination(self) -> int | None:
+        """Return the number of training calls at which the fast-forward ends, or None if no state has arrived yet."""
+        return None if self._state is None else int(self._state["position"][0])
 
     # events
 
@@ -255,7 +259,7 @@ class FastForward:
             raise ClusterError(str(error), ExitCode.REFUSED) from None
         except (KeyError, TypeError, ValueError, AttributeError, RuntimeError) as error:
             raise ClusterError(f"{UNFIT}: {error!r}", ExitCode.REFUSED) from None
-        exchanges.is_exact, exchanges.status = True, exchanges.status._replace(loaded=position)
+        exchanges.is_exact, exchanges.status = True, exchanges.status._replace(loaded=position, lead=0)
         self._follows_end, exchanges.has_zeros = state["is_final"], False
         self._final, self._began = state if state["is_final"] else None, None
         for kind in exchanges.gain.kinds:

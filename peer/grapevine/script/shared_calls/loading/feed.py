@@ -1,0 +1,247 @@
+"""Chooses the source of each batch of a DataLoader: the log, the first process of this host, or the loader's own workers.
+
+The sampler always runs as usual. While batches come from elsewhere, the tasks for the workers are held back. The next task that a worker
+gets carries the changes of all those that it has missed."""
+
+from __future__ import annotations
+
+import copy
+import os
+import threading
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
+
+import numpy
+from torch import Tensor
+from torch.utils.data import DataLoader, IterableDataset
+
+from grapevine.script.patching import Method, patched
+from grapevine.script.shared_calls.loading.dataset_state import STREAM
+from grapevine.script.shared_calls.loading.fetching import Loaded, Request, load, state_of
+from grapevine.script.shared_calls.loading.host_batches import HostBatches, Ticket
+from grapevine.script.shared_calls.loading.outline import decode
+from grapevine.script.shared_calls.loading.skipping import LoaderHistory, Skipping
+from grapevine.script.shared_calls.tensors.digests import number_of
+from grapevine.system.loader_internals import fed_iterator
+from grapevine.system.torch_internals import GET_ITERATOR
+
+#: A process waits for a batch of the first one for this many seconds, plus a multiple of the time that the last batch took to load.
+WAIT_SECONDS: Final = 5.0
+WAIT_FACTOR: Final = 4.0
+
+
+class Loaders:
+    """Gives the DataLoaders of a script their feeds.
+
+    Args:
+        skipping: Returns the batches in the log, or None where the script's code is not logged, such as before the first step.
+        host: The connection to the other processes of this host, if there are any.
+    """
+
+    def __init__(self, skipping: Callable[[], Skipping | None], host: HostBatches | None) -> None:
+        self._skipping = skipping
+        self._host = host
+        self._histories: dict[str, LoaderHistory] = {}
+        self._pid = os.getpid()
+
+    @contextmanager
+    def active(self) -> Iterator[None]:
+        try:
+            with patched(DataLoader, GET_ITERATOR, self._feeding):
+                yield
+        finally:
+            if self._host is not None:
+                self._host.close()
+
+    def _feeding(self, make_iterator: Method) -> Method:
+        def new(loader: DataLoader[Any]) -> Any:
+            if os.getpid() != self._pid or not getattr(loader, "in_order", True):
+                return make_iterator(loader)
+            is_shared = loader.num_workers > 0 and not isinstance(loader.dataset, IterableDataset)
+            host = self._host if is_shared and threading.current_thread() is threading.main_thread() else None
+            if host is not None:
+                host.listen()
+            return fed_iterator(loader, BatchFeed(loader, self._history(loader, host), self._skipping, host))
+
+        return new
+
+    def _history(self, loader: DataLoader[Any], host: HostBatches | None) -> LoaderHistory:
+        dataset: Any = loader.dataset
+        label = type(dataset).__name__
+        size = None
+        if not isinstance(dataset, IterableDataset):
+            with suppress(TypeError, NotImplementedError):
+                size = len(dataset)
+        name = f"{label} {size} {loader.batch_size} {type(loader.sampler).__name__}"
+        if name not in self._histories:
+            is_receiver = host is not None and host.is_receiver
+            self._histories[name] = LoaderHistory(name, label, loader.num_workers, is_substituted=is_receiver)
+        return self._histories[name]
+
+
+@dataclass
+class _Task:
+    """A batch whose indices the sampler has drawn.
+
+    Attributes:
+        key: Identifies it in the log.
+        send: Passes it to its worker. None once the worker has it, or does not need it.
+        logged: Its description in the log, once `is_looked_up`.
+    """
+
+    indices: Any
+    key: int
+    worker: int
+    send: Callable[[tuple[int, Any]], object] | None
+    ticket: Ticket | None
+    logged: Loaded | None = None
+    is_looked_up: bool = False
+
+
+class _Skipped(NamedTuple):
+    batch: Any
+
+
+class BatchFeed:
+    """The `Feed` of one iterator."""
+
+    def __init__(
+        self,
+        loader: DataLoader[Any],
+        history: LoaderHistory,
+        skipping: Callable[[], Skipping | None],
+        host: HostBatches | None,
+    ) -> None:
+        self._history = history
+        self._skipping = skipping
+        self._host = host
+        self._num_prefetched = loader.num_workers * (loader.prefetch_factor or 0)
+        self._tasks: dict[int, _Task] = {}
+        self._missed: defaultdict[int, dict[str, Any]] = defaultdict(dict)  # the changes for each worker
+        self._base_seed = 0
+        self._num_fetched = 0
+        self._last_seconds = 0.0
+        self._last_ticket: Ticket | None = None
+
+    def _key(self, number: int, indices: Any) -> int:
+        return number_of(self._history.name, number, _plain(indices))
+
+    # without workers
+
+    def fetch(self, fetcher: Any, indices: Any, pin: Callable[[Any], Any]) -> Any:
+        history, skipping = self._history, self._skipping()
+        self._num_fetched += 1
+        if skipping is None or not (history.is_slow or skipping.is_behind):
+            loaded = load(fetcher, Request(indices, self._missed.pop(0, {}), is_described=False))
+            history.add(loaded.seconds)
+            return pin(loaded.batch)
+        key = self._key(self._num_fetched - 1, indices)
+        logged = skipping.find(history, key)
+        if logged is not None and (skipped := skipping.skip(history, logged)) is not None:
+            batch, changes = skipped
+            state_of(fetcher).restore(changes)  # at once, because the script uses the same generators
+            if STREAM in changes:
+                self._missed[0] = {STREAM: changes[STREAM]}
+            return batch
+        position = skipping.exchanges.position
+        try:
+            loaded = load(fetcher, Request(indices, self._missed.pop(0, {}), history.is_slow or logged is not None))
+        except StopIteration:
+            if logged is not None:
+                skipping.see_difference(history)
+            raise
+        if skipping.exchanges.position != position:
+            loaded = Loaded(loaded.batch, loaded.seconds, obstacle="loading a batch runs a model")
+        history.add(loaded.seconds)
+        skipping.see_loaded(history, key, loaded, logged)
+        return pin(loaded.batch)
+
+    # with workers
+
+    def restart(self, base_seed: int) -> None:
+        # If the script has left an epoch early, persistent workers have still drawn random numbers for the prefetched batches.
+        self._send_all()
+        self._tasks.clear()
+        self._base_seed = base_seed
+
+    def submit(self, number: int, indices: Any, worker: int, send: Callable[[tuple[int, Any]], object]) -> None:
+        key = self._key(number, indices)
+        ticket = self._host and self._host.request(number_of(key, self._base_seed, worker))
+        self._tasks[number] = _Task(copy.copy(indices), key, worker, send, ticket)  # a sampler may reuse its list
+        if not self._history.is_substituted:
+            self._send_all()
+
+    def substitute(self, number: int, pin: Callable[[Any], Any]) -> object | None:
+        task, history = self._tasks.get(number), self._history
+        if task is None or task.send is None:
+            return None
+        skipping = self._look_up(task)
+        if skipping is not None and task.logged is not None and skipping.would_skip(history):
+            if (skipped := skipping.skip(history, task.logged)) is None:
+                self._send(number, task)  # only this batch is checked
+                return None
+            self._pass_over(task, skipped[1])
+            return _Skipped(skipped[0])
+        if self._host is not None and self._host.is_receiver and task.ticket is not None:
+            loaded: Loaded | None = self._host.take(task.ticket, WAIT_SECONDS + WAIT_FACTOR * self._last_seconds)
+            if loaded is not None:
+                self._pass_over(task, decode(loaded.changes))
+                return loaded._replace(batch=pin(loaded.batch))
+        history.is_substituted = False
+        self._send_all()
+        return None
+
+    def deliver(self, number: int, result: Loaded | _Skipped) -> Any:
+        task, history = self._tasks.pop(number), self._history
+        self._forget_before(number)
+        is_published = False
+        if self._host is not None and task.ticket is not None:
+            self._host.consume(task.ticket)
+            is_published = any(map(self._host.was_published, (task.ticket, self._last_ticket or task.ticket)))
+            self._last_ticket = task.ticket
+        if isinstance(result, Loaded):
+            self._last_seconds = result.seconds
+            history.add(result.seconds)
+            history.is_substituted = is_published
+            if (skipping := self._look_up(task)) is not None:
+                skipping.see_loaded(history, task.key, result, task.logged)
+                history.is_substituted |= task.logged is not None and skipping.would_skip(history)
+        return result.batch
+
+    def _forget_before(self, number: int) -> None:
+        """Drop the tasks that gave no batch, because the dataset raised an error or the worker's stream had ended."""
+        for earlier in [each for each in self._tasks if each < number]:
+            task = self._tasks.pop(earlier)
+            if task.logged is not None and (skipping := self._skipping()) is not None:
+                skipping.see_difference(self._history)
+
+    def _look_up(self, task: _Task) -> Skipping | None:
+        skipping = self._skipping()
+        if skipping is not None and not task.is_looked_up:
+            task.logged = skipping.find(self._history, task.key)
+            task.is_looked_up = True
+        return skipping
+
+    def _pass_over(self, task: _Task, changes: dict[str, Any]) -> None:
+        task.send = None
+        self._missed[task.worker] |= changes
+
+    def _send_all(self) -> None:
+        for number, task in self._tasks.items():
+            self._send(number, task)
+
+    def _send(self, number: int, task: _Task) -> None:
+        if task.send is not None:
+            destination = self._host and task.ticket and self._host.destination(task.ticket, self._num_prefetched)
+            task.send((number, Request(task.indices, self._missed.pop(task.worker, {}), True, destination)))
+            task.send = None
+
+
+def _plain(indices: Any) -> Any:
+    """Return indices in a form whose `repr` is complete, and does not depend on the version of a library."""
+    if isinstance(indices, list | tuple):
+        return [each if type(each) is int else _plain(each) for each in indices]
+    return indices.tolist() if isinstance(indices, Tensor | numpy.ndarray | numpy.generic) else indices

@@ -1,0 +1,133 @@
+"""Loads a batch, and records what another process needs to skip it. This runs in the DataLoader's workers, if it has any."""
+
+from __future__ import annotations
+
+import copy
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from functools import cache
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+from grapevine.script.shared_calls.loading.dataset_state import STREAM, DatasetState
+from grapevine.script.shared_calls.loading.host_batches import Destination, publish
+from grapevine.script.shared_calls.loading.outline import VALUE_BYTES, Outline, Unsupported
+from grapevine.system.torch_internals import MapFetcher, StreamFetcher
+
+_states: WeakKeyDictionary[Any, DatasetState] = WeakKeyDictionary()
+
+
+class Loaded(NamedTuple):
+    """A batch and its description.
+
+    Attributes:
+        seconds: How long loading took.
+        changes: The encoded states that loading has changed. Empty if they can't be restored.
+        outline: The encoded outline of the batch. Empty if the batch can't be skipped.
+        obstacle: Why the batch can't be skipped.
+    """
+
+    batch: Any
+    seconds: float = 0.0
+    changes: bytes = b""
+    outline: bytes = b""
+    checksum: int = 0
+    obstacle: str = ""
+
+
+class Request(NamedTuple):
+    """The request for a batch, which a worker gets instead of the bare indices.
+
+    Attributes:
+        changes: The changes of the batches that were skipped since the last request.
+        is_described: Whether the result needs more than the batch and the time.
+        destination: Where the other processes of this host get the result.
+    """
+
+    indices: Any
+    changes: Mapping[str, Any]
+    is_described: bool
+    destination: Destination | None = None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _receive_request, tuple(self)
+
+
+def _receive_request(*fields: Any) -> Request:
+    """Unpickling prepares the worker, so this works with every start method and needs no `worker_init_fn`."""
+    for fetcher_class in (MapFetcher, StreamFetcher):
+        _accept_requests(fetcher_class)
+    return Request(*fields)
+
+
+@cache
+def _accept_requests(fetcher_class: Any) -> None:
+    original = fetcher_class.fetch
+
+    def fetch(fetcher: Any, indices: Any) -> Any:
+        return load(fetcher, indices) if isinstance(indices, Request) else original(fetcher, indices)
+
+    fetcher_class.fetch = fetch
+
+
+def state_of(fetcher: Any) -> DatasetState:
+    if fetcher not in _states:
+        _states[fetcher] = DatasetState(fetcher.dataset, fetcher.collate_fn)
+    return _states[fetcher]
+
+
+def load(fetcher: Any, request: Request) -> Loaded:
+    """Load a batch. Raises the exceptions of the dataset."""
+    if not (request.is_described or request.changes):
+        began = time.monotonic()
+        return Loaded(fetcher.fetch(request.indices), time.monotonic() - began)
+    state = state_of(fetcher)
+    with _continued_stream(fetcher, request.changes.get(STREAM)):
+        state.restore(request.changes)
+        before = state.snapshot()
+        began = time.monotonic()
+        loaded = Loaded(fetcher.fetch(request.indices), time.monotonic() - began)
+    loaded = _describe(fetcher, loaded, *state.changes_since(before))
+    if request.destination is not None and loaded.changes:
+        publish(loaded, request.destination)
+    return loaded
+
+
+def _describe(fetcher: Any, loaded: Loaded, changes: dict[str, Any], counter: str) -> Loaded:
+    if isinstance(fetcher, StreamFetcher):
+        if not (hasattr(fetcher.dataset, "state_dict") and hasattr(fetcher.dataset, "load_state_dict")):
+            return loaded._replace(obstacle="it is an IterableDataset without state_dict() and load_state_dict()")
+        if fetcher.ended:  # the state may already be that of the next epoch
+            return loaded
+        try:
+            changes[STREAM] = fetcher.dataset.state_dict()
+        except Exception as error:  # the script itself does not need this method
+            return loaded._replace(obstacle=f"its state_dict() raised {type(error).__name__}")
+    elif counter:
+        return loaded._replace(obstacle=f"loading a batch changes {counter}")
+    try:
+        loaded = loaded._replace(changes=Outline(changes).encode())
+        outline = Outline(loaded.batch)
+        return loaded._replace(outline=outline.encode(VALUE_BYTES), checksum=outline.checksum())
+    except Unsupported as error:
+        return loaded._replace(obstacle=f"its {'batches contain' if loaded.changes else 'state contains'} {error}")
+
+
+@contextmanager
+def _continued_stream(fetcher: Any, state: object) -> Iterator[None]:
+    """Let the fetch inside a `with` block continue a streaming dataset from a state, if there is one."""
+    if state is None:
+        yield
+        return
+    attributes = vars(fetcher.dataset)
+    before = copy.copy(attributes)
+    fetcher.dataset.load_state_dict(state)
+    fetcher.dataset_iter = iter(fetcher.dataset)
+    try:
+        yield
+    finally:
+        # Hugging Face's datasets keep the argument, and would begin each later epoch there too.
+        for name, value in before.items():
+            if value is None and attributes.get(name) is state:
+                attributes[name] = None

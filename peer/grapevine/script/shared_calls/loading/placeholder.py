@@ -1,0 +1,134 @@
+"""The zeros that stand for the large tensors of a skipped batch.
+
+A fast-forward may compute with them, because the log corrects the numbers that the script reads, and the state that ends the
+fast-forward replaces weights and small tensors. Any other use could change the result. So each tensor that is computed from a placeholder
+is a placeholder too, except for scalars, and reports such a use."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, Final, NoReturn, Protocol
+
+import torch
+from torch import Tensor
+
+from grapevine.script.shared_calls.recovery.reads import FUNCTIONS, METHODS
+from grapevine.script.shared_calls.recovery.variables import SMALL_BYTES
+
+#: The results of these functions don't depend on the values of a tensor.
+_INDEPENDENT: Final = frozenset(
+    {
+        "size",
+        "dim",
+        "ndimension",
+        "numel",
+        "nelement",
+        "__len__",
+        "stride",
+        "storage_offset",
+        "element_size",
+        "data_ptr",
+    }
+    | {"is_floating_point", "is_complex", "is_contiguous", "is_pinned", "is_inference", "get_device", "__hash__"}
+    | {"new_zeros", "new_ones", "new_full", "new_empty", "new_tensor", "record_stream", "retain_grad", "register_hook"}
+    | {"zeros_like", "ones_like", "full_like", "empty_like", "rand_like", "randn_like", "__dir__"}
+)
+#: These use only the shape, dtype or device of their second argument.
+_CONVERSIONS: Final = frozenset({"to", "type_as", "view_as", "reshape_as", "expand_as"})
+#: The shapes of their results depend on the values. The log does not correct a shape.
+_SELECTING: Final = frozenset({"nonzero", "argwhere", "masked_select", "unique", "unique_consecutive", "bincount"})
+_LOGGED_READS: Final = frozenset({*METHODS, *FUNCTIONS})
+
+
+class Origin(Protocol):
+    """The skipped batch from which a placeholder was computed."""
+
+    @property
+    def call(self) -> int:
+        """The number of training forward passes before the batch."""
+
+    def see_use(self) -> bool:
+        """Handle a use of the values, and return whether the script's own code makes it. Raises after the fast-forward."""
+
+    def reject(self, reason: str) -> NoReturn:
+        """End the script, because it needs the real batch."""
+
+
+class Placeholder(Tensor):
+    """A tensor whose values are wrong because its batch was not loaded."""
+
+    skipped_batch: Origin
+
+    @classmethod
+    def __torch_function__(
+        cls, function: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Any = None
+    ) -> Any:
+        name = getattr(function, "__name__", "")
+        inputs = tensors_in((args, kwargs))
+        placeholders = [each for each in inputs if type(each) is Placeholder]
+        if name in ("__reduce_ex__", "__deepcopy__"):  # these would also copy the origin
+            placeholders[0].skipped_batch.reject("the script pickles or deep-copies its batches")
+        with as_tensors(placeholders):
+            result = function(*args, **kwargs or {})
+        results = tensors_in(result)
+        if name in _INDEPENDENT or (name in ("__get__", "type") and not results):
+            return result
+        if name in _CONVERSIONS and type(inputs[0]) is not Placeholder:
+            return result
+        origin = min((each.skipped_batch for each in placeholders), key=lambda each: each.call)
+        if not origin.see_use():
+            return result
+        if _selects(name, args):
+            origin.reject("the script computes a shape from the values of its batches")
+        if name in ("__setitem__", "__set__"):
+            results = inputs[:1]
+        elif not results and name != "backward" and (name not in _LOGGED_READS or inputs[0].nbytes > SMALL_BYTES):
+            origin.reject(f"the script reads its batches with {name}()")
+        for each in results:
+            if type(each) is Placeholder or not each.dim():
+                continue
+            if not any(each is other for other in inputs) and type(each) is Tensor:
+                mark(each, origin)
+            elif name != "broadcast_tensors" and not _is_small(each):
+                origin.reject("the script copies its batches into another large tensor")
+        return result
+
+
+def mark(tensor: Any, origin: Origin) -> None:
+    """Turn a tensor into a placeholder."""
+    tensor.__class__ = Placeholder
+    tensor.skipped_batch = origin
+
+
+@contextmanager
+def as_tensors(placeholders: Sequence[Any]) -> Iterator[None]:
+    """Turn placeholders into ordinary tensors inside a `with` block. Unlike aliases, they keep their identity for autograd."""
+    for each in placeholders:
+        each.__class__ = Tensor
+    try:
+        yield
+    finally:
+        for each in placeholders:
+            each.__class__ = Placeholder
+
+
+def tensors_in(value: object) -> list[Tensor]:
+    if isinstance(value, Tensor):
+        return [value]
+    if isinstance(value, dict):
+        value = [*value.values()]
+    elif isinstance(value, slice):
+        value = value.start, value.stop, value.step
+    return [tensor for each in value for tensor in tensors_in(each)] if isinstance(value, list | tuple) else []
+
+
+def _selects(name: str, args: Sequence[Any]) -> bool:
+    if name == "__getitem__":
+        return any(type(each) is Placeholder and each.dtype is torch.bool for each in tensors_in(args[1:]))
+    return name in _SELECTING or (name == "where" and len(args) == 1)
+
+
+def _is_small(tensor: Tensor) -> bool:
+    """Return whether the state replaces this tensor. A view counts with its whole storage."""
+    return type(tensor) is Tensor and tensor.untyped_storage().nbytes() <= SMALL_BYTES

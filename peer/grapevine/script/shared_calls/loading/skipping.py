@@ -1,0 +1,306 @@
+"""Logs the batches of slow loaders, and decides which ones a fast-forward skips.
+
+A few batches are loaded nevertheless, and compared with the log: one before the first skip, some on the way, and the last ones. If one
+differs after a skip, or if the script needs the values of a placeholder, `grapevine run` restarts the script, which then loads the data."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final, NamedTuple, NoReturn
+
+from grapevine.channel.reloading import ALL_LOADERS, Reload
+from grapevine.options.request import ClusterRequest
+from grapevine.protocols.shared_calls.messages import Entry, Position, join, split
+from grapevine.script.daemon_connection import ClusterError
+from grapevine.script.shared_calls.exchanges import Exchanges
+from grapevine.script.shared_calls.loading.fetching import Loaded
+from grapevine.script.shared_calls.loading.outline import Outline, decode
+from grapevine.script.shared_calls.loading.placeholder import Placeholder, as_tensors, mark, tensors_in
+from grapevine.system.exit_codes import ExitCode
+from grapevine.system.own_process import print_notice
+
+#: A loader is logged from the time when this many batches in a row have each taken longer than this.
+NUM_SLOW: Final = 3
+SLOW_SECONDS: Final = 0.002
+#: Skipping begins only at a distance of more than this many training forward passes.
+MIN_DISTANCE: Final = 16
+#: The number of skipped batches grows by this factor between two checks.
+CHECK_GROWTH: Final = 8
+#: A script that uses a batch after more than this many training forward passes keeps its batches.
+MAX_AGE: Final = 512
+#: The most that is logged between two events, such as forward passes.
+MAX_ENTRY_BYTES: Final = 1 << 20
+#: A notice explains why a fast-forward has loaded this many batches in a row.
+NUM_UNSKIPPED: Final = 8
+KEEPS_BATCHES: Final = "the script keeps its batches and uses them later"
+_HEADER: Final = struct.Struct("<II")  # the key and the checksum of a batch
+
+
+@dataclass
+class LoaderHistory:
+    """What is known about all DataLoaders with the same kind of dataset and batch size.
+
+    Attributes:
+        name: Identifies these loaders in all processes.
+        label: The name of the dataset's class.
+        classes: Those that occur in its batches. None until a loaded batch has matched the log.
+        max_age: After how many training forward passes the script has still used a placeholder.
+        seconds: The time that its batches have taken, divided by the number of workers.
+        is_substituted: Whether its next batches will probably not come from its own workers.
+    """
+
+    name: str
+    label: str
+    num_workers: int
+    classes: dict[str, type] | None = None
+    max_age: int = 0
+    seconds: float = 0.0
+    num_slow: int = 0
+    num_skipped: int = 0
+    num_unskipped: int = 0
+    next_check: int = 0
+    is_explained: bool = False
+    is_substituted: bool = False
+
+    @property
+    def is_slow(self) -> bool:
+        return self.num_slow >= NUM_SLOW
+
+    def add(self, seconds: float) -> None:
+        self.seconds += seconds / max(self.num_workers, 1)
+        if not self.is_slow:
+            self.num_slow = self.num_slow + 1 if seconds > SLOW_SECONDS else 0
+
+
+class Skipping:
+    """The batches in the log of one script.
+
+    Args:
+        destination: Returns the number of training forward passes at the end of the fast-forward, or None if that is not known yet.
+        restart: Asks `grapevine run` to start the script again. None with `grapevine.join`, which neither logs nor skips batches.
+        is_first: Whether this is the first process of its host.
+    """
+
+    def __init__(
+        self,
+        exchanges: Exchanges,
+        request: ClusterRequest,
+        destination: Callable[[], int | None],
+        restart: Callable[[Reload], object] | None,
+        *,
+        is_first: bool,
+    ) -> None:
+        self.exchanges = exchanges
+        self._request = request
+        self._destination = destination
+        self._restart = restart
+        self._is_first = is_first
+        self._records: list[bytes] = []  # since the last event
+        self._room = MAX_ENTRY_BYTES
+        self._logged: dict[int, list[Loaded]] | None = None
+        self._skipped_after: Position | None = None  # where a state was loaded before the last skip
+        self._rejection: ClusterError | None = None
+
+    @property
+    def is_skipping(self) -> bool:
+        """Whether the script is in a fast-forward that has skipped a batch."""
+        return not self.exchanges.is_exact and self._skipped_after == self.exchanges.status.loaded
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether it pays to look for batches in the log."""
+        return self.is_skipping or self._distance() > MIN_DISTANCE
+
+    # the log
+
+    def flush(self) -> None:
+        """Log the batches since the last event."""
+        if self._records:
+            data = join([join([b"", join(self._records)])])  # the log never drops the first two parts of a result
+            self.exchanges.record(Entry(self.exchanges.batches_position, "batches", data=data))
+        self._records = []
+        self._room = MAX_ENTRY_BYTES
+        self._logged = None
+
+    def find(self, history: LoaderHistory, key: int) -> Loaded | None:
+        """Return the description of the next batch, if this script is far behind and the log has one."""
+        exchanges = self.exchanges
+        if not self.is_behind or self._refusal(history):
+            return None
+        if self._logged is None:
+            if not exchanges.is_exact:
+                exchanges.lookup_reads()  # waits until the log reaches the next event
+            self._logged = _unpack(exchanges.link.entry(exchanges.batches_position))
+        found = self._logged.get(key)
+        return found.pop(0) if found else None
+
+    def see_loaded(self, history: LoaderHistory, key: int, loaded: Loaded, logged: Loaded | None) -> None:
+        """Log a real batch, and compare it with the log."""
+        if history.is_slow and loaded.outline and self._restart is not None and self._room > 0:
+            self._records.append(join([_HEADER.pack(key, loaded.checksum), loaded.changes, loaded.outline]))
+            self._room -= len(self._records[-1])
+        if logged is None:
+            self._explain(history, self._refusal(history) or loaded.obstacle or "the log does not describe its batches")
+        elif not loaded.outline:
+            self._explain(history, loaded.obstacle)
+        elif loaded.checksum == logged.checksum:
+            history.classes = Outline(loaded.batch).classes
+            history.num_unskipped = 0
+            if history.num_skipped >= history.next_check:
+                history.next_check = max(CHECK_GROWTH * history.num_skipped, 2 * history.num_workers, 2)
+        else:
+            self.see_difference(history)
+
+    def see_difference(self, history: LoaderHistory) -> None:
+        """Handle that a loader does not produce the batch that the log describes."""
+        if history.num_skipped:
+            self.reject(history, "its batches depend on state that Grapevine can't restore")
+        history.classes = None
+        self._explain(history, "its batches differ from those in the log")
+
+    # skipping
+
+    def _distance(self) -> int:
+        """Return how many training forward passes this script is behind."""
+        view = self.exchanges.link.view
+        end = self._destination()
+        if end is None:
+            end = view.head[0] if view.head else 0
+        return end - self.exchanges.position[0]
+
+    def _refusal(self, history: LoaderHistory) -> str:
+        """Return why this process must load the batches of a loader, or an empty string."""
+        request = self._request
+        if self._restart is None:
+            return "skipping them needs `grapevine run`"
+        if request.reloads_data:
+            return "--reload-data is set"
+        return request.reloads.get(history.name) or request.reloads.get(ALL_LOADERS, "")
+
+    def would_skip(self, history: LoaderHistory) -> bool:
+        """Return whether the logged batches of a loader are skipped now, apart from the checks."""
+        view = self.exchanges.link.view
+        if history.classes is None or (self.exchanges.is_exact and not view.can_follow):
+            return False
+        has_other_host = view.num_machines > self._request.num_loops
+        if self._is_first and not (self.is_skipping or has_other_host or view.can_resume):
+            return False  # a restart would lose the training
+        if not (self.is_skipping and history.num_skipped):
+            return self._distance() > max(MIN_DISTANCE, 2 * history.max_age)
+        return self._destination() is None or self._distance() > 2 * history.max_age
+
+    def skip(self, history: LoaderHistory, logged: Loaded) -> tuple[Any, dict[str, Any]] | None:
+        """Return a placeholder batch and the changes that loading would make, or None if the batch must be loaded."""
+        exchanges = self.exchanges
+        if history.num_skipped >= history.next_check or not self.would_skip(history):
+            return None
+        origin = SkippedBatch(self, history, exchanges.position[0], exchanges.status.loaded)
+        try:
+            changes = dict(decode(logged.changes))
+            batch = decode(logged.outline, history.classes or {}, partial(mark, origin=origin))
+        except (ValueError, TypeError):
+            return None
+        exchanges.fall_behind()
+        exchanges.has_zeros = True
+        self._skipped_after = exchanges.status.loaded
+        history.num_skipped += 1
+        # The state must be far enough ahead that the last batches before it are real ones.
+        if (lead := 2 * history.max_age + 3) > exchanges.status.lead:
+            exchanges.status = exchanges.status._replace(lead=lead)
+        return batch, changes
+
+    def placeholders_in(self, arguments: object) -> list[Placeholder]:
+        if self._skipped_after is None:
+            return []
+        return [each for each in tensors_in(arguments) if type(each) is Placeholder]
+
+    # when skipping fails
+
+    def reject(self, history: LoaderHistory, reason: str) -> NoReturn:
+        raise self._request_restart(Reload(history.name, reason), f"the batches of {history.label}")
+
+    def blame(self, error: BaseException) -> BaseException:
+        """Return the error to report for a failed script. If placeholders may have caused the failure, request a restart."""
+        if not isinstance(error, Exception):
+            return error
+        if self._rejection is not None or not self.is_skipping:
+            return self._rejection or error
+        if not isinstance(error, ClusterError):
+            reason = f"the script raised {type(error).__name__} with placeholder batches"
+        elif error.code == ExitCode.INCOMPLETE and error is self.exchanges.failure:
+            reason = "the script reads values that are not in the log"
+        else:
+            return error
+        return self._request_restart(Reload(ALL_LOADERS, reason), "the batches")
+
+    def _request_restart(self, reload: Reload, what: str) -> ClusterError:
+        if self._rejection is None:
+            assert self._restart is not None
+            self._rejection = ClusterError(f"can't skip {what}, because {reload.reason}", ExitCode.INCOMPLETE)
+            if self._is_first:
+                self._restart(reload)
+        self.exchanges.failure = self._rejection
+        return self._rejection
+
+    def _explain(self, history: LoaderHistory, reason: str) -> None:
+        distance = self._distance()
+        if distance <= MIN_DISTANCE or not history.is_slow or history.is_explained or not reason:
+            return
+        history.num_unskipped += 1
+        seconds = distance * history.seconds / (self.exchanges.position[0] + 1)
+        if history.num_unskipped >= NUM_UNSKIPPED and seconds >= 1:
+            history.is_explained = True
+            duration = f"{seconds:.0f} s" if seconds < 120 else f"{seconds / 60:,.0f} min"
+            print_notice(
+                f"the fast-forward loads the batches of {history.label}, because {reason}. This adds about {duration}"
+            )
+
+
+class SkippedBatch(NamedTuple):
+    """The origin of placeholders.
+
+    Attributes:
+        call: The number of training forward passes before the batch.
+        loaded: Where the script had last loaded a state. This identifies the fast-forward.
+    """
+
+    skipping: Skipping
+    history: LoaderHistory
+    call: int
+    loaded: Position
+
+    def see_use(self) -> bool:
+        exchanges = self.skipping.exchanges
+        self.history.max_age = max(self.history.max_age, exchanges.position[0] - self.call)
+        if exchanges.status.loaded != self.loaded or self.history.max_age > MAX_AGE:
+            self.reject(KEEPS_BATCHES)
+        return not (exchanges.depth or exchanges.is_nested)
+
+    def reject(self, reason: str) -> NoReturn:
+        self.skipping.reject(self.history, reason)
+
+
+@contextmanager
+def passed_to_model(placeholders: list[Placeholder]) -> Iterator[None]:
+    """Let a forward pass treat its inputs as ordinary tensors, because its results come from the log."""
+    origins = [each.skipped_batch for each in placeholders]
+    for origin in origins:
+        origin.see_use()
+    with as_tensors(placeholders):
+        yield
+    for origin in origins:  # their age now includes this forward pass
+        origin.see_use()
+
+
+def _unpack(entry: Entry | None) -> dict[int, list[Loaded]]:
+    found: dict[int, list[Loaded]] = {}
+    if entry is not None:
+        with suppress(ValueError, IndexError, struct.error):
+            for header, changes, outline in map(split, split(split(split(entry.data)[0])[1])):
+                key, checksum = _HEADER.unpack(header)
+                found.setdefault(key, []).append(Loaded(None, 0.0, changes, outline, checksum))
+    return found

@@ -1,0 +1,89 @@
+"""Subclasses of the DataLoader's iterators, which let a `Feed` decide where each batch comes from.
+
+Samplers, seeds and worker processes are those of torch. Like torch_internals.py, this module uses private names of torch."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any, Protocol
+
+from torch.utils.data import DataLoader
+
+from grapevine.system.torch_internals import MultiProcessIterator, SingleProcessIterator, pin_batch
+
+
+class Feed(Protocol):
+    """Provides the batches of one iterator."""
+
+    def restart(self, base_seed: int) -> None:
+        """Begin an epoch with worker processes."""
+
+    def submit(self, number: int, indices: Any, worker: int, send: Callable[[tuple[int, Any]], object]) -> None:
+        """Accept the indices of a batch. `send` passes a pair of `number` and the argument of `fetch` to the worker."""
+
+    def substitute(self, number: int, pin: Callable[[Any], Any]) -> object | None:
+        """Return a replacement for the worker's result. If there is none, the task must have been sent."""
+
+    def deliver(self, number: int, result: Any) -> Any:
+        """Return the batch in the result of a worker or of `substitute`."""
+
+    def fetch(self, fetcher: Any, indices: Any, pin: Callable[[Any], Any]) -> Any:
+        """Return the next batch of an iterator without worker processes."""
+
+
+def fed_iterator(loader: DataLoader[Any], feed: Feed) -> Any:
+    """Return a new iterator over a loader."""
+    if not loader.num_workers:
+        return _InProcess(loader, feed)
+    loader.check_worker_number_rationality()
+    return _WithWorkers(loader, feed)
+
+
+class _Pinning:
+    _pin_memory: bool
+    _pin_memory_device: str | None
+
+    def _pin(self, batch: Any) -> Any:
+        return pin_batch(batch, self._pin_memory_device) if self._pin_memory else batch
+
+
+class _InProcess(_Pinning, SingleProcessIterator):  # type: ignore[misc]
+    def __init__(self, loader: DataLoader[Any], feed: Feed) -> None:
+        self._feed = feed
+        super().__init__(loader)
+
+    def _next_data(self) -> Any:
+        return self._feed.fetch(self._dataset_fetcher, self._next_index(), self._pin)
+
+
+class _WithWorkers(_Pinning, MultiProcessIterator):  # type: ignore[misc]
+    _index_queues: list[Any]
+
+    def __init__(self, loader: DataLoader[Any], feed: Feed) -> None:
+        self._feed = feed
+        super().__init__(loader)
+
+    def _reset(self, loader: DataLoader[Any], first_iter: bool = False) -> None:
+        self._feed.restart(self._base_seed)
+        super()._reset(loader, first_iter)
+
+    def _try_put_index(self) -> None:
+        queues = self._index_queues
+        tasks: list[tuple[int, Any]] = []
+        self._index_queues = [SimpleNamespace(put=tasks.append)] * len(queues)
+        try:
+            super()._try_put_index()
+        finally:
+            self._index_queues = queues
+        for number, indices in tasks:
+            worker = self._task_info[number][0]
+            self._feed.submit(number, indices, worker, queues[worker].put)
+
+    def _get_data(self) -> Any:
+        result = self._feed.substitute(self._rcvd_idx, self._pin)
+        return super()._get_data() if result is None else (self._rcvd_idx, result)
+
+    def _next_data(self) -> Any:
+        result = super()._next_data()
+        return self._feed.deliver(self._rcvd_idx - 1, result)
