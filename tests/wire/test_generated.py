@@ -19,7 +19,7 @@ def test_generated_code_is_up_to_date(tmp_path: Path) -> None:
     pytest.importorskip("grpc_tools")
     environment = {**os.environ, "PYTHON": sys.executable}
     subprocess.run([ROOT / "proto" / "generate.sh", tmp_path], check=True, env=environment, capture_output=True)
-    for name in ("gossip.binpb", "gossip_pb2.pyi"):
+    for name in ("engines.binpb", "gossip.binpb", "gossip_pb2.pyi"):
         generated, committed = (tmp_path / name).read_bytes(), (WIRE / name).read_bytes()
         assert generated == committed, f"{name} is out of date; run proto/generate.sh"
 

@@ -1,4 +1,4 @@
-"""Wire formats: the protobuf messages of proto/grapevine/v1/gossip.proto, and the compression of vectors (bf16, fp16, int8, top-k).
+"""Wire formats: the protobuf messages of proto/grapevine/v1/, and the compression of vectors (bf16, fp16, int8, top-k).
 
-proto/generate.sh generates gossip.binpb and gossip_pb2.pyi; do not edit them. They contain no service methods. `grapevine.transport.grpc`
-registers these itself, because it sends vectors as raw bytes."""
+proto/generate.sh generates the .binpb files and gossip_pb2.pyi; do not edit them. They contain no service methods.
+`grapevine.transport.grpc` registers these itself, because it sends vectors as raw bytes."""

@@ -1,4 +1,4 @@
-"""Turns messages into bytes and back. A message is a named tuple, whose annotations say which values are valid.
+"""Turns messages into JSON and back. A message is a named tuple, whose annotations say which values are valid.
 
 pydantic could do this, but it would import further modules into the processes of users."""
 
@@ -31,11 +31,13 @@ def valid(value: Any, is_valid: object) -> Any:
     return value
 
 
-# An annotation can have a function, which checks a value of JSON and returns that of the field.
+MAX_NUMBER: Final = (1 << 53) - 1
+
+# An annotation can have a function, which checks a decoded value and returns that of the field.
 #: The number of a step, a term, a batch or a machine; -1: none.
-Number: TypeAlias = Annotated[int, lambda value: valid(value, type(value) is int and -1 <= value < 1 << 53)]
+Number: TypeAlias = Annotated[int, lambda value: valid(value, type(value) is int and -1 <= value <= MAX_NUMBER)]
 Amount: TypeAlias = Annotated[float, lambda value: float(valid(value, 0 <= value < math.inf))]
-#: A number of any length, in a field `present`. It travels as a hexadecimal text, because JSON limits the length of numbers.
+#: A number of any length, in a field `present`. JSON limits the length of numbers, so there it is a hexadecimal text.
 Bits: TypeAlias = Annotated[int, lambda text: int(valid(text, "-" not in text), 16)]
 
 _ENCODER: Final = json.JSONEncoder(separators=(",", ":"), check_circular=False, default=lambda _: None)

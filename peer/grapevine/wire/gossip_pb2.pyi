@@ -1183,7 +1183,9 @@ Global___Trace: _TypeAlias = Trace  # noqa: Y015
 
 @_typing.final
 class Part(_message.Message):
-    """A part of a message that an algorithm sends to one neighbour (peer/grapevine/protocols/gossip/broadcast.py). The parts of a message follow each other."""
+    """A part of a message that an engine sends to one neighbour: see shared_calls.proto, shared_batches.proto and
+    peer/grapevine/protocols/gossip/broadcast.py. The parts of a message follow each other.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -5,12 +5,14 @@ from __future__ import annotations
 from multiprocessing import Pipe
 
 import pytest
+from google.protobuf import text_format
 
 from grapevine.allreduce.contribution import Contribution, Sum
 from grapevine.channel.connection import receive, send
 from grapevine.channel.messages import DaemonFailed
 from grapevine.channel.shared_batches import Step, Summed
 from grapevine.protocols.shared_batches.messages import Done, Gradient, Message, Origin, decode, encode
+from tests.wire.fuzzing import envelope_of
 
 #: A model with 100,000 parameters, of which the last one has a gradient.
 MANY = 1 << 100_000
@@ -38,24 +40,42 @@ def test_a_loop_and_its_daemon_can_exchange_models_with_any_number_of_parameters
 
 
 @pytest.mark.parametrize(
-    "header",
+    "text",
     [
         "",
-        "7",
-        "[99,[]]",
-        '["a",[]]',
-        "[" * 100_000,
-        "[0,[1,2]]",
-        "[0,[1,2,-5,false]]",
-        '[1,[null,"",false,NaN]]',
-        "[3,[[0,0,0],null,[{},0]]]",
-        '[3,[[0,0,0],null,[{"1":[0.5,0.2]},0]]]',
-        '[5,[0,0,{"1":1},[],[4,0],"top-k"]]',
+        "hello { step: -5 }",
+        "hello { step: 9007199254740992 }",
+        "join { whole_seconds: nan }",
+        "welcome { }",
+        "rest { plan { } }",
+        "rest { plan { parts { peers: 1 parts { start: 0.5 stop: 0.2 } } } }",
+        "close { size { } }",
+        "close { size { } wire: 9 }",
+        "close { size { } wire: 1 receivers: -2 }",
+        "close { size { } wire: 1 weights { peers: 1 } }",
+        "close { size { } wire: 1 weights { peers: [1, 1] values: [1, 1] } }",
     ],
-    ids=lambda header: header[:40],
 )
-def test_invalid_messages_are_refused(header: str) -> None:
-    assert decode(len(header).to_bytes(4, "little") + header.encode()) is None
+def test_invalid_values_are_refused(text: str) -> None:
+    header = text_format.Parse(text, envelope_of("shared_batches")()).SerializeToString()
+    assert decode(len(header).to_bytes(4, "little") + header) is None
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        pytest.param("", id="empty"),
+        pytest.param("05000000 0a02 0802", id="truncated"),
+        pytest.param("04000000 0a02 7802", id="unknown field"),
+        pytest.param("04000000 0a02 0a00", id="wrong type"),
+        pytest.param("04000000 0a00 1200", id="two messages"),
+        pytest.param("05000000 6203 0a01ff", id="not UTF-8"),
+        pytest.param("02000000 0a00 00000000", id="unexpected vector"),
+        pytest.param("02000000 1a00 000000", id="incomplete vector"),
+    ],
+)
+def test_invalid_bytes_are_refused(data: str) -> None:
+    assert decode(bytes.fromhex(data)) is None
 
 
 def test_an_error_with_the_name_of_any_file_reaches_the_loop() -> None:

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import json
 import random
 from contextlib import suppress
-from typing import Any, get_args
+from typing import get_args
 
 import pytest
 
@@ -15,6 +14,7 @@ from grapevine.protocols.shared_calls.fingerprints import Fingerprint
 from grapevine.protocols.shared_calls.leader import Options
 from grapevine.protocols.shared_calls.member import Member
 from grapevine.protocols.shared_calls.messages import PREFIX, Message, decode, encode, join, split
+from tests.wire.fuzzing import mutated
 
 MARK = Fingerprint((0.1,), (1.0, 2.0), ((3.0, 4.0),))
 COSTS = {5: m.Cost(24, 1, 100.0, 3.0, 2.0, 2.0, 10.0, 1e6)}
@@ -52,25 +52,6 @@ EXAMPLES: list[Message] = [
     m.Ask((2, 0), "entry", costs=COSTS, totals=m.Totals(loss=1.0), data=b"x"),
     m.View(offer=m.Offer((2, 1), 100), save_after=(1,), data=b"x"),
 ]
-VALUES: list[Any] = [
-    -1,
-    0,
-    1,
-    2,
-    2**53 - 1,
-    10**400,
-    1e308,
-    5e-324,
-    float("nan"),
-    "",
-    "x",
-    None,
-    True,
-    [],
-    [0],
-    {},
-    {"0": 0},
-]
 
 
 def test_each_kind_of_message_has_an_example() -> None:
@@ -81,6 +62,26 @@ def test_each_kind_of_message_has_an_example() -> None:
 def test_a_message_survives_its_encoding(message: Message) -> None:
     assert decode(encode(message)) == message
     assert type(decode(encode(message))) is type(message)
+
+
+def test_a_division_keeps_its_order() -> None:
+    owners = random.Random(0).sample(range(40), 40)
+    entry = decode(encode(ENTRY._replace(division=dict.fromkeys(owners, 3), sources=dict.fromkeys(owners, 0))))
+    assert isinstance(entry, m.Entry)
+    assert [*entry.division] == owners
+
+
+def test_the_entries_in_checkpoints_stay_readable() -> None:
+    entry = bytes.fromhex(
+        "ffffffff6f0000000a6d0a020400120463616c6c1a390a089a9999999999b93f1210000000000000f03f00000000000000401a120a1000000000000008400000"
+        "000000001040212d431cebe2361a3f22080a020002120206062a080a020002120200003001399a9999999999b93f419a9999999999c93f01000000610100000062"
+    )
+    assert decode(entry) == ENTRY._replace(is_sum=True)
+    assert decode(bytes.fromhex("ffffffff060000005a040802100178")) == m.Fact(1, True, b"x")
+
+
+def test_a_notice_can_name_any_file() -> None:
+    assert decode(encode(m.Notice("can't read ä\udc80"))) == m.Notice("can't read ä\\udc80")
 
 
 def test_parts_survive_joining() -> None:
@@ -94,26 +95,16 @@ def test_an_entry_needs_a_source_for_each_shard() -> None:
         decode(encode(ENTRY._replace(sources={0: 0})))
 
 
-def changed(value: Any, chance: random.Random) -> Any:
-    """Return a value of JSON with one part replaced."""
-    if not (isinstance(value, list | dict) and value) or chance.random() < 0.1:
-        return chance.choice(VALUES)
-    copy, key = value.copy(), chance.choice([*value] if isinstance(value, dict) else range(len(value)))
-    copy[key] = changed(value[key], chance)
-    return copy
-
-
 def damaged(message: Message, chance: random.Random) -> bytes:
     if isinstance(message, m.Result | m.Entries) and chance.random() < 0.5:
         entry = damaged(ENTRY, chance)
         return encode(message._replace(data=entry if isinstance(message, m.Result) else join([entry])))
     data = encode(message)
-    if chance.random() < 0.1:
+    if chance.random() < 0.1 or isinstance(message, m.LocalMessage):
         place = chance.randrange(len(data))
         return data[:place] + chance.randbytes(1) + data[place + 1 :] * chance.randrange(2)
     end = 8 + int.from_bytes(data[4:8], "little")
-    kind, fields = json.loads(data[8:end])
-    header = json.dumps([kind, changed(fields, chance)]).encode()
+    header = mutated("shared_calls", data[8:end], chance)
     return PREFIX + len(header).to_bytes(4, "little") + header + data[end:]
 
 

@@ -1,10 +1,10 @@
 """The messages that the machines of a cluster send each other for a common training step, and how they travel as bytes.
 
-A message is a header in JSON, and possibly a vector of float32 after it."""
+A message is a protobuf header, and possibly a vector of float32 after it. proto/grapevine/v1/shared_batches.proto declares the headers."""
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Final, NamedTuple, TypeAlias
+from typing import Annotated, Final, NamedTuple, TypeAlias
 
 import numpy as np
 import torch
@@ -13,17 +13,18 @@ from torch import Tensor
 from grapevine.allreduce.contribution import Contribution, Sum
 from grapevine.allreduce.decision import Close
 from grapevine.balancing.shards import EMPTY, Part, Share
-from grapevine.wire.encoding import Amount, Encoding, Number, valid
+from grapevine.wire.encoding import Amount, Number, valid
+from grapevine.wire.protobuf import ProtobufEncoding
 
 
-def _parts(value: Any) -> dict[int, Part]:
-    parts = {int(machine): Part(float(start), float(stop)) for machine, (start, stop) in value.items()}
+def _parts(value: dict[int, Part]) -> dict[int, Part]:
+    parts = {int(machine): Part(*part) for machine, part in value.items()}
     valid(parts, parts and all(0 <= part.start <= part.stop <= 1 for part in parts.values()))
     return parts
 
 
-#: It travels after the JSON.
-Vector: TypeAlias = Annotated[Tensor | None, lambda _: None]
+#: It travels after the header.
+Vector: TypeAlias = Tensor | None
 #: Ranges of rows of a batch, each with its start and its stop.
 Rows: TypeAlias = tuple[tuple[Number, Number], ...]
 
@@ -55,7 +56,7 @@ class Plan(NamedTuple):
     is fast: then the steps are too short for the machine.
     speeds: as in `Share`. Those that rest keep their last one. Before they are measured, all machines count as equally fast."""
 
-    parts: Annotated[dict[int, Part], _parts]
+    parts: Annotated[dict[Number, Part], _parts]
     delay: Number
     resting: tuple[Number, ...] = ()
     too_far: dict[Number, Amount] = {}  # noqa: RUF012
@@ -261,7 +262,7 @@ Message: TypeAlias = (
     | Gone
     | Redo
 )
-_HEADERS: Final = Encoding[Message](Message)
+_HEADERS: Final = ProtobufEncoding[Message]("grapevine.v1.shared_batches.Envelope", Message, payload="vector")
 
 
 def encode(message: Message) -> bytes:
@@ -274,10 +275,7 @@ def decode(data: bytes) -> Message | None:
     """Return the message that these bytes encode, or None if they are invalid."""
     end = 4 + int.from_bytes(data[:4], "little")
     try:
-        message = _HEADERS.decode(data[4:end])
-        if len(data) <= end:
-            return message
-        body = torch.from_numpy(np.frombuffer(data, np.float32, offset=end).copy())
+        vector = None if len(data) == end else torch.from_numpy(np.frombuffer(data, np.float32, offset=end).copy())
+        return _HEADERS.decode(data[4:end], vector)
     except ValueError:
         return None
-    return message._replace(vector=body) if isinstance(message, Gradient | Done | Probe) else None

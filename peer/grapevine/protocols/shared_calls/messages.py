@@ -1,6 +1,7 @@
 """The messages of shared calls: between machines, and between a script and its daemon.
 
-A message is JSON, followed by the bytes of its field `data`."""
+A message is a header, followed by the bytes of its field `data`. Between peers and in the log, the header is protobuf, as declared in
+proto/grapevine/v1/shared_calls.proto. A `LocalMessage` never leaves its host and is never stored, so its header is JSON."""
 
 from __future__ import annotations
 
@@ -10,6 +11,7 @@ from typing import Annotated, Final, Literal, NamedTuple, TypeAlias
 from grapevine.allreduce.decision import Close
 from grapevine.protocols.shared_calls.fingerprints import Fingerprint
 from grapevine.wire.encoding import Amount, Encoding, Number
+from grapevine.wire.protobuf import ProtobufEncoding
 
 #: Where a script is: (training calls so far, other calls and steps since the last one), then the numbers of inner calls and of sums.
 #: Positions are ordered like the events. An evaluation that only one machine makes does not shift the next training call.
@@ -409,25 +411,34 @@ class View(NamedTuple):
 
 _Exchanging: TypeAlias = Entry | Shards | Compute | Result | Plan | Status
 _Copying: TypeAlias = Fetch | Entries | NeedState | Offer
-Message: TypeAlias = (
-    _Exchanging | _Copying | Fact | Measure | Probe | Notice | Ask | View | Progress | Whole | Heal | Mark
-)
-_HEADERS: Final = Encoding[Message](Message)
+PeerMessage: TypeAlias = _Exchanging | _Copying | Fact | Measure | Probe | Notice | Whole | Heal | Mark
+LocalMessage: TypeAlias = Ask | View | Progress
+Message: TypeAlias = PeerMessage | LocalMessage
+_HEADERS: Final = ProtobufEncoding[PeerMessage]("grapevine.v1.shared_calls.Envelope", PeerMessage, payload="data")
+_LOCAL_HEADERS: Final = Encoding[LocalMessage](LocalMessage)
+_LOCAL_PREFIX: Final = b"JSON"
 
 
 def encode(message: Message) -> bytes:
-    data = getattr(message, "data", b"")
-    header = _HEADERS.encode(message)
-    return b"".join((PREFIX, len(header).to_bytes(4, "little"), header, data))
+    if isinstance(message, LocalMessage):
+        prefix, header = _LOCAL_PREFIX, _LOCAL_HEADERS.encode(message)
+    else:
+        prefix, header = PREFIX, _HEADERS.encode(message)
+    return b"".join((prefix, len(header).to_bytes(4, "little"), header, getattr(message, "data", b"")))
 
 
 def decode(data: bytes) -> Message:
     """Return the message that these bytes encode. Raises ValueError if they are invalid."""
-    end = 8 + int.from_bytes(data[4:8], "little")
-    message = _HEADERS.decode(data[8:end])
+    prefix, end = data[:4], 8 + int.from_bytes(data[4:8], "little")
+    if prefix not in (PREFIX, _LOCAL_PREFIX) or end > len(data):
+        raise ValueError("invalid message")
+    if prefix == _LOCAL_PREFIX:
+        local = _LOCAL_HEADERS.decode(data[8:end])
+        return local if isinstance(local, Progress) else local._replace(data=data[end:])
+    message = _HEADERS.decode(data[8:end], data[end:])
     if isinstance(message, Entry) and not (message.position and _is_divided(message.division, message.sources)):
         raise ValueError("invalid message")
-    return message._replace(data=data[end:]) if hasattr(message, "data") else message  # type: ignore[call-arg]
+    return message
 
 
 def _is_divided(division: Division, sources: Mapping[int, int]) -> bool:
