@@ -11,6 +11,7 @@ import pytest
 import torch
 from torch import Tensor
 
+from grapevine.protocols.shared_calls.messages import Entry, join
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.shared_calls.recovery import reads
 from grapevine.script.shared_calls.recovery.reads import Reads, seen_reads
@@ -36,6 +37,7 @@ def replayed(read: Callable[[Tensor], Any], own: Tensor) -> Any:
     "read",
     [
         lambda x: torch.equal(x, RIGHT),
+        lambda x: ((x[0] / 3).item(), (x[0] / 0).item(), int(x[1]), bool(x[0]), repr(x[0])),
         lambda x: torch.allclose(input=x, other=RIGHT),
         lambda x: (x.equal(RIGHT), x.allclose(RIGHT), torch.is_nonzero(x[0])),
         lambda x: ((x * 1j).tolist(), (x[0] * 1j).item()),
@@ -61,3 +63,13 @@ def test_torchscript_knows_the_replaced_functions() -> None:
     with seen_reads(lambda: None):
         scripted = torch.jit.script(is_symmetric)
     assert [scripted(RIGHT), scripted(torch.ones(3))] == [False, True]
+
+
+def test_a_read_that_format_2_has_under_an_unknown_key_stops_the_resume() -> None:
+    data = join([join([b'{"#1": [1, 0]}', b'{"#1": ["1.0"]}', b"{}"])])
+    exchanges = Mock(has_zeros=True, failure=None, lookup_reads=lambda: Entry((1, 0), "reads", data=data))
+    seen = Reads(exchanges, lambda: True)
+    with seen_reads(lambda: seen):
+        torch.zeros(()).item()
+    seen.flush()
+    assert "--resume-changed" in str(exchanges.failure)

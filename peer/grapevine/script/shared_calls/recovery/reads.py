@@ -2,19 +2,19 @@
 
 Its own tensors can come from old weights, or from zeros in place of large results. With the logged values, it still decides as the others
 have: about an early stop, a learning rate or its best model. All reads between two events are one entry. A read is identified by its line
-and by its rank among those of this line, so a line that only one machine runs shifts no other one.
+(read_keys.py) and by its rank among those of this line, so a line that only one machine runs shifts no other one.
 
 The log can lack values, but it keeps a checksum of each line. So a script goes on if its own values are right, such as random indices."""
 
 from __future__ import annotations
 
 import json
-import linecache
+import math
 import sys
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from functools import lru_cache, partial, wraps
+from functools import partial, wraps
 from types import FrameType
 from typing import Any, Final, NamedTuple
 from zlib import crc32
@@ -27,6 +27,8 @@ from grapevine.protocols.shared_calls.messages import Entry, join, split
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.patching import Method, patched
 from grapevine.script.shared_calls.exchanges import Exchanges
+from grapevine.script.shared_calls.recovery.legacy_read_keys import are_legacy, legacy_key
+from grapevine.script.shared_calls.recovery.read_keys import OPTIMIZER, module_of, read_key
 from grapevine.script.shared_calls.tensors.packing import CALL_BYTES, EVALUATION_BYTES, FEW
 from grapevine.script.state.scope import join_scope
 from grapevine.system.exit_codes import ExitCode
@@ -38,11 +40,6 @@ METHODS: Final = ("item", "tolist", "numpy", "__bool__", "__float__", "__int__",
 FUNCTIONS: Final = ("equal", "allclose", "is_nonzero")
 #: Other results are no values, such as the symbols of a tracer.
 PLAIN: Final = (int, float, complex, str, list, numpy.ndarray)
-#: The reads of these modules decide nothing for the script.
-OPTIMIZER: Final = "torch.optim.optimizer"
-IGNORED: Final = ("grapevine.", OPTIMIZER, "torch._", "safetensors")
-#: A line is told apart by so many of the functions that have called it.
-NUM_CALLERS: Final = 8
 #: A full log keeps the first values of each line, if they have at most so many characters. Of longer ones it keeps a checksum.
 SHORT: Final = 400
 #: A checksum begins with this character.
@@ -54,6 +51,7 @@ TO_RESUME: Final = (
 )
 TO_JOIN: Final = "Reduce large results with torch before you read them, or start all machines together with --min-peers"
 _ENCODER: Final = json.JSONEncoder(default=lambda number: {"real": number.real, "imag": number.imag})
+_DECODER: Final = json.JSONDecoder(object_hook=lambda parts: complex(**parts))
 
 
 class Line(NamedTuple):
@@ -61,6 +59,9 @@ class Line(NamedTuple):
 
     num_reads: int = 0
     checksum: int = 0
+
+
+_UNREAD: Final = Line()
 
 
 class Reads:
@@ -76,14 +77,15 @@ class Reads:
         self._values: dict[str, list[str]] = {}
         self._room = CALL_BYTES
         self._logged: tuple[dict[str, Line], dict[str, list[str]]] | None = None
+        self._unmatched = ""  # the place of a read that was not found in an entry of format 2
         self._has_warned = False
 
     def see(self, name: str, value: Any, caller: FrameType) -> Any:
         """Return the right result of a read. value: this machine's result. Raises ClusterError."""
-        if not isinstance(value, PLAIN) or (key := _key(name, caller)) is None:
+        if not isinstance(value, PLAIN) or (key := read_key(name, caller)) is None:
             return value
         if self._is_replaying():
-            value = self._replay(key, value, f"{caller.f_code.co_filename}:{caller.f_lineno}", name != "__repr__")
+            value = self._replay(key, name, value, caller)
             if self._exchanges.failure is not None:
                 raise self._exchanges.failure
         elif self._add(key, text := _encode(value)).num_reads <= FEW or self._room > 0:
@@ -97,21 +99,30 @@ class Reads:
         self._lines[key] = line = Line(num_reads + 1, crc32(f"{text} ".encode(), checksum))
         return line
 
-    def _replay(self, key: str, value: Any, place: str, may_decide: bool) -> Any:
+    def _replay(self, key: str, name: str, value: Any, caller: FrameType) -> Any:
         lines, values = self._logged = self._logged or _unpack(self._exchanges.lookup_reads())
-        is_known = False
-        with suppress(LookupError, ValueError, TypeError):
-            if (text := values[key][self._lines.get(key, Line()).num_reads]).startswith(CHECKSUM):
-                is_known = text == _checksum(_encode(value))
+        if is_legacy := key not in lines and are_legacy(lines):
+            key = legacy_key(name, caller, lines) or key
+        try:
+            text = values[key][self._lines.get(key, _UNREAD).num_reads]
+            if text.startswith(CHECKSUM):
+                logged_checksum, text = text, _encode(value)
+                is_known = logged_checksum == _checksum(text)
             else:
                 value, is_known = _decode(text, value), True
-        own, logged = self._add(key, _encode(value)), lines.get(key, Line())
+        except (LookupError, ValueError, TypeError):
+            text, is_known = _encode(value), False
+        own, logged = self._add(key, text), lines.get(key, _UNREAD)
         if not is_known and self._exchanges.has_zeros:
+            place = f"{caller.f_code.co_filename}:{caller.f_lineno}"
+            may_decide = name != "__repr__"
             if may_decide and own.num_reads <= logged.num_reads:
                 self._unproven[key] = place
             else:  # a value that the others have not read has decided nothing for them
                 self._lack(place, may_decide=may_decide and not self.is_logged)
-        if own.num_reads == logged.num_reads and self._unproven.pop(key, "") != "" and own != logged:
+                if may_decide and is_legacy:
+                    self._unmatched = place
+        if own.num_reads == logged.num_reads and (place := self._unproven.pop(key, "")) and own != logged:
             self._lack(place, may_decide=True)
         return value
 
@@ -129,6 +140,9 @@ class Reads:
         """Log the reads, before the next event or the end."""
         while self._unproven:
             self._lack(self._unproven.popitem()[1], may_decide=True)
+        if self._unmatched and self._logged is not None and self._logged[0].keys() - self._lines.keys():
+            self._lack(self._unmatched, may_decide=True)  # another version of Python may have logged it with that key
+        self._unmatched = ""
         if self._values:
             first = {
                 key: [text if len(text) <= SHORT else _checksum(text) for text in texts[:FEW]]
@@ -154,12 +168,12 @@ def seen_reads(current: Callable[[], Reads | None]) -> Iterator[None]:
                 return getattr(torch.ops.aten, name)(*args, **options)
             if torch.compiler.is_compiling() or is_busy:
                 return method(*args, **options)
-            if _module(caller := sys._getframe(1)) == OPTIMIZER or (reads := current()) is None:
+            if module_of(caller := sys._getframe(1)) == OPTIMIZER or (reads := current()) is None:
                 return method(*args, **options)
             if (scope := join_scope()) is not None and args and scope.is_unrelated_weight(args[0]):
                 return method(*args, **options)
             is_busy = True
-            while caller.f_back is not None and _module(caller) == Tensor.__format__.__module__:
+            while caller.f_back is not None and module_of(caller) == Tensor.__format__.__module__:
                 caller = caller.f_back
             try:
                 return reads.see(name, method(*args, **options), caller)
@@ -195,34 +209,13 @@ def seen_reads(current: Callable[[], Reads | None]) -> Iterator[None]:
         yield
 
 
-def _module(frame: FrameType) -> str:
-    return frame.f_globals.get("__name__") or ""
-
-
-def _key(name: str, caller: FrameType) -> str | None:
-    """Return a name for the line of a read, which depends neither on paths nor on other lines. None: the read is not logged."""
-    if _module(caller).startswith(IGNORED):
-        return None
-    frame, callers = caller, [caller.f_code.co_name]
-    while frame.f_back is not None and callers[-1] != "<module>":
-        frame = frame.f_back
-        if (module := _module(frame)).startswith("torch.utils.data"):
-            return None
-        if not module.startswith(("grapevine.", "torch.")):
-            callers.append(frame.f_code.co_name)
-    return _name_of(caller.f_code.co_filename, caller.f_lineno, name, *callers[:NUM_CALLERS])
-
-
-@lru_cache(maxsize=4096)
-def _name_of(path: str, line: int, *names: str) -> str:
-    return _checksum(" ".join([*names, linecache.getline(path, line).strip()]))
-
-
 def _checksum(text: str) -> str:
     return text if text.startswith(CHECKSUM) else f"{CHECKSUM}{crc32(text.encode()):x}"
 
 
 def _encode(value: Any) -> str:
+    if type(value) in (float, int) and math.isfinite(value):
+        return repr(value)  # the same text as JSON, but faster
     if not isinstance(value, numpy.ndarray):
         return _ENCODER.encode(value)
     if value.nbytes > EVALUATION_BYTES:
@@ -232,7 +225,9 @@ def _encode(value: Any) -> str:
 
 def _decode(text: str, own: Any) -> Any:
     """Return a logged value with the type of this machine's one. Raises ValueError or TypeError."""
-    value = json.loads(text, object_hook=lambda parts: complex(**parts))
+    if type(own) is float:
+        return float(text)
+    value, _ = _DECODER.raw_decode(text)
     if not isinstance(own, numpy.ndarray):
         return type(own)(value)
     array = numpy.frombuffer(b64decode(value[1]), own.dtype).reshape(value[0])
@@ -247,7 +242,7 @@ def _unpack(entry: Entry | None) -> tuple[dict[str, Line], dict[str, list[str]]]
     """Return for each line (its reads, the values that the log still has)."""
     with suppress(ValueError, IndexError, TypeError, AttributeError, RecursionError):
         if entry is not None:
-            lines, *parts = map(json.loads, split(split(entry.data)[0]))
+            lines, *parts = json.loads(f"[{b','.join(split(split(entry.data)[0])).decode()}]")
             values = {key: [*map(str, texts)] for part in parts for key, texts in part.items()}
             return {key: Line(*map(int, line)) for key, line in lines.items()}, values
     return {}, {}

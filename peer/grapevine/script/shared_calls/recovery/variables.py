@@ -5,12 +5,13 @@ from a variable to a tensor identifies it."""
 
 from __future__ import annotations
 
+import re
 import sys
 import weakref
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from contextlib import suppress
-from itertools import islice
+from itertools import accumulate, islice
 from types import FrameType, FunctionType, ModuleType
 from typing import Any, Final
 
@@ -20,6 +21,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset
 
 from grapevine.script.devices.transfers import overwrite
+from grapevine.script.shared_calls.recovery.read_keys import COMPREHENSIONS
 from grapevine.script.state.scope import join_scope
 from grapevine.script.state.weights import can_travel
 from grapevine.system.torch_internals import CHILDREN, version_of
@@ -30,12 +32,19 @@ SMALL_BYTES, TOTAL_BYTES = 1 << 17, 1 << 23
 MAX_ITEMS, MAX_REFERENCES = 20_000, 300_000
 _SKIPPED: Final = (str, int, float, type(None), type, ModuleType, FunctionType, Tensor, Optimizer, DataLoader, Dataset)
 _OF_MODULES: Final = vars(nn.Module()).keys() - {CHILDREN}
+#: The parts of a qualified name that only Python 3.11 has, as in `train.<locals>.<listcomp>` or `<listcomp>.<lambda>`.
+_COMPREHENSION: Final = re.compile(r"(\.<locals>)?(\.?<(list|set|dict)comp>)+$|<(list|set|dict)comp>\.")
 
 
-def small_tensors() -> dict[str, Tensor]:
+def small_tensors(paths: Container[str] | None = None) -> dict[str, Tensor]:
     """Return the small tensors that the running functions can reach, by their paths.
 
-    With `grapevine.join`, these are only the tensors that the training loop has created or changed."""
+    With `grapevine.join`, these are only the tensors that the training loop has created or changed.
+
+    Args:
+        paths: Follow exactly these paths. By default, the search follows the first path to each object. Which one that is depends on
+            the order of a function's variables, and so on the version of Python.
+    """
     scope = join_scope()
     found, seen, queue = dict[str, Tensor](), set[int](), deque(roots := _roots())
     room, num_left = TOTAL_BYTES, MAX_REFERENCES + len(roots)
@@ -43,12 +52,14 @@ def small_tensors() -> dict[str, Tensor]:
         path, owner = queue.popleft()
         for name, value in list(islice(_items(owner), MAX_ITEMS)):
             num_left -= 1
+            if paths is not None and f"{path}/{_text(name)}" not in paths:
+                continue
             if type(value) is Tensor:
                 if not value.is_nested and can_travel(value) and value.nbytes <= min(SMALL_BYTES, room):
                     if scope is not None and (scope.is_in_module(value) or not scope.is_written(value)):
                         continue
                     found[f"{path}/{_text(name)}"], room = value, room - value.nbytes
-            elif not issubclass(type(value), _SKIPPED) and id(value) not in seen:
+            elif not issubclass(type(value), _SKIPPED) and (paths is not None or id(value) not in seen):
                 seen.add(id(value))
                 queue.append((f"{path}/{_text(name)}", value))
     return found
@@ -61,7 +72,10 @@ class Variables:
         self._before = {id(each): (weakref.ref(each), _version(each)) for each in small_tensors().values()}
 
     def restore(self, saved: Mapping[str, Tensor]) -> None:
-        for path, tensor in small_tensors().items():
+        # Format 2 has the frames of comprehensions in its paths. Their variables come later, and hide those of their functions.
+        saved = {_without_comprehensions(path): value for path, value in saved.items()}
+        paths = {start for path in saved for start in accumulate(path.split("/"), "{}/{}".format)}
+        for path, tensor in small_tensors(paths).items():
             reference, version = self._before.get(id(tensor), (lambda: None, None))
             if reference() is tensor and version is not None and version == _version(tensor):
                 continue
@@ -79,16 +93,30 @@ def _text(name: object) -> str:
     return str(name) if isinstance(name, str | int | float | tuple) else f"object {id(name)}"
 
 
+def _without_comprehensions(path: str) -> str:
+    root, slash, rest = path.partition("/")
+    return _COMPREHENSION.sub("", root) + slash + rest
+
+
 def _roots() -> list[tuple[str, Any]]:
-    """Return the variables of the script's running functions and of their modules, the outermost first."""
+    """Return the variables of the script's running functions and of their modules, the outermost first.
+
+    The variables of a comprehension belong to its function, as they do since Python 3.12."""
     roots: dict[str, Any] = {}
+    of_comprehensions: dict[str, Any] = {}
     frame: FrameType | None = sys._getframe()
     while frame is not None:
         if not (module := str(frame.f_globals.get("__name__"))).startswith(("grapevine.", "torch.")):
             roots[module] = frame.f_globals
+            variables = ({} if frame.f_locals is frame.f_globals else dict(frame.f_locals)) | of_comprehensions
             if frame.f_code.co_name == "<module>":
-                break
-            roots[f"{module}:{frame.f_code.co_qualname}"] = dict(frame.f_locals)
+                # Python 3.12 hides the variables of a comprehension outside a function, so other paths are preferred.
+                return [*reversed(roots.items()), (f"{module}:", variables)]
+            if frame.f_code.co_name in COMPREHENSIONS:
+                of_comprehensions = variables
+            else:
+                roots[_without_comprehensions(f"{module}:{frame.f_code.co_qualname}")] = variables
+                of_comprehensions = {}
         frame = frame.f_back
     return [*reversed(roots.items())]
 
