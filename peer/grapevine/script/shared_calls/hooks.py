@@ -206,6 +206,7 @@ class Hooks:
         if id(owner) not in self._kinds:
             refuse_other_parallelism(model or owner)
             weakref.finalize(owner, self._kinds.pop, id(owner), None)
+        forward.modules.forget_dead()  # a script can create a loss module in each step
         forward.modules.add(model or owner)
         label = type(getattr(owner, ORIGINAL_MODULE, owner)).__name__
         number = number_of(label, [tuple(each.shape) for each in parameters], key)

@@ -56,6 +56,11 @@ class Used(Generic[T]):
             self._by_id[id(used)] = weakref.ref(used)
             self._all.append(self._by_id[id(used)])
 
+    def forget_dead(self) -> None:
+        """Drop the references to deleted objects. This shifts the indices in `all`."""
+        self._all = [each for each in self._all if each() is not None]
+        self._by_id = {key: each for key, each in self._by_id.items() if each() is not None}
+
     def all(self) -> list[T | None]:
         return [each() for each in self._all]
 
