@@ -15,7 +15,6 @@ from rich.console import Console
 from grapevine.checkpoints import script_checkpoints as files
 from grapevine.cli.export_script import checkpoints_in, newest_state
 from grapevine.monitoring.terminal.console import Reporter
-from grapevine.protocols.shared_calls.log import ENTRY_BYTES, Log
 from grapevine.protocols.shared_calls.messages import Entry, Fact
 from grapevine.script.shared_calls.recovery.sources import Sources
 from grapevine.system.exit_codes import ConfigError
@@ -38,7 +37,7 @@ def test_the_two_newest_checkpoints_stay(tmp_path: Path) -> None:
     paths = [write(tmp_path, steps) for steps in (9, 10, 200)]
     assert sorted(tmp_path.iterdir()) == paths[1:]
     found = newest(tmp_path)
-    assert (found.header.position, found.messages(), bytes(found.state)) == ((200, 2), MESSAGES, b"state 200")
+    assert (found.header.position, [*found.messages()], bytes(found.state)) == ((200, 2), MESSAGES, b"state 200")
 
 
 def test_any_damage_leads_to_the_older_checkpoint(tmp_path: Path) -> None:
@@ -87,14 +86,6 @@ def test_the_file_of_a_killed_save_is_not_read_and_later_deleted(tmp_path: Path)
     os.utime(left, (0, 0))
     write(tmp_path, 3)
     assert not left.exists()
-
-
-def test_a_log_for_checkpoints_keeps_its_beginning() -> None:
-    logs = Log(10 * ENTRY_BYTES), Log(10 * ENTRY_BYTES, spare_bytes=100 * ENTRY_BYTES)
-    for log in logs:
-        for number in range(1, 50):
-            log.add(Entry((number, 0), "call"))
-    assert [bool(log.forgotten) for log in logs] == [True, False]
 
 
 @pytest.mark.parametrize(("digest", "exported"), [("same", b"final"), ("edited", b"newer")])

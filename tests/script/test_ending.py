@@ -13,7 +13,9 @@ import pytest
 
 from grapevine.channel.variables import STEPS
 from grapevine.checkpoints import script_checkpoints as files
+from grapevine.checkpoints.log_files import LogWriter, read_records
 from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
+from grapevine.protocols.shared_calls.messages import decode
 from grapevine.system.exit_codes import ExitCode
 from tests.ports import free_address
 from tests.script.machines import Start
@@ -115,8 +117,9 @@ def test_zeros_decide_nothing_with_a_checkpoint_without_reads(machine: Start, tm
     machine(*RESUME, "train.py", STALL="1").finish(77)
     found = files.read(files.files_in(tmp_path / "saved")[0])
     state = {name: value for name, value in unpack_tree(bytes(found.state)).items() if name != "variables"}
-    messages = [each for each in found.messages() if getattr(each, "name", "") != "reads"]
-    files.write(tmp_path / "saved", found.header, messages, pack_tree(state).numpy().data)
+    records = read_records(tmp_path / "saved", found.header.parts)
+    kept = [each for each in records if getattr(decode(each.brief), "name", "") != "reads"]
+    LogWriter(tmp_path / "saved").write(found.header._replace(parts=()), [kept], [], pack_tree(state).numpy().data)
     assert "The checkpoint stays" in machine(*RESUME, "train.py").finish(ExitCode.INCOMPLETE)
 
 

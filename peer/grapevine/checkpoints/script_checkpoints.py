@@ -1,4 +1,5 @@
-"""The checkpoints of a script: FOLDER/script-CALLS.ckpt. Each has the log up to an optimizer step, and the state after that step.
+"""The checkpoints of a script: FOLDER/script-CALLS.ckpt. Each has the state after an optimizer step, and lists the files with the log
+up to that step (log_files.py).
 
 A file consists of MAGIC, the length of the header in four bytes, the header as JSON, the encoded messages (`join`), the state, and the
 CRC-32 of all these bytes. All formats must keep this frame. A file gets its name when it is complete on the disk, so several
@@ -16,7 +17,7 @@ import re
 import secrets
 import time
 import zlib
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Final, NamedTuple
@@ -28,11 +29,13 @@ if TYPE_CHECKING:
     from grapevine.protocols.shared_calls.messages import Entry, Fact, Position
 
 #: Increase it with any change of the header, of `Entry` or `Fact`, of the names and data of entries, or of the state.
-#: Format 1 lacks the entries of reads, and the variables in the state.
-FORMAT: Final = 2
+#: Format 1 lacks the entries of reads, and the variables in the state. In formats 1 and 2, the messages are JSON and include the whole
+#: log. Since format 3, they are only the facts.
+FORMAT: Final = 3
 MAGIC: Final = b"Grapevine script"
 #: The file with the weights at the end of a script. It has no log, because only `grapevine export` reads it.
 FINAL: Final = "script-final.ckpt"
+LOG_SUFFIX: Final = ".ckptlog"
 #: The folder keeps this number of checkpoints, so that a damaged file does not lose the training.
 KEPT: Final = 2
 #: An incomplete file of another process is deleted if it has not changed for so many seconds.
@@ -44,9 +47,18 @@ class BadCheckpoint(ValueError):
     """The message is the end of a sentence that begins with the name of the file."""
 
 
+class LogPart(NamedTuple):
+    """The first `size` bytes of a log file, and their CRC-32. tier: as in `Record`."""
+
+    name: str
+    tier: int
+    size: int
+    checksum: int
+
+
 class Header(NamedTuple):
     """position: of the state. frontier: the log is complete up to here. seed: of the run. words: the script and its arguments.
-    sources: the digest of each of its files. log_bytes: the size of the messages."""
+    sources: the digest of each of its files. log_bytes: the size of the messages. parts: the log, the oldest part first."""
 
     position: Position
     frontier: Position
@@ -55,6 +67,8 @@ class Header(NamedTuple):
     words: list[str]
     sources: dict[str, str]
     log_bytes: int = 0
+    parts: tuple[LogPart, ...] = ()
+    format: int = FORMAT
 
 
 class Checkpoint(NamedTuple):
@@ -63,10 +77,15 @@ class Checkpoint(NamedTuple):
     log: memoryview
     state: memoryview
 
-    def messages(self) -> list[Entry | Fact]:
+    def messages(self) -> Iterator[Entry | Fact]:
+        """Yield the messages in the file itself. Raises ValueError."""
+        from grapevine.checkpoints.legacy_log import decode_legacy
         from grapevine.protocols.shared_calls.messages import Entry, Fact, decode, split
 
-        return [each for each in map(decode, split(bytes(self.log))) if isinstance(each, Entry | Fact)]
+        for encoded in split(bytes(self.log)):
+            message = decode(encoded) if self.header.format >= 3 else decode_legacy(encoded)
+            if isinstance(message, Entry | Fact):
+                yield message
 
 
 def digest_of(path: Path) -> str:
@@ -87,7 +106,7 @@ def files_in(folder: Path) -> list[Path]:
 
 
 def read(path: Path) -> Checkpoint:
-    """Raises BadCheckpoint, OSError, and ConfigError for an unknown format."""
+    """Read a checkpoint without its log files. Raises BadCheckpoint, OSError, and ConfigError for an unknown format."""
     content = memoryview(data := path.read_bytes())
     if zlib.crc32(content[:-4]) != int.from_bytes(content[-4:], "little"):
         raise BadCheckpoint(DAMAGED)
@@ -101,7 +120,10 @@ def _read_header(path: Path, file: IO[bytes]) -> Header:
         if file.read(len(MAGIC)) != MAGIC:
             raise ValueError
         values = json.loads(file.read(min(int.from_bytes(file.read(4), "little"), 1 << 24)))
-        if (number := values.pop("format")) in range(1, FORMAT + 1):
+        if (number := values["format"]) in range(1, FORMAT + 1):
+            values["parts"] = parts = tuple(LogPart(*each) for each in values.get("parts", ()))
+            if not all(re.fullmatch(rf"script-\w+\{LOG_SUFFIX}", each.name) for each in parts):
+                raise ValueError
             return Header(**values | {name: tuple(values[name]) for name in ("position", "frontier")})
     except (ValueError, KeyError, TypeError, AttributeError):
         raise BadCheckpoint(DAMAGED) from None
@@ -110,27 +132,45 @@ def _read_header(path: Path, file: IO[bytes]) -> Header:
     )
 
 
+def _verify_log(path: Path, header: Header) -> None:
+    """Raises BadCheckpoint and OSError."""
+    # Large values come first, because a host that still trains deletes them after a while.
+    for part in sorted(header.parts, key=lambda each: -each.tier):
+        left, checksum = part.size, 0
+        try:
+            with path.with_name(part.name).open("rb") as file:
+                while data := file.read(min(left, 1 << 20)):
+                    left, checksum = left - len(data), zlib.crc32(data, checksum)
+        except FileNotFoundError:
+            if not path.exists():
+                raise
+            raise BadCheckpoint(f"needs {part.name}, which is missing") from None
+        if left or checksum != part.checksum:
+            raise BadCheckpoint(f"needs {part.name}, which {DAMAGED}")
+
+
 def read_newest(folder: Path, notify: Callable[[str], object]) -> Checkpoint | None:
     """Return the newest intact checkpoint. Damaged newer ones get another name. Raises ConfigError if the folder has only damaged ones."""
-    damaged: list[Path] = []
+    damaged: dict[Path, str] = {}
     for path in files_in(folder):
         try:
             found = read(path)
-        except BadCheckpoint:
-            damaged.append(path)
+            _verify_log(path, found.header)
+        except BadCheckpoint as error:
+            damaged[path] = f"{path} {error}"
         except FileNotFoundError:  # another machine has replaced it
             return read_newest(folder, notify) if path not in files_in(folder) else None
         except OSError as error:
-            raise ConfigError(f"--checkpoint: can't read {path}: {error.strerror}") from None
+            raise ConfigError(f"--checkpoint: can't read {error.filename or path}: {error.strerror}") from None
         else:
-            for each in damaged:
-                notify(f"warning: {each} {DAMAGED}, so the training continues from an earlier checkpoint")
+            for each, problem in damaged.items():
+                notify(f"warning: {problem}, so the training continues from an earlier checkpoint")
                 with suppress(OSError):
                     each.rename(each.with_suffix(".damaged"))
             return found
     if damaged:
         raise ConfigError(
-            f"--checkpoint: {damaged[0]} {DAMAGED}, and there is no intact one; choose another folder to begin again"
+            f"--checkpoint: {damaged[max(damaged)]}, and there is no intact one; choose another folder to begin again"
         )
     return None
 
@@ -185,19 +225,42 @@ def newest_header(folder: Path) -> tuple[Header, float] | None:
     return None
 
 
+def parts_in(folder: Path) -> set[LogPart]:
+    """Return the parts of the log that the checkpoints of a folder need. Raises OSError and ConfigError."""
+    parts: set[LogPart] = set()
+    for path in files_in(folder):
+        with suppress(BadCheckpoint), path.open("rb") as file:
+            parts.update(_read_header(path, file).parts)
+    return parts
+
+
+def _delete_unused(folder: Path, header: Header, released: set[str]) -> set[str]:
+    """Delete the files that neither this header nor a checkpoint needs. Return the names of the needed files of large values.
+
+    A recent file stays unless it is in `released`, because another host may be writing its checkpoint."""
+    try:
+        needed = {each.name: each.tier for each in (*header.parts, *parts_in(folder))}
+    except OSError:
+        return set()
+    for path in folder.glob("script-*"):
+        if path.suffix in (".partial", LOG_SUFFIX) and path.name not in needed:
+            with suppress(OSError):
+                if path.name in released or time.time() > path.stat().st_mtime + ABANDONED_SECONDS:
+                    path.unlink()
+    return {name for name, tier in needed.items() if tier}
+
+
 def write(folder: Path, header: Header, messages: Iterable[Entry | Fact] | None, state: memoryview) -> Path:
     """Write a checkpoint, and delete old ones. messages: None for the final weights. Raises OSError; the older files stay then."""
     from grapevine.protocols.shared_calls.messages import encode, join
 
     log = join(map(encode, messages or ()))
-    text = json.dumps({"format": FORMAT, **header._replace(log_bytes=len(log))._asdict()}).encode()
+    text = json.dumps(header._replace(log_bytes=len(log), format=FORMAT)._asdict()).encode()
     start = b"".join((MAGIC, len(text).to_bytes(4, "little"), text))
     checksum = zlib.crc32(state, zlib.crc32(log, zlib.crc32(start))).to_bytes(4, "little")
     path = folder / (FINAL if messages is None else f"script-{header.position[0]:012}.ckpt")
-    for each in folder.glob("script-*.partial"):
-        with suppress(OSError):
-            if time.time() > each.stat().st_mtime + ABANDONED_SECONDS:
-                each.unlink()
+    large = _delete_unused(folder, header, set())
     rotation = Rotation(lambda: files_in(folder)[::-1], KEPT)
     rotation.write(path, _temporary(folder), memoryview(start), memoryview(log), state, memoryview(checksum))
+    _delete_unused(folder, header, large)
     return path

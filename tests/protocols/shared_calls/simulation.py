@@ -23,6 +23,7 @@ from greenlet import greenlet  # type: ignore[import-untyped]
 from torch import Tensor
 
 from grapevine.channel.shared_memory import make_file, map_vector
+from grapevine.daemon.shared_calls.log_store import LogStore
 from grapevine.protocols.shared_calls.leader import Options
 from grapevine.protocols.shared_calls.log import MAX_BYTES, Log
 from grapevine.protocols.shared_calls.member import Download, Member, Reduce, Reply, Saved
@@ -37,6 +38,7 @@ from grapevine.protocols.shared_calls.messages import (
     decode,
     encode,
 )
+from grapevine.protocols.shared_calls.records import GRADIENT_SUMS, Record, key_of
 from grapevine.protocols.shared_calls.replica import Replica
 from grapevine.protocols.shared_calls.routes import role_of
 from grapevine.script.daemon_connection import ClusterError
@@ -67,7 +69,7 @@ class Simulation(io.TextIOBase):
         self.stalled: dict[frozenset[int], float] = {}
         self.cut: dict[frozenset[int], float] = {}
         self.posted: dict[tuple[int, int], Tensor | None] = {}
-        self.checkpoints: dict[int, tuple[Saved, bytes]] = {}
+        self.checkpoints: dict[int, tuple[Saved, list[Record], bytes]] = {}
         self.checkpoint_seconds = 0.0
         self.is_restarting = True  # no process runs, but one will start
         self._events: list[tuple[float, int, Callable[[], object]]] = []
@@ -150,7 +152,11 @@ class Process:
             Options(min_machines),
             host=machine,
             is_secondary=slot != machine,
-            replica=Replica(Log(simulation.log_bytes)),
+            replica=Replica(
+                Log(LogStore(), tail_bytes=20_000)
+                if simulation.log_bytes == MAX_BYTES
+                else Log(max_bytes=simulation.log_bytes)  # as with a full disk
+            ),
         )
         self.links: dict[int, _Link] = {}
         self.paused_until = {"script": 0.0, "daemon": 0.0}
@@ -174,15 +180,19 @@ class Process:
     def use_checkpoints(self) -> None:
         simulation = self._simulation
         if self.slot in simulation.checkpoints:
-            saved, state = simulation.checkpoints[self.slot]
+            saved, records, state = simulation.checkpoints[self.slot]
             (file := make_file()).write_bytes(state)
-            self.member.resume(saved.messages or (), saved.frontier, saved.offer.position, str(file))
+            for record in records:
+                self.member.log.put(record)
+            self.member.resume(saved.facts, saved.frontier, saved.offer.position, str(file))
         simulation.at(simulation.now + simulation.checkpoint_seconds, self.member.request_state)
 
     def _save(self, saved: Saved) -> None:
         simulation = self._simulation
-        if saved.messages is not None:
-            simulation.checkpoints[self.slot] = saved, self.state
+        if not (saved.offer.is_final or self.member.log.forgotten):
+            records = [each for each in self.member.log.after(()) if each.key <= key_of(saved.frontier)]
+            records = [each._replace(full=b"") if each.tier == GRADIENT_SUMS else each for each in records]
+            simulation.checkpoints[self.slot] = saved, records, self.state
         simulation.at(simulation.now + simulation.checkpoint_seconds, self.member.request_state)
 
     def describe(self) -> str:

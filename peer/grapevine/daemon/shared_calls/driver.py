@@ -82,10 +82,10 @@ class CallDriver:
         self._delays: deque[float] = deque(maxlen=NUM_DELAYS)
         neighbors[member.slot] = self
 
-    def use_checkpoints(self, checkpoints: CallCheckpoints) -> None:
-        """Write checkpoints, and continue from the newest one. Call this before `serve`. Raises ConfigError."""
-        self.checkpoints = checkpoints
-        checkpoints.resume(self.member, self._store)
+    async def resume(self) -> None:
+        """Continue from the newest of `checkpoints`, if any. Call this before `serve`. Raises ConfigError."""
+        if self.checkpoints is not None:
+            await self.checkpoints.resume(self.member, self._store)
 
     def serve(self, script: Connection) -> None:
         """Answer the requests of the script from now on."""

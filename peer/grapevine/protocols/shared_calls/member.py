@@ -82,12 +82,11 @@ class Reply(NamedTuple):
 
 
 class Saved(NamedTuple):
-    """The script has saved the state that `Member.request_state` has asked for. messages: the log up to `frontier`, and the facts; None if
-    the log has forgotten its beginning."""
+    """The script has saved the state that `Member.request_state` has asked for. A checkpoint also needs the log up to `frontier`."""
 
     offer: Offer
     frontier: Position
-    messages: list[Entry | Fact] | None
+    facts: list[Fact]
 
 
 Action: TypeAlias = Reduce | Download | Reply | Saved
@@ -110,6 +109,7 @@ class Member:
         self.leader = Leader(slot, options, self._send)
         self.next_at = 0.0
         self._replica = replica or Replica()
+        self.log = self._replica.log
         self._copying = Copying()
         self._publisher = Publisher(slot)
         self._request = Request(Ask(()), 0.0, is_open=False)
@@ -138,10 +138,10 @@ class Member:
             costs=self.status.costs if ask.costs is None else ask.costs,
         )
         self._copying.see(ask)
-        for message in map(decode, split(ask.data)):
-            match message:
+        for encoded in split(ask.data):
+            match message := decode(encoded):
                 case Entry():
-                    self._replica.log.add(message)
+                    self.log.add(message, encoded)
                 case Shards():
                     request.shards = message
                     if message.shards:
@@ -166,13 +166,12 @@ class Member:
             if cost.rate
         )
 
-    def resume(self, messages: Iterable[Entry | Fact], frontier: Position, position: Position, file: str) -> None:
-        """Continue from a checkpoint, before the first request of the script. messages, frontier: as in `Saved`. file: the state."""
-        for message in messages:
-            if isinstance(message, Entry):
-                self._replica.log.add(message)
-            else:
-                self._learn(message._replace(is_decided=False))
+    def resume(self, facts: Iterable[Fact], frontier: Position, position: Position, file: str) -> None:
+        """Continue from a checkpoint, before the first request of the script. `log` must have its entries already.
+
+        facts, frontier: as in `Saved`. file: the state."""
+        for fact in facts:
+            self._learn(fact._replace(is_decided=False))
         self._replica.frontier = max(self._replica.frontier, frontier)
         self._copying.stored = position, file
         self.status = self.status._replace(frontier=self._replica.frontier, is_resuming=True)
@@ -252,11 +251,11 @@ class Member:
             case Mark():
                 self._compare(peer, message)
             case Result(None, None, data) if isinstance(entry := decode(data), Entry):
-                self._replica.log.add(entry)
+                self.log.add(entry, data)
                 self._busy = message.busy
             case Result(Close() as close, Route() as route, data) if routes.is_valid(route, close):
                 self._busy = message.busy
-                self._receive_sum(decode(data), close, route)
+                self._receive_sum(data, close, route)
             case Plan() if all(team and min(team.values()) > 0 for team in message.teams.values()):
                 if peer == self.peers.leader(now):
                     self.plan = message
@@ -283,11 +282,11 @@ class Member:
             case _:
                 raise ValueError("invalid message")
 
-    def _receive_sum(self, entry: Message, close: Close, route: Route) -> None:
-        if not isinstance(entry, Entry):
+    def _receive_sum(self, encoded: bytes, close: Close, route: Route) -> None:
+        if not isinstance(entry := decode(encoded), Entry):
             raise ValueError("invalid message")
-        is_new = self._replica.log.get(entry.position) is None
-        self._replica.log.add(entry)
+        is_new = entry.position not in self.log
+        self.log.add(entry, encoded)
         if self.slot not in route.gates:
             return
         self._replica.serial = max(self._replica.serial, close.step)
@@ -303,7 +302,7 @@ class Member:
 
     def _compare(self, peer: int, mark: Mark) -> None:
         """Name a machine whose whole call differs. Only the first input counts, because the others can be drifted results of a model."""
-        entry = self._replica.log.get(mark.position)
+        entry = self.log.get(mark.position)
         if entry is None or entry.fingerprint is None or self.plan.teams or peer in self._apart:
             return
         own, other = (
@@ -325,9 +324,7 @@ class Member:
     def _offer(self, offer: Offer) -> None:
         for machine, after in list(self._askers.items()):
             if machine == self.slot:
-                entries = None if offer.is_final else self._replica.entries_before(offer.position)
-                messages: list[Entry | Fact] | None = None if entries is None else [*self._facts, *entries]
-                self.actions.append(Saved(offer, before(offer.position), messages))
+                self.actions.append(Saved(offer, before(offer.position), [*self._facts]))
                 del self._askers[machine]
             elif after <= offer.position or offer.is_final:
                 self._send(machine, offer._replace(sources="{}"))
@@ -386,6 +383,7 @@ class Member:
             self._send(*fetch)
         if self._request.is_open and self._is_answered(others, now):
             self._reply(others)
+        self.log.trim(self._replica.frontier)
         self.next_at = min(deadline, self._publisher.due_at)
 
     def _copy(self, others: dict[int, Status], now: float) -> None:
@@ -516,14 +514,14 @@ class Member:
 
     def _reply(self, others: dict[int, Status]) -> None:
         request, replica = self._request, self._replica
-        stop, request.is_open = self._stop(others), False
         entries, frontier = replica.read(request.ask.position, request.ask.cached)
+        stop, request.is_open = self._stop(others), False
         offer, file = self._copying.take()
         donors = [each for each in self._copying.helpers(others) if not each.has_ended]
         # Two late machines must not both give up their weights because each counts on those of the other one.
         can_follow = any(each.position > request.ask.position or each.is_resuming for each in donors)
         compute = None if replica.has(request.ask.position) else request.compute
-        messages: list[Message | None] = [*entries, compute, request.heal, request.fact, *self._notices]
+        messages: list[Message | None] = [compute, request.heal, request.fact, *self._notices]
         self._notices.clear()
         view = View(
             self.plan,
@@ -548,7 +546,7 @@ class Member:
             stop=stop,
             has_rested=request.has_rested,
             round_trip=self.peers.round_trip,
-            data=join(encode(each) for each in messages if each is not None),
+            data=join([*entries, *(encode(each) for each in messages if each is not None)]),
         )
         if self.status.is_exact and request.ask.kind is not None and request.ask.kind not in self.plan.teams:
             # The script computes this call whole, so a machine that gets a plan a moment later must not wait for it.

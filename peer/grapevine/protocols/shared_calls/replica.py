@@ -2,26 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from itertools import takewhile
-from typing import Final
+from collections.abc import Mapping
 
-from grapevine.protocols.shared_calls.log import ENTRY_BYTES, Log
-from grapevine.protocols.shared_calls.messages import (
-    GRADIENTS,
-    Entries,
-    Entry,
-    Fetch,
-    Position,
-    Status,
-    decode,
-    encode,
-    join,
-    split,
-)
-
-#: One message has entries of about so many bytes.
-BATCH_BYTES: Final = 1 << 20
+from grapevine.protocols.shared_calls.log import Log
+from grapevine.protocols.shared_calls.messages import Entries, Entry, Fetch, Position, Status, decode, join, split
+from grapevine.protocols.shared_calls.records import key_of, position_of, take_batch
 
 
 class Replica:
@@ -37,18 +22,11 @@ class Replica:
 
     def has(self, position: Position) -> bool:
         """Return whether the log has the entry at this position, or shows that there is none."""
-        return position <= self.frontier or self.log.get(position) is not None
+        return position <= self.frontier or position in self.log
 
     def pass_by(self, position: Position) -> None:
         """Record that the script has logged or received all entries before this position."""
         self.frontier = max(self.frontier, before(position))
-
-    def entries_before(self, position: Position) -> list[Entry] | None:
-        """Return what a fast-forward to this position needs, which is all but the gradients. None: the log has forgotten a part of it."""
-        if self.log.forgotten:
-            return None
-        entries = takewhile(lambda each: each.position < position, self.log.after(()))
-        return [each._replace(data=b"") if each.name.startswith(GRADIENTS) else each for each in entries]
 
     def head(self, others: Mapping[int, Status]) -> Position:
         """Return how far the logs of the other machines reach."""
@@ -59,55 +37,42 @@ class Replica:
         if self._source in others or self.is_lost:
             return None
         head = self.head(others)
-        if (
-            head <= self.frontier
-            or head < position
-            or (self.log.get(position) is not None and head[:1] <= position[:1])
-        ):
+        if head <= self.frontier or head < position or (head[:1] <= position[:1] and position in self.log):
             self._source = None
             return None
         self._source = max(others, key=lambda slot: others[slot].frontier)
+        self.frontier = self.log.adopt(self.frontier, head)
         return self._source, Fetch(self.frontier)
 
     def serve(self, after: Position) -> Entries:
         """Return the reply to a `Fetch`."""
-        entries, frontier = _batch(
-            (each for each in self.log.after(after) if each.position <= self.frontier), self.frontier
-        )
-        return Entries(frontier, after < self.log.forgotten, join(map(encode, entries)))
+        records, frontier = self.log.batch(after, self.frontier)
+        return Entries(frontier, after < self.log.forgotten, join(each.encoded for each in records))
 
     def extend(self, source: int, reply: Entries) -> None:
         """Handle the reply to a `Fetch`. Raises ValueError if it is invalid."""
         if source != self._source:
             return
         self._source, self.is_lost = None, reply.is_lost
-        for entry in map(decode, split(reply.data)):
-            if not isinstance(entry, Entry):
+        if self.is_lost:
+            return
+        for encoded in split(reply.data):
+            if not isinstance(entry := decode(encoded), Entry):
                 raise ValueError("invalid message")
-            self.log.add(entry)
+            self.log.add(entry, encoded)
         self.frontier = max(self.frontier, reply.frontier)
 
-    def read(self, position: Position, cached: Position) -> tuple[list[Entry], Position]:
-        """Return (the next entries for the script, up to where they are complete). cached: as in `Ask`.
+    def read(self, position: Position, cached: Position) -> tuple[list[bytes], Position]:
+        """Return (the next encoded entries for the script, up to where they are complete). cached: as in `Ask`.
 
         The script never has more than one batch in advance."""
+        records, is_full = take_batch(self.log.after(position, inclusive=True))
         self.is_lost |= () < position <= self.log.forgotten
-        entries, frontier = _batch(self.log.after(position, inclusive=True), self.frontier)
-        return [each for each in entries if each.position > cached], max(min(frontier, self.frontier), cached)
+        frontier = min(position_of(records[-1].key), self.frontier) if is_full else self.frontier
+        known = key_of(cached)
+        return [each.encoded for each in records if each.key > known], max(frontier, cached)
 
 
 def before(position: Position) -> Position:
     """Return a position that is greater than those of all earlier events, also inside of calls, and less than this one."""
     return (*position[:-1], position[-1] - 1, 1 << 52) if position else ()
-
-
-def _batch(entries: Iterable[Entry], frontier: Position) -> tuple[list[Entry], Position]:
-    """Return (the first of the entries that fit into a message, the position of the last one if more follow, or else the frontier)."""
-    taken: list[Entry] = []
-    num_bytes = 0
-    for entry in entries:
-        if num_bytes > BATCH_BYTES:
-            return taken, taken[-1].position
-        taken.append(entry)
-        num_bytes += ENTRY_BYTES + len(entry.data)
-    return taken, frontier

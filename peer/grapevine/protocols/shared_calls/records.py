@@ -1,0 +1,85 @@
+"""The form in which the log stores an entry. It stays encoded, so the daemon can serve it without decoding it."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+from grapevine.protocols.shared_calls.messages import GRADIENTS, Entry, Position, encode, join, split
+
+#: The tiers of data. Permanent data are kept for the whole run. Each other tier keeps only its newest `WINDOW_BYTES`.
+#: Checkpoints contain these numbers.
+PERMANENT, GRADIENT_SUMS, OTHER_SUMS, TRAINING_RESULTS, EVALUATION_RESULTS = range(5)
+WINDOW_BYTES: Final = 1 << 28
+#: Data up to this size are permanent, except for gradients.
+TINY_BYTES: Final = 1000
+#: The name of the entries with the values that a script has read. They are permanent, because a fast-forward stops without them.
+READS: Final = "reads"
+#: The memory that an entry needs besides its encoded bytes.
+ENTRY_BYTES: Final = 500
+#: The approximate size of the records that are read, written or sent at a time.
+BATCH_BYTES: Final = 1 << 20
+
+
+class Record(NamedTuple):
+    """key: from `key_of`. seconds, gap: as in `Entry`. brief: the encoded entry with its permanent data.
+    full: the encoded entry with all data; empty if all are permanent, or if the others were dropped. tier: of `full`."""
+
+    key: bytes
+    seconds: float
+    gap: float
+    tier: int
+    brief: bytes
+    full: bytes = b""
+
+    @property
+    def encoded(self) -> bytes:
+        return self.full or self.brief
+
+    @property
+    def num_bytes(self) -> int:
+        return ENTRY_BYTES + len(self.brief) + len(self.full)
+
+
+def key_of(position: Position) -> bytes:
+    """Return bytes that sort like the position. Its numbers are at least -1."""
+    return struct.pack(f">{len(position)}Q", *[number + 1 for number in position])
+
+
+def position_of(key: bytes) -> Position:
+    return tuple(number - 1 for number in struct.unpack(f">{len(key) // 8}Q", key))
+
+
+def record_of(entry: Entry, encoded: bytes = b"") -> Record:
+    """Return the record of an entry. encoded: the result of `encode(entry)`, if the caller has it."""
+    key, encoded = key_of(entry.position), encoded or encode(entry)
+    tier, permanent = _classify(entry)
+    if len(permanent) == len(entry.data):
+        return Record(key, entry.seconds, entry.gap, PERMANENT, encoded)
+    return Record(key, entry.seconds, entry.gap, tier, encode(entry._replace(data=permanent)), encoded)
+
+
+def _classify(entry: Entry) -> tuple[int, bytes]:
+    """Return the tier of an entry, and its permanent data."""
+    if entry.name.startswith(GRADIENTS):
+        return GRADIENT_SUMS, b""
+    if len(entry.data) <= TINY_BYTES or entry.name == READS:
+        return PERMANENT, entry.data
+    if entry.is_sum:
+        return OTHER_SUMS, b""
+    tier = TRAINING_RESULTS if entry.position[1:2] == (0,) else EVALUATION_RESULTS
+    try:  # each shard consists of a description, small values and large values
+        return tier, join(join(split(shard)[:2]) for shard in split(entry.data))
+    except ValueError:
+        return tier, b""
+
+
+def take_batch(records: Iterable[Record]) -> tuple[list[Record], bool]:
+    """Return the first records, and whether they fill a batch. If not, there are no more."""
+    taken, num_bytes = [], 0
+    for record in records:
+        taken.append(record)
+        if (num_bytes := num_bytes + record.num_bytes) > BATCH_BYTES:
+            return taken, True
+    return taken, False
