@@ -17,8 +17,9 @@ from grapevine.channel.messages import FOR_CALLS, DaemonFailed, Joined, Left, Ot
 from grapevine.daemon.base_peer import BasePeer, BoundPorts
 from grapevine.daemon.shared_batches.driver import FINAL_SECONDS, StepDriver
 from grapevine.daemon.shared_batches.loop_link import LoopLink
-from grapevine.daemon.shared_calls.checkpoints import LOG_BYTES, CallCheckpoints
+from grapevine.daemon.shared_calls.checkpoints import CallCheckpoints
 from grapevine.daemon.shared_calls.driver import CallDriver
+from grapevine.daemon.shared_calls.log_store import LogStore
 from grapevine.daemon.shared_calls.plan_events import PlanEvents
 from grapevine.launch.addresses import page_address, page_port
 from grapevine.launch.sessions.listener import ScriptListener
@@ -30,7 +31,7 @@ from grapevine.options.request import OF_LOGS, SHARED_BATCH, SLOTS, ClusterReque
 from grapevine.options.run_names import run_id, seed_of
 from grapevine.protocols.shared_batches.steps import Steps
 from grapevine.protocols.shared_calls.leader import Options
-from grapevine.protocols.shared_calls.log import Log
+from grapevine.protocols.shared_calls.log import TAIL_BYTES, Log
 from grapevine.protocols.shared_calls.member import Member
 from grapevine.protocols.shared_calls.messages import Totals
 from grapevine.protocols.shared_calls.replica import Replica
@@ -142,6 +143,7 @@ class Session:
             host.on_start.append(joined)
             host.control.stepping = loop.stepping = self._sharing.make_stepping(number, host, loop)
             host.control.calling = calling = self._sharing.make_calling(number, host, loop)
+            await calling.resume()
             await self._run(number, slot, host)
 
     # for every way to serve a loop
@@ -232,6 +234,7 @@ class Sharing:
         self._request = request
         self._neighbors: dict[int, StepDriver] = {}
         self._callings: dict[int, CallDriver] = {}
+        self._store = LogStore()
         self._min_peers = request.min_peers
         self._number = secrets.randbits(52)  # of this host
 
@@ -267,7 +270,8 @@ class Sharing:
 
         options = Options(self._min_peers, not self._request.full_precision)
         has_checkpoints = self._request.checkpoint is not None
-        replica = Replica(Log(spare_bytes=LOG_BYTES if has_checkpoints else 0))
+        # Further processes keep more in memory, so the store gets the entries of the first one.
+        replica = Replica(Log(self._store, tail_bytes=2 * TAIL_BYTES if number else TAIL_BYTES))
         member = Member(host.peer, options, host=self._number, is_secondary=number > 0, replica=replica)
         calling = CallDriver(
             member,
@@ -278,7 +282,7 @@ class Sharing:
             PlanEvents(host.peer, host.control.spans),
         )
         if has_checkpoints and not number:
-            calling.use_checkpoints(CallCheckpoints(self._request, seed_of(host.config.run)))
+            calling.checkpoints = CallCheckpoints(self._request, seed_of(host.config.run), member.log)
         return calling
 
 

@@ -24,6 +24,7 @@ import torch
 from torch import Tensor
 
 from grapevine.protocols.shared_calls.messages import Entry, join, split
+from grapevine.protocols.shared_calls.records import READS
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.patching import Method, patched
 from grapevine.script.shared_calls.exchanges import Exchanges
@@ -150,7 +151,7 @@ class Reads:
             }
             parts = self._lines, first, {key: texts for key, texts in self._values.items() if texts != first[key]}
             data = join([join(json.dumps(each).encode() for each in parts)])
-            self._exchanges.record(Entry(self._exchanges.reads_position, "reads", data=data))
+            self._exchanges.record(Entry(self._exchanges.reads_position, READS, data=data))
         self._lines.clear()
         self._values, self._room, self._logged = {}, CALL_BYTES, None
 
