@@ -23,7 +23,7 @@ from grapevine.launch.ssh.folder import Copy
 from grapevine.launch.ssh.launcher import Launcher
 from grapevine.launch.ssh.messages import Listing, Part, Ready
 from grapevine.launch.ssh.results import Results, Seen
-from grapevine.launch.ssh.transfer import Receiver
+from grapevine.launch.ssh.transfer import Receiver, is_present
 from grapevine.options.scripts import read_options
 from grapevine.system.exit_codes import ConfigError
 
@@ -225,10 +225,16 @@ async def test_an_interrupted_command_keeps_the_newest_checkpoint_of_all_hosts(t
         for number, (agent, connection) in enumerate((first, second)):
             agent._checkpoints, agent._owns_checkpoints = tmp_path / f"cache-{number}", True
             write(agent._checkpoints, f"script-{number:012}.ckpt")
+            write(agent._checkpoints, f"script-{9 - number}.ckptlog")
             ready = Ready("python", False, False, 0, [], "")
             launcher.hosts.attempts.append(Attempt(str(number), connection, ready, begins=not number, is_late=False))
         await launcher._bring_checkpoints()
-    assert os.listdir(job.checkpoints) == [f"script-{1:012}.ckpt"]
+    assert sorted(os.listdir(job.checkpoints)) == [f"script-{1:012}.ckpt", "script-8.ckptlog"]
+
+
+def test_an_upload_never_shortens_a_log_file(tmp_path: Path) -> None:
+    (path := tmp_path / "script-8.ckptlog").write_bytes(bytes(10))
+    assert [is_present(path, remote) for remote in ([], [9, 0], [11, 0])] == [False, False, True]
 
 
 async def test_a_host_that_freezes_is_lost_although_its_connection_stays(monkeypatch: pytest.MonkeyPatch) -> None:

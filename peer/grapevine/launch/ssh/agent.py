@@ -46,7 +46,7 @@ from grapevine.launch.ssh.messages import (
     Tunnel,
 )
 from grapevine.launch.ssh.network.ports import Entrance, ProbedPorts, probe
-from grapevine.launch.ssh.transfer import CHECKPOINTS, PART_BYTES, Receiver, parts, stamp
+from grapevine.launch.ssh.transfer import PART_BYTES, Receiver, checkpoint_files, parts, stamp
 from grapevine.system.own_process import command
 from grapevine.system.version import __version__
 
@@ -166,7 +166,7 @@ class Agent:
                 changed = {name: now for name, now in self._scan().items() if now != self._copied.get(name)}
                 for name in changed:  # else a file that the script puts back would look deleted
                     self._copied.pop(name, None)
-                saved = self._checkpoints.glob(CHECKPOINTS) if self._checkpoints and self._owns_checkpoints else ()
+                saved = checkpoint_files(self._checkpoints) if self._checkpoints and self._owns_checkpoints else ()
                 self._send(Listing(changed | {path.name: now for path in saved if (now := stamp(path))}))
             case Fetch(names):
                 for name in names:

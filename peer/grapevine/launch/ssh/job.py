@@ -17,7 +17,7 @@ from grapevine.launch.ssh.folder import Copy
 from grapevine.launch.ssh.hosts import Host
 from grapevine.launch.ssh.install.plan import Plan
 from grapevine.launch.ssh.messages import Listing, Ready, Setup
-from grapevine.launch.ssh.transfer import CHECKPOINTS, parts, stamp
+from grapevine.launch.ssh.transfer import checkpoint_files, is_present, parts
 from grapevine.options.request import SLOTS
 from grapevine.options.scripts import ScriptOptions
 from grapevine.system.exit_codes import ConfigError
@@ -116,8 +116,8 @@ class Job:
                 await connection.send(part, data)
             if self.checkpoints is not None and not ready.shares_checkpoints:
                 present = (await connection.ask(Listing({}), Listing)).stamps
-                for path in self.checkpoints.glob(CHECKPOINTS):
-                    for part, data in () if present.get(path.name) == stamp(path) else parts(path.name, path):
+                for path in checkpoint_files(self.checkpoints):
+                    for part, data in () if is_present(path, present.get(path.name, [])) else parts(path.name, path):
                         await connection.send(part, data)
         except OSError as error:
             raise Unusable(f"can't copy {error.filename} to it: {error.strerror}") from None

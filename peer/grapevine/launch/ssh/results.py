@@ -11,10 +11,10 @@ from itertools import count, dropwhile
 from pathlib import Path
 from typing import Final
 
-from grapevine.checkpoints.script_checkpoints import FINAL
+from grapevine.checkpoints.script_checkpoints import FINAL, LOG_SUFFIX
 from grapevine.launch.ssh.connection import Connection, Lost, Unusable
 from grapevine.launch.ssh.messages import Fetch, Listing, Part
-from grapevine.launch.ssh.transfer import CHECKPOINTS, SMALL_BYTES, Receiver, stamp
+from grapevine.launch.ssh.transfer import CHECKPOINTS, SMALL_BYTES, Receiver, checkpoint_files, stamp
 
 #: Results outside the copied folders, such as ../model.pt, arrive in this folder. There they replace nothing.
 OUTSIDE: Final = "grapevine-outside"
@@ -66,7 +66,10 @@ class Results:
         """Return the name of the newest checkpoint of a host; a later one has a larger name. Empty: it has none, or is lost."""
         with suppress(Lost, Unusable):
             listed = (await connection.ask(Listing({}), Listing)).stamps
-            return max((name for name in listed if not name.startswith("/") and name != FINAL), default="")
+            return max(
+                (name for name in listed if not name.startswith("/") and not name.endswith((FINAL, LOG_SUFFIX))),
+                default="",
+            )
         return ""
 
     async def bring_checkpoints(self, connection: Connection) -> bool:
@@ -77,7 +80,7 @@ class Results:
         due = [name for name, now in saved.items() if stamp(self._path(name)) != now]
         if not saved or len(await self._fetch(connection, due)) < len(due):
             return False
-        for path in self._checkpoints.glob(CHECKPOINTS):
+        for path in checkpoint_files(self._checkpoints):
             if path.name not in saved:
                 path.unlink()
         return True
@@ -150,7 +153,7 @@ class Results:
 
     def _back_up(self, new: Path, target: Path) -> None:
         """Keep a file that the script has not seen. With `python`, it might have appended to it, or chosen another name."""
-        is_checkpoint = target.parent == self._checkpoints and target.match(CHECKPOINTS)
+        is_checkpoint = target.parent == self._checkpoints and any(map(target.match, CHECKPOINTS))
         if is_checkpoint or target.is_symlink() or not target.is_file():
             return
         if stamp(target) == self.known.get(target) or (new.is_file() and filecmp.cmp(new, target, shallow=False)):

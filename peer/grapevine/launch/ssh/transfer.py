@@ -9,12 +9,25 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
+from grapevine.checkpoints.script_checkpoints import LOG_SUFFIX
 from grapevine.launch.ssh.messages import Part
 
 PART_BYTES: Final = 1 << 18
 #: A smaller file is sent also while it grows, as a log does. A larger one is sent when it is complete.
 SMALL_BYTES: Final = 1 << 20
-CHECKPOINTS: Final = "script-*.ckpt"
+#: The log comes first, so that an interrupted transfer leaves no checkpoint without it.
+CHECKPOINTS: Final = (f"script-*{LOG_SUFFIX}", "script-*.ckpt")
+
+
+def checkpoint_files(folder: Path) -> list[Path]:
+    """Return the files of all checkpoints in a folder, in the order of their transfer."""
+    return [path for pattern in CHECKPOINTS for path in folder.glob(pattern)]
+
+
+def is_present(path: Path, remote: list[int]) -> bool:
+    """Return whether a host with this stamp has a file of a checkpoint. A longer log file contains the shorter one."""
+    local = stamp(path)
+    return remote == local or (path.suffix == LOG_SUFFIX and remote[:1] > local[:1])
 
 
 def stamp(path: Path) -> list[int]:
