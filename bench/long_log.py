@@ -1,7 +1,7 @@
 """Check that the log of shared calls scales: memory stays flat, checkpoints stay cheap, and a new peer joins.
 
-    python bench/long_log.py                  # a million steps; about three minutes and 5 GB of disk space
-    python bench/long_log.py --steps 50000
+    python bench/long_log.py                  # a million steps with one entry each; about three minutes and 1 GB of disk space
+    python bench/long_log.py --entries 5      # as many entries as a typical script has; five times the time and the space
 
 The entries are generated. The daemon's protocol, store and checkpoints handle them in one process, without sockets and without a script.
 It needs Linux. The exit code is 1 if a goal is missed.
@@ -38,16 +38,14 @@ MARK: Final = Fingerprint((0.001, 0.9), (0.25,) * 4, ((1.5, 2.5),))
 ROWS: Final = {0: 16, 1: 16}
 SOURCES: Final = {0: 0, 1: 1}
 DATA: Final = join([join([bytes(50), bytes(50)])])
-
-
-def entries_of(step: int) -> list[Entry]:
-    return [
-        Entry((step, 0), "model", MARK, ROWS, SOURCES, False, 0.02, 0.05, DATA),
-        Entry((step, 1), "loss", data=DATA),
-        Entry((step, 1, 1 << 40), "gradients", MARK, ROWS, SOURCES, True, 0.0, 0.05),
-        Entry((step, 1, 3 << 40), "reads", data=DATA),
-        Entry((step, 1, 4 << 40), "batches", data=DATA),
-    ]
+#: The kinds of entries, which take turns.
+KINDS: Final = (
+    Entry((), "model", MARK, ROWS, SOURCES, False, 0.02, 0.05, DATA),
+    Entry((), "loss", data=DATA),
+    Entry((), "gradients", MARK, ROWS, SOURCES, True, 0.0, 0.05),
+    Entry((), "reads", data=DATA),
+    Entry((), "batches", data=DATA),
+)
 
 
 def peak_mb() -> float:
@@ -62,13 +60,16 @@ def new_member(slot: int) -> Member:
     return Member(slot, Options(), host=slot, replica=Replica(Log(LogStore())))
 
 
-async def train(member: Member, request: ClusterRequest, num_steps: int) -> tuple[int, dict[str, bool]]:
+async def train(
+    member: Member, request: ClusterRequest, num_steps: int, num_entries: int
+) -> tuple[int, dict[str, bool]]:
     """Generate the log, with checkpoints. Return its checksum, and whether each goal is met."""
     checkpoints, state = CallCheckpoints(request, 0, member.log), torch.zeros(1000, dtype=torch.uint8)
     checksum, seconds, sizes, peaks = 0, [], [], []
     print("step       peak memory   checkpoint")
     for step in range(1, num_steps + 1):
-        for entry in entries_of(step):
+        for number in range(num_entries):
+            entry = Entry((step, 0, number), *KINDS[(step + number) % len(KINDS)][1:])
             member.log.add(entry, encoded := encode(entry))
             checksum = zlib.crc32(encoded, checksum)
         member.log.trim(position := (step, 2))
@@ -104,9 +105,10 @@ def join_cluster(source: Member, num_steps: int) -> int:
             messages, member.outbox = member.outbox, []
             for receiver, message in messages:
                 members[receiver].receive(member.slot, decode(encode(message)), 0.0)
+                members[receiver].trim()
     checksum, began = 0, time.perf_counter()
     cached: Position = (0,)
-    while cached < entries_of(num_steps)[-1].position:
+    while cached < (num_steps, 1):
         new.ask(Ask((*cached, 0), "entry", cached, is_exact=False), 0.0)
         reply = new.actions.pop()
         assert isinstance(reply, Reply)
@@ -123,9 +125,9 @@ def report(what: str, began: float, num_steps: int) -> None:
     )
 
 
-async def run(folder: str, num_steps: int) -> dict[str, bool]:
+async def run(folder: str, num_steps: int, num_entries: int) -> dict[str, bool]:
     request, began = ClusterRequest([], {"checkpoint": folder}), time.perf_counter()
-    checksum, goals = await train(new_member(0), request, num_steps)
+    checksum, goals = await train(new_member(0), request, num_steps, num_entries)
     report("generate", began, num_steps)
     resumed, began, warm = new_member(0), time.perf_counter(), peak_mb()
     await CallCheckpoints(request, 0, resumed.log).resume(resumed, lambda _: Path("state"))
@@ -139,10 +141,12 @@ async def run(folder: str, num_steps: int) -> dict[str, bool]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--steps", type=int, default=1_000_000)
-    if (num_steps := parser.parse_args().steps) < 2 * WINDOW * INTERVAL or num_steps % INTERVAL:
+    parser.add_argument("--entries", type=int, choices=range(1, 11), default=1, help="per step")
+    options = parser.parse_args()
+    if (num_steps := options.steps) < 2 * WINDOW * INTERVAL or num_steps % INTERVAL:
         parser.error(f"--steps must be a multiple of {INTERVAL}, and at least {2 * WINDOW * INTERVAL}")
     with tempfile.TemporaryDirectory(prefix="grapevine-bench-") as folder:
-        goals = asyncio.run(run(folder, num_steps))
+        goals = asyncio.run(run(folder, num_steps, options.entries))
     for goal, is_met in goals.items():
         print("ok    " if is_met else "MISSED", goal)
     raise SystemExit(0 if all(goals.values()) else 1)

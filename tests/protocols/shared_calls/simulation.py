@@ -338,6 +338,7 @@ class Process:
 
     def _carry_out(self) -> None:
         member, simulation = self.member, self._simulation
+        self.member.trim()
         messages, member.outbox, actions, member.actions = member.outbox, [], member.actions, []
         for slot, message in messages:
             if (link := self.links.get(slot)) is not None:

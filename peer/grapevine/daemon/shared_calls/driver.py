@@ -196,6 +196,7 @@ class CallDriver:
                 self._transport.send(peer, encoded.get(id(message)) or encoded.setdefault(id(message), encode(message)))
         for action in actions:
             self._act(action)
+        self._events.call_soon(member.trim)  # after the neighbors have answered their scripts
         self._changes.see_plan(member.plan, member.status.costs, self.totals.steps)
         if self._timer is None or member.next_at < self._due_at:
             if self._timer is not None:

@@ -25,7 +25,7 @@ from grapevine.system.own_process import print_notice
 RESERVE_BYTES: Final = 1 << 31
 #: `large.stop` is the size of all records of a tier up to and including this one.
 SCHEMA: Final = """
-PRAGMA page_size = 16384;
+PRAGMA page_size = 65536;
 PRAGMA journal_mode = MEMORY;
 PRAGMA locking_mode = EXCLUSIVE;
 PRAGMA synchronous = OFF;
@@ -74,7 +74,8 @@ class LogStore:
             if full:
                 stops[tier] += len(full)
                 large.append((tier, stops[tier], full))
-            entries.append((key, seconds, gap, tier, stops[tier] if full else None, brief))
+            # sqlite3 binds a bytearray faster than bytes, for which it first looks for an adapter.
+            entries.append((bytearray(key), seconds, gap, tier, stops[tier] if full else 0, bytearray(brief)))
         expired = [(tier, stop - self._window_bytes) for tier, stop in stops.items()]
         try:
             if (disk := shutil.disk_usage(self._folder)).free < min(RESERVE_BYTES, disk.total // 10):

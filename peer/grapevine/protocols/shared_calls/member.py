@@ -93,7 +93,8 @@ Action: TypeAlias = Reduce | Download | Reply | Saved
 
 
 class Member:
-    """outbox: messages to send, each with its receiver. actions: what the host must do. The host empties both after each call.
+    """outbox: messages to send, each with its receiver. actions: what the host must do. The host empties both after each call, and then
+    calls `trim`.
 
     status: of this machine. next_at: when `tick` must be called."""
 
@@ -220,6 +221,10 @@ class Member:
 
     def tick(self, now: float) -> None:
         self._proceed(now)
+
+    def trim(self) -> None:
+        """Move old entries to the store. It is a separate call, so that no reply waits for the disk."""
+        self.log.trim(self._replica.frontier)
 
     # messages
 
@@ -383,7 +388,6 @@ class Member:
             self._send(*fetch)
         if self._request.is_open and self._is_answered(others, now):
             self._reply(others)
-        self.log.trim(self._replica.frontier)
         self.next_at = min(deadline, self._publisher.due_at)
 
     def _copy(self, others: dict[int, Status], now: float) -> None:
