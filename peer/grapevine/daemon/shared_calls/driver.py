@@ -82,10 +82,10 @@ class CallDriver:
         self._delays: deque[float] = deque(maxlen=NUM_DELAYS)
         neighbors[member.slot] = self
 
-    def use_checkpoints(self, checkpoints: CallCheckpoints) -> None:
-        """Write checkpoints, and continue from the newest one. Call this before `serve`. Raises ConfigError."""
-        self.checkpoints = checkpoints
-        checkpoints.resume(self.member, self._store)
+    async def resume(self) -> None:
+        """Continue from the newest of `checkpoints`, if any. Call this before `serve`. Raises ConfigError."""
+        if self.checkpoints is not None:
+            await self.checkpoints.resume(self.member, self._store)
 
     def serve(self, script: Connection) -> None:
         """Answer the requests of the script from now on."""
@@ -196,6 +196,7 @@ class CallDriver:
                 self._transport.send(peer, encoded.get(id(message)) or encoded.setdefault(id(message), encode(message)))
         for action in actions:
             self._act(action)
+        self._events.call_soon(member.trim)  # after the neighbors have answered their scripts
         self._changes.see_plan(member.plan, member.status.costs, self.totals.steps)
         if self._timer is None or member.next_at < self._due_at:
             if self._timer is not None:
