@@ -13,6 +13,7 @@ from typing import Final, TypeVar
 import torch
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
+from grapevine.channel.journal_place import JournalPlace
 from grapevine.channel.messages import FOR_CALLS, Interrupt
 from grapevine.channel.reached import Reached
 from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
@@ -20,7 +21,9 @@ from grapevine.options.request import NO_CHECKPOINTS, ClusterRequest
 from grapevine.protocols.shared_calls.messages import START, Fact
 from grapevine.script import stop_signals
 from grapevine.script.daemon_connection import ClusterError, DaemonConnection, connect
+from grapevine.script.file_access.journal import FileJournal
 from grapevine.script.file_access.listing_order import common_order, sorted_order
+from grapevine.script.file_access.rewind import FileRewind, ScriptProgress
 from grapevine.script.file_access.stale_weights import StaleWeightGuard
 from grapevine.script.gossip.gossip_loop import GossipLoop
 from grapevine.script.group_of_one import group_of_one
@@ -48,6 +51,8 @@ T = TypeVar("T")
 
 #: The key of the `Fact` with the random generators.
 RANDOM: Final = 1 << 32
+#: The key of the `Fact` that identifies a run with checkpoints.
+RUN_ID: Final = 1 << 33
 #: The daemon's messages about other machines are read after each pause.
 NEWS_SECONDS: Final = 0.2
 
@@ -96,6 +101,7 @@ class Cluster:
         self._files = StaleWeightGuard(
             self._is_wrong, lambda: self._connect().fall_behind(), lambda: self._connect().position[0]
         )
+        self._temporary = folder
         self._sources = Sources(request.words) if request.words and not number else None
         self._patches, self._sharing = ExitStack(), ExitStack()
         self._builds_same_models = False  # on all machines, so that frozen weights need no copy
@@ -143,8 +149,35 @@ class Cluster:
         self._sharing.enter_context(seeded_numpy())
         self._sharing.enter_context(common_entropy(seed))
         self._sharing.enter_context(self._hooks.active())
+        self._rewind_files(seed)
         if not self._number:
             self._patches.enter_context(self._files.active())
+
+    def _rewind_files(self, seed: int) -> None:
+        """Keep a journal of the script's files. If this run already has one, show the files as they were at its start."""
+        if self._temporary is None or (place := JournalPlace.load(self._temporary)) is None:
+            return
+        run = f"{seed:08x}"
+        if self._request.checkpoint is not None:  # all runs with this folder have the same seed
+            run = self._agree(RUN_ID, os.urandom(8)).hex()
+        journal = FileJournal(Path(place.folder, run))
+        is_writer = place.is_writer and not self._number
+        if is_writer and journal.last_save:
+            print_notice(
+                "the script starts with its files as they were when this run began; "
+                "its newer files stay untouched until it has caught up"
+            )
+        if is_writer or journal.created or journal.backups:
+            rewind = FileRewind(journal, self._progress, self._files.is_result, None if is_writer else self._temporary)
+            self._patches.enter_context(rewind.active())
+            self._files.rewind = rewind
+
+    def _progress(self) -> ScriptProgress:
+        if self._split is not None or not self._hooks.is_connected:
+            return ScriptProgress(is_member=self._split is None)
+        exchanges, _, forward = self._hooks.parts
+        is_exact = exchanges.is_exact and forward.has_all_weights
+        return ScriptProgress(exchanges.position[0], is_exact, exchanges.link.is_open)
 
     def split_loader(self) -> None:
         """Divide the batches from now on, and no longer the calls."""
@@ -242,6 +275,8 @@ class Cluster:
             raise Needless(0)
         if self._hooks.is_connected:
             self._hooks.parts[2].see_reply()
+        if self._files.rewind is not None:
+            self._files.rewind.confirm_saves()
         if now < self._news_at or self._split is not None:
             return
         self._news_at = now + NEWS_SECONDS
@@ -371,6 +406,8 @@ class Cluster:
             if is_complete:
                 with suppress(Needless):
                     forward.finish()
+        if self._files.rewind is not None and is_complete and failure is None and not stop_signals.received:
+            self._files.rewind.finish()
         self._sharing.close()
         self._patches.close()
         self._connection.close()

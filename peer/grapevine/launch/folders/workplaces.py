@@ -13,10 +13,11 @@ from itertools import count
 from pathlib import Path
 from zlib import crc32
 
+from grapevine.channel.journal_place import JOURNALS, JournalPlace
 from grapevine.channel.reached import Reached
 from grapevine.channel.variables import CLUSTER
 from grapevine.launch.folders.private_copy import PrivateCopy, save_start
-from grapevine.launch.folders.shared_folder import SharedFolder
+from grapevine.launch.folders.shared_folder import QUEUE, SharedFolder
 from grapevine.options.request import ClusterRequest
 from grapevine.system.mirror import PREFIX
 from grapevine.system.own_process import print_notice
@@ -41,6 +42,16 @@ def temporary_folder() -> Iterator[str]:
         shutil.rmtree(folder, ignore_errors=True)
 
 
+def _journal_folder(request: ClusterRequest, words: Sequence[str]) -> Path | None:
+    """Return the folder for the journals of the script's files. None: the run ends with this command, so no peer can rejoin it."""
+    if request.checkpoint is not None:
+        return Path(request.checkpoint, JOURNALS).absolute()
+    if request.seed is not None:
+        return None
+    command = "\0".join([os.environ.get(CLUSTER, request.addresses[0]), *words])
+    return Path.cwd() / f"{QUEUE}journal_{crc32(os.fsencode(command)):08x}"
+
+
 class Workplaces:
     """words: the script and its arguments. folder: the temporary one of the command. copies: for each process its private copy, or None
     if it writes the results itself."""
@@ -53,6 +64,7 @@ class Workplaces:
         self._shared: SharedFolder | None = None
         self._following: threading.Thread | None = None
         self._has_ended = threading.Event()
+        self._journals = _journal_folder(request, words)
 
     def prepare(self) -> None:
         """Make the private copies. Call this before any script starts."""
@@ -63,6 +75,9 @@ class Workplaces:
         if (shared := self._shared) is not None:
             shared.begin(self._is_stopped)
         numbers = range(1 if shared is None or shared.is_first else 0, len(self.copies))
+        if self._journals is not None:
+            with suppress(OSError):
+                JournalPlace(str(self._journals), is_writer=0 not in numbers).save(self._folder)
         if not numbers or self._is_stopped():
             return
         archive = self._folder / "start.tar" if shared is None else shared.archive
@@ -85,7 +100,11 @@ class Workplaces:
         """As `SharedFolder.finish`."""
         self._stop_following()
         has_succeeded &= not self._is_stopped()
-        return not self._shared or self._shared.finish(self.copies[0], self._is_stopped, has_succeeded=has_succeeded)
+        if self._shared and not self._shared.finish(self.copies[0], self._is_stopped, has_succeeded=has_succeeded):
+            return False
+        if has_succeeded and self._journals is not None and self._request.checkpoint is None:
+            shutil.rmtree(self._journals, ignore_errors=True)
+        return True
 
     def take_over(self, number: int) -> bool:
         """Publish the files of a further worker if its run has ended without a site. Return whether they are now the results."""

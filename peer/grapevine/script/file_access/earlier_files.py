@@ -56,6 +56,10 @@ class EarlierFiles:
         self._earlier = {label: Path(os.path.abspath(path)) for label, (path, _) in described.items()}
         self.outdated = {path for label, path in self._earlier.items() if 0 < _time_of(path) < described[label][1]}
 
+    def call_of(self, path: Path) -> int:
+        """Return the number of the call after which the script has written a file; -1 if it is unknown."""
+        return int(self._labels.get(path, "-1").split()[0])
+
     def is_needed(self, path: Path) -> bool:
         """Return whether this is a file of the interrupted run, or a folder with one."""
         return any(each.is_relative_to(path) and os.path.lexists(each) for each in self._earlier.values())

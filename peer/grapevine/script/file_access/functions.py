@@ -8,7 +8,7 @@ import os
 import shutil
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import wraps
 from types import ModuleType
 from typing import Any, Final, TypeAlias
@@ -29,6 +29,8 @@ INNER_LOAD: Final[Functions] = ((safetensors.torch, "safe_open"),)
 OPEN: Final[Functions] = ((io, "open"), (builtins, "open"))
 OPEN_DESCRIPTOR: Final[Functions] = ((os, "open"),)
 METADATA: Final[Functions] = tuple((os, name) for name in ("stat", "chmod", "utime", "listxattr") if hasattr(os, name))
+EXISTENCE: Final[Functions] = ((os, "lstat"), (os, "access"))
+LIST: Final[Functions] = ((os, "listdir"), (os, "scandir"))
 MOVE: Final[Functions] = ((os, "replace"), (os, "rename"))
 DELETE: Final[Functions] = ((os, "remove"), (os, "unlink"), (shutil, "rmtree"))
 LINK: Final[Functions] = ((os, "symlink"),)
@@ -37,6 +39,16 @@ MAKE_TEMPORARY_FOLDER: Final[Functions] = ((tempfile, "mkdtemp"),)
 
 #: The names that torch and safetensors give the arguments of a function that saves: first the content, then the path.
 SAVE_ARGUMENTS: Final = ("obj", "tensors", "f", "filename")
+#: A file is text if this many of its first bytes contain no zero.
+TEXT_BYTES: Final = 1 << 16
+
+
+def is_binary(path: Any) -> bool:
+    """Return whether this is a readable file that is not text."""
+    if os.path.isfile(path):
+        with suppress(OSError), io.FileIO(path) as file:
+            return b"\0" in file.read(TEXT_BYTES)
+    return False
 
 
 @contextmanager

@@ -20,7 +20,7 @@ from grapevine.system.mirror import original
 T = TypeVar("T")
 
 
-class _Entries:
+class Entries:
     """Works like the result of `os.scandir`."""
 
     def __init__(self, entries: Sequence[Any]) -> None:
@@ -32,7 +32,7 @@ class _Entries:
     def __next__(self) -> Any:
         return next(self._entries)
 
-    def __enter__(self) -> _Entries:
+    def __enter__(self) -> Entries:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -97,10 +97,10 @@ def _reordered(order: Callable[[Any, list[Any], Sequence[Any]], list[Any]]) -> I
         return listdir
 
     def scanning(old: Method) -> Method:
-        def scandir(path: Any = ".") -> _Entries:
+        def scandir(path: Any = ".") -> Entries:
             with old(path) as found:
                 entries = list(found)
-            return _Entries(ordered(path, entries, [entry.name for entry in entries]))
+            return Entries(ordered(path, entries, [entry.name for entry in entries]))
 
         return scandir
 

@@ -133,7 +133,7 @@ class OwnFiles:
             if {*mode} & {*"wa+"} and self._is_in_copy(file):
                 _detach(file, keeps_content="w" not in mode)
             own = self._find(file)
-            writes_result = own is None and {*mode} & {*"wax+"} and self._is_result(file)
+            writes_result = own is None and {*mode} & {*"wax+"} and self.is_result(file)
             writes_result = writes_result and (self._has_begun() or absolute_path(file) not in self._exclusive)
             if writes_result and (self._has_begun() or "a" in mode or os.path.isfile(file)):
                 own = self._copy(file, file) if {*mode} & {*"ar"} and os.path.exists(file) else self._own(file)
@@ -155,7 +155,7 @@ class OwnFiles:
         @wraps(old)
         def new(path: Any, flags: int, *args: Any, **options: Any) -> Any:
             descriptor = old(path, flags, *args, **options)
-            if flags & os.O_EXCL and self._is_result(path):
+            if flags & os.O_EXCL and self.is_result(path):
                 self._exclusive.add(absolute_path(path))
             return descriptor
 
@@ -167,7 +167,7 @@ class OwnFiles:
         @wraps(old)
         def new(*args: Any, **options: Any) -> Any:
             path = old(*args, **options)
-            if not self._has_begun() and self._is_result(path):
+            if not self._has_begun() and self.is_result(path):
                 self._exclusive.add(absolute_path(path))
             return path
 
@@ -202,12 +202,12 @@ class OwnFiles:
                 and not os.path.lexists(source)
             ):
                 return  # the process that writes the results deletes it
-            if own or ("dir_fd" not in options and self._is_result(source) and not self._release(source, is_deleting)):
+            if own or ("dir_fd" not in options and self.is_result(source) and not self._release(source, is_deleting)):
                 return
-            if target and self._has_begun() and self._is_result(target[0]) and os.path.isfile(source):
+            if target and self._has_begun() and self.is_result(target[0]) and os.path.isfile(source):
                 self._copy(source, target[0])  # a temporary file becomes a result
                 _delete(source)
-            elif target and self._has_begun() and self._is_result(target[0]) and self._is_in_copy(source):
+            elif target and self._has_begun() and self.is_result(target[0]) and self._is_in_copy(source):
                 for file in [*filter(Path.is_file, absolute_path(source).rglob("*"))]:
                     self._copy(file, absolute_path(target[0]) / file.relative_to(absolute_path(source)))
                 shutil.rmtree(source)
@@ -223,7 +223,7 @@ class OwnFiles:
 
         @wraps(old)
         def new(source: Any, target: Any, *args: Any, **options: Any) -> None:
-            if not (self._has_begun() and self._is_result(target)):
+            if not (self._has_begun() and self.is_result(target)):
                 old(source, target, *args, **options)
             elif own := self._find(absolute_path(target).parent / os.fsdecode(source)):
                 self._copy(own, target)
@@ -266,7 +266,7 @@ class OwnFiles:
         """Return whether a file is in a folder that only this process uses."""
         return is_path(path) and bool(os.fspath(path)) and is_private(place_of(path))
 
-    def _is_result(self, path: Any) -> bool:
+    def is_result(self, path: Any) -> bool:
         """Return whether a file belongs to the results of the training. Hidden, cached and temporary files do not."""
         if not is_path(path) or self._is_in_copy(path):
             return False

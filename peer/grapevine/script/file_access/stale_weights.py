@@ -11,7 +11,7 @@ import platform
 import shutil
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from functools import wraps
 from pathlib import Path
 from tempfile import mkdtemp
@@ -27,6 +27,7 @@ from grapevine.script.file_access.functions import (
     SAVE,
     SAVE_ARGUMENTS,
     by_position,
+    is_binary,
     replaced,
 )
 from grapevine.script.file_access.redirection import (
@@ -36,14 +37,13 @@ from grapevine.script.file_access.redirection import (
     place_of,
     redirected,
 )
+from grapevine.script.file_access.rewind import FileRewind
 from grapevine.script.patching import Method
 from grapevine.system.mirror import PREFIX, original
 from grapevine.system.own_process import print_notice
 
 #: The line at the end names so many files.
 MAX_NAMED: Final = 5
-#: A file is text if so many of its first bytes contain no zero.
-TEXT_BYTES: Final = 1 << 16
 #: Some file systems round the times of files to so many seconds.
 CLOCK_SECONDS: Final = 2.0
 _delete = os.unlink
@@ -51,10 +51,11 @@ _delete = os.unlink
 
 class StaleWeightGuard(OwnFiles):
     """is_wrong: returns whether the weights are wrong now. on_read: called when the script reads wrong weights. calls: returns how
-    often the script has called its models."""
+    often the script has called its models. rewind: set if a restart can rewind the script's files."""
 
     def __init__(self, is_wrong: Callable[[], bool], on_read: Callable[[], object], calls: Callable[[], int]) -> None:
         super().__init__(Path(), is_wrong, 0.0)
+        self.rewind: FileRewind | None = None
         self._is_wrong = is_wrong
         self._on_read = on_read
         self._patches: ExitStack | None = None
@@ -77,8 +78,11 @@ class StaleWeightGuard(OwnFiles):
                 self._patches.close()
             if self._has_fallen_behind:
                 self._delete_copied_buffers()
+                for path in [*self._written]:
+                    self._has_wrong_weights(path)
                 shutil.rmtree(self._folder, ignore_errors=True)
-                self._report()
+                with self._real_files():
+                    self._report()
 
     def watch(self) -> None:
         """Watch all files from now on."""
@@ -109,6 +113,13 @@ class StaleWeightGuard(OwnFiles):
         self._began_at = described["began at"]
         if not {*self._home} & {*described["home"]}:
             return
+        with self._real_files():
+            self._adopt_earlier_files(described)
+
+    def _real_files(self) -> AbstractContextManager[None]:
+        return nullcontext() if self.rewind is None else self.rewind.paused()
+
+    def _adopt_earlier_files(self, described: Mapping[str, Any]) -> None:
         self.expect(described)
         for path in sorted(self._earlier.outdated):
             print_notice(f"warning: {os.path.relpath(path)} is older than the checkpoint, so the script can't use it")
@@ -124,6 +135,8 @@ class StaleWeightGuard(OwnFiles):
                     and os.path.relpath(path) not in described["withheld"]
                 ):
                     self._forget(path)
+                    if self.rewind is not None:
+                        self.rewind.reveal(path)
         self._earlier.expect({})
         self._kept.clear()
 
@@ -157,12 +170,22 @@ class StaleWeightGuard(OwnFiles):
 
     def _target(self, path: Any) -> Any:
         """Return where a file with weights goes."""
-        if self._patches is not None and self._is_result(path):
+        if self._patches is not None and self.is_result(path):
             self._earlier.see_write(absolute_path(path))
         if self._withholds():
             return path if absolute_path(path).is_relative_to(self._folder) else self._own(path)
         self._forget(path)
         return path
+
+    def _has_wrong_weights(self, path: Any) -> bool:
+        """Return whether a file was withheld. If this peer saved the same version before its restart, use that one instead."""
+        if self._find(path) is None:
+            return False
+        path = absolute_path(path)
+        if self.rewind is None or not self.rewind.reuse(path, self._earlier.call_of(path)):
+            return True
+        self._forget(path)
+        return False
 
     def _forget(self, path: Any) -> None:
         if self._find(path) is not None:
@@ -176,7 +199,7 @@ class StaleWeightGuard(OwnFiles):
             if not self._withholds():
                 return save(content, target, *args, **options)
             name: Any = getattr(target, "name", None)
-            if self._is_result(name) and "w" in str(getattr(target, "mode", "")) and not _is_temporary(target):
+            if self.is_result(name) and "w" in str(getattr(target, "mode", "")) and not _is_temporary(target):
                 with suppress(OSError):  # the script has opened it before the fast-forward
                     os.unlink(name)
                 target = self._own(name)
@@ -193,7 +216,7 @@ class StaleWeightGuard(OwnFiles):
         @wraps(load)
         def new(source: Any, *args: Any, **options: Any) -> Any:
             is_wrong = self._buffers and isinstance(source, io.BytesIO) and _mark(source.getvalue()) in self._buffers
-            if is_wrong or self._find(source) is not None:
+            if is_wrong or self._has_wrong_weights(source):
                 self._on_read()
             return read(source, *args, **options)
 
@@ -203,16 +226,16 @@ class StaleWeightGuard(OwnFiles):
         @wraps(old)
         def new(file: Any, mode: str = "r", *args: Any, **options: Any) -> Any:
             # With an opener, the path can be that of a folder, as in `tempfile`.
-            if {*mode} & {*"wx"} and options.get("opener") is None and self._is_result(file):
+            if {*mode} & {*"wx"} and options.get("opener") is None and self.is_result(file):
                 if "b" not in mode:
                     self._forget(file)
                     return old(file, mode, *args, **options)
                 if self._buffers:
                     self._suspects.add(absolute_path(file))
                 return old(self._target(file), mode, *args, **options)
-            if (own := self._find(file)) is not None and "r" in mode:
+            if "r" in mode and self._has_wrong_weights(file):
                 self._on_read()
-            return old(own or file, mode, *args, **options)
+            return old(self._find(file) or file, mode, *args, **options)
 
         return new
 
@@ -225,12 +248,14 @@ class StaleWeightGuard(OwnFiles):
                 old(source, *rest, **options)
                 return
             inside, target = absolute_path(source), rest[0] if rest and is_path(rest[0]) else None
-            if target is not None and self._is_result(target):
+            if target is not None and self.is_result(target):
                 self._earlier.see_move(inside, absolute_path(target))
             if is_needed := self._earlier.is_needed(inside):
                 self._kept.add(inside)
             if any(path.is_relative_to(inside) for path in self._written):
                 redirect(source, *rest, **options)
+                if self.rewind is not None and target is None:
+                    self.rewind.see_deletion(inside)
                 if is_needed or not os.path.lexists(source):
                     return
                 if not os.path.isdir(source):
@@ -239,7 +264,7 @@ class StaleWeightGuard(OwnFiles):
                     return
             elif is_needed:
                 return
-            elif target is not None and self._is_result(target):
+            elif target is not None and self.is_result(target):
                 if self._withholds() and self._may_have_weights(source):  # a temporary file becomes a checkpoint
                     self._copy(source, target)
                     os.unlink(source)
@@ -268,8 +293,7 @@ class StaleWeightGuard(OwnFiles):
         """Return whether this is a binary file that was written during a fast-forward."""
         if not os.path.isfile(path) or os.path.islink(path) or os.stat(path).st_mtime < self._since:
             return False
-        with open(path, "rb") as file:
-            return b"\0" in file.read(TEXT_BYTES)
+        return is_binary(path)
 
     def link(self, old: Method) -> Method:
         return old

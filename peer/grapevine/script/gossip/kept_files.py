@@ -47,7 +47,7 @@ class KeptFiles(OwnFiles):
         return False  # a private copy may be published
 
     def _keeps(self, path: Any) -> bool:
-        if not (self._is_skipping() and self._is_result(path) and os.path.isfile(path)):
+        if not (self._is_skipping() and self.is_result(path) and os.path.isfile(path)):
             return False
         is_older = self.began_at - CLOCK_SECONDS < os.path.getmtime(path) < self._since
         if is_older and not self._has_kept:

@@ -59,6 +59,10 @@ MARK_SECONDS: Final = 1.0
 RATIO: Final = " ratio "
 
 UNLIKE_GPUS: Final = "Unlike GPUs draw different random numbers from one seed; in that case draw them on the CPU"
+OWN_CHECKPOINT: Final = (
+    "If the script has resumed from its own checkpoint, give this peer the files with which the run began, "
+    "or restart all peers from the same checkpoint"
+)
 DIFFERENT: Final = {
     "settings": "other options of its optimizer, such as the learning rate",
     "weights": (
@@ -335,7 +339,10 @@ class Exchanges:
     def _resume(self, entry: Entry, mark: Fingerprint, name: str) -> None:
         cause = "inputs" if entry.name != name else mark.difference(entry.fingerprint or mark)
         if cause:
-            raise ClusterError(OTHER_TRAINING.format(OTHER_BEGINNING[cause]), ExitCode.REFUSED)
+            advice = (
+                "If the script has resumed from its own checkpoint, a new folder for --checkpoint continues from there"
+            )
+            raise ClusterError(f"{OTHER_TRAINING.format(OTHER_BEGINNING[cause])}. {advice}", ExitCode.REFUSED)
         self.fall_behind()
         self.ask("", START)
 
@@ -514,7 +521,8 @@ class Exchanges:
                 )
             self.fall_behind()
             return entry.name == name
-        self.leave(f"has {DIFFERENT[cause]}", is_right=not has_copied, differs=True)
+        advice = f". {OWN_CHECKPOINT}" if is_first else ""
+        self.leave(f"has {DIFFERENT[cause]}{advice}", is_right=not has_copied, differs=True)
         return False
 
     def fall_behind(self) -> None:

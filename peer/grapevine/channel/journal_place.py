@@ -1,0 +1,34 @@
+"""Tells the scripts of a command where the journal of their files is (script/file_access/journal.py)."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Final, NamedTuple
+
+NAME: Final = "journal.json"
+#: The name of the folder with the journals, inside that of `--checkpoint`.
+JOURNALS: Final = ".journal"
+
+
+class JournalPlace(NamedTuple):
+    """A file in the temporary folder of the command.
+
+    Attributes:
+        folder: The absolute path of the folder with the journals.
+        is_writer: Whether the first script runs in the user's folder, and not in a private copy.
+    """
+
+    folder: str
+    is_writer: bool
+
+    def save(self, temporary: Path) -> None:
+        (temporary / NAME).write_text(json.dumps(self))
+
+    @classmethod
+    def load(cls, temporary: Path) -> JournalPlace | None:
+        """Return None if the command needs no journal."""
+        try:
+            return cls(*json.loads((temporary / NAME).read_text()))
+        except (OSError, ValueError):
+            return None

@@ -1,0 +1,394 @@
+"""Shows a restarted script its files as they were when the run began, so that it starts like the other peers did.
+
+A script that resumed from its own newest checkpoint would not match the log of the cluster. So the files that the run has created are
+hidden, and those that it has replaced come from their backups (journal.py). Nothing is moved on disk. While the script is behind,
+its changes of these files go to stand-ins, so a kill at any moment leaves the newest checkpoint in place.
+
+These patches lie below those of stale_weights.py, and never see a write of wrong weights."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial, wraps
+from os import replace, unlink  # bound at import, because the script gets patched versions
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from grapevine.script.file_access import functions
+from grapevine.script.file_access.journal import FileJournal, copy_entry, is_folder, tree
+from grapevine.script.file_access.listing_order import Entries
+from grapevine.script.file_access.redirection import is_path, place_of
+from grapevine.script.patching import Method
+from grapevine.system.mirror import in_mirror, is_private, original
+from grapevine.system.own_process import print_notice
+
+#: The limit for each set of paths.
+MAX_PATHS: Final = 100_000
+
+
+class ScriptProgress(NamedTuple):
+    """How far the script is.
+
+    Attributes:
+        calls: The number of training calls so far.
+        is_exact: Whether the weights are right.
+        is_member: Whether the script still shares its calls with the cluster.
+    """
+
+    calls: int = 0
+    is_exact: bool = True
+    is_member: bool = True
+
+
+class FileRewind:
+    """Keeps the journal of a script's files, and rewinds the changes that the journal already has.
+
+    Args:
+        journal: The journal of this run.
+        progress: Returns how far the script is.
+        is_result: Returns whether a path belongs to the results of the training.
+        private_folder: A temporary folder, if the process runs in a private copy. Such a process only reads the journal.
+    """
+
+    def __init__(
+        self,
+        journal: FileJournal,
+        progress: Callable[[], ScriptProgress],
+        is_result: Callable[[Any], bool],
+        private_folder: Path | None = None,
+    ) -> None:
+        self._journal, self._progress, self._is_result = journal, progress, is_result
+        self._is_writer = private_folder is None
+        self._scratch = (private_folder or journal.folder) / f".stand-ins-{os.urandom(8).hex()}"
+        # What the script sees in place of a path. None: the path is hidden.
+        self._view: dict[Path, Path | None] = {**dict.fromkeys(journal.created), **journal.backups}
+        self._earlier = {each for path in (*self._view, *journal.saved) for each in (path, *path.parents)}
+        self._names = {path.name for path in self._earlier}  # rules out most paths without resolving their links
+        self._last_save = journal.last_save or -1
+        self._inputs: set[Path] = set()  # what the script has read before its training, and the folders above
+        self._prepared: set[Path] = set()  # what it has created before its training
+        self._recreated: set[Path] = set()  # paths from the journal that were absent at the restart
+        self._stand_ins: dict[Path, Path] = {}
+        self._deleted: set[Path] = set()  # protected paths that the script believes to have deleted
+        self._saving: dict[Path, int] = {}
+        self._has_saved = self._has_warned = False
+        self._thread, self._pid = threading.local(), os.getpid()
+
+    @contextmanager
+    def active(self) -> Iterator[None]:
+        """Patch the file functions inside a `with` block."""
+        wrappers: dict[functions.Functions, Callable[[Method], Method]] = {
+            functions.SAVE + functions.INNER_SAVE: partial(self._wrap, self._save, functions.SAVE_ARGUMENTS, at=1),
+            functions.LOAD + functions.INNER_LOAD: partial(self._wrap, self._load, ("f", "filename")),
+            functions.OPEN: partial(self._wrap, self._open, ("file",)),
+            functions.METADATA + functions.EXISTENCE: partial(self._wrap, self._inspect, ("path",)),
+            functions.LIST: lambda old: _in_current_folder(self._wrap(self._list, (), old)),
+            functions.MOVE: partial(self._wrap, self._move, ("src", "dst")),
+            functions.DELETE: partial(self._wrap, self._delete, ("path",)),
+            functions.LINK: partial(self._wrap, self._link, ("src", "dst"), at=1),
+            functions.MAKE_FOLDER: partial(self._wrap, self._make_folder, ("path",)),
+        }
+        try:
+            with functions.replaced(wrappers):
+                yield
+        finally:
+            self._pid = 0  # the script may keep a patched function
+            self._view.clear()
+            shutil.rmtree(self._scratch, ignore_errors=True)
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Let this thread see the real files inside a `with` block."""
+        before, self._thread.is_paused = getattr(self._thread, "is_paused", False), True
+        try:
+            yield
+        finally:
+            self._thread.is_paused = before
+
+    def reveal(self, path: Path) -> None:
+        """Let the script see the real file at this path."""
+        with self.paused():
+            self._reveal(place_of(path))
+
+    def reuse(self, path: Path, call: int) -> bool:
+        """Reveal a file if this peer saved it after the same training call before its restart. Return whether it did."""
+        with self.paused():
+            if is_same := self._is_writer and self._journal.has_version(place_of(path), call):
+                self.reveal(path)
+        return is_same
+
+    def see_deletion(self, path: Path) -> None:
+        """Handle the deletion of a file that a fast-forward has withheld."""
+        with self.paused():
+            if self._is_protected(place := place_of(path)):
+                self._hide(place)
+
+    def confirm_saves(self) -> None:
+        """Record the files as complete after which the script has trained on."""
+        for place, call in [*self._saving.items()]:
+            if call < self._progress().calls:
+                del self._saving[place]
+                with self.paused(), self._journaling():
+                    self._journal.add("saved", place, call)
+
+    def finish(self) -> None:
+        """Apply the changes that were held back, because the script has completed its training."""
+        with self.paused():
+            self._release()
+            if self._has_saved:
+                for place in self._deleted:
+                    with suppress(OSError):
+                        _remove(place)
+
+    # the patched functions
+
+    def _wrap(self, handle: Method, names: tuple[str, ...], old: Method, at: int = 0) -> Method:
+        """Return a version of `old` that calls `handle`. names: of its first arguments. at: the index of its path."""
+
+        @wraps(old)
+        def new(*args: Any, **options: Any) -> Any:
+            has_descriptor = any(value is not None for name, value in options.items() if "dir_fd" in name)
+            if getattr(self._thread, "is_paused", False) or has_descriptor or len(args) <= at or not is_path(args[at]):
+                return old(*args, **options)
+            with self.paused():
+                return handle(old, *args, **options)
+
+        return functions.by_position(new, *names)
+
+    def _inspect(self, old: Method, path: Any, *args: Any, **options: Any) -> Any:
+        return old(self._visible(path), *args, **options)
+
+    def _load(self, old: Method, path: Any, *args: Any, **options: Any) -> Any:
+        loaded = old(self._visible(path), *args, **options)
+        if not self._progress().calls and len(self._inputs) < MAX_PATHS and self._is_result(path):
+            for each in (os.path.abspath(path), place_of(path), os.path.realpath(path)):
+                read = original(Path(os.fsdecode(each)))
+                self._inputs.update((read, *read.parents))
+        return loaded
+
+    def _save(self, old: Method, content: Any, path: Any, *args: Any, **options: Any) -> Any:
+        return old(content, self._target(path, is_save=True), *args, **options)
+
+    def _open(self, old: Method, path: Any, mode: str = "r", *args: Any, **options: Any) -> Any:
+        if options.get("opener") is not None:  # the path can be that of a folder, as in `tempfile`
+            return old(path, mode, *args, **options)
+        if {*mode} & {*"wx"}:
+            return old(self._target(path, is_save="b" in mode), mode, *args, **options)
+        if not {*mode} & {*"a+"}:
+            return self._load(old, path, mode, *args, **options)
+        if (visible := self._visible(path)) is not path:
+            path = self._target(path, is_save=False)
+            if path != visible and os.path.exists(visible):
+                copy_entry(Path(visible), place_of(path))
+        return old(path, mode, *args, **options)
+
+    def _list(self, old: Method, path: Any) -> Any:
+        if not self._view or isinstance(path, bytes):
+            return old(path)
+        folder = original(Path(os.path.realpath(path)))
+        found = old(path if self._view.get(folder) and os.path.isdir(path) else self._visible(path))
+        if folder not in self._earlier and folder not in self._inputs:
+            return found
+        changed = {each.name: shown for each, shown in [*self._view.items()] if each.parent == folder}
+        entries = {getattr(each, "name", each): each for each in found}
+        for other in {shown.parent for name, shown in changed.items() if shown and name not in entries}:
+            entries = {name: each for each in old(other) if (name := getattr(each, "name", each)) in changed} | entries
+        listed = [each for name, each in entries.items() if changed.get(name, True)]
+        return listed if isinstance(found, list) else Entries(listed)
+
+    def _make_folder(self, old: Method, path: Any, *args: Any, **options: Any) -> None:
+        if self._is_result(path):
+            place = place_of(path)
+            was_hidden = self._is_hidden(place)
+            self._reveal(place)
+            if not os.path.lexists(place):
+                self._record(place, is_new_folder=True)
+            elif was_hidden:
+                return
+        old(path, *args, **options)
+
+    def _link(self, old: Method, source: Any, path: Any, *args: Any, **options: Any) -> None:
+        place = place_of(path)
+        if self._is_hidden(place) and not self._is_protected(place):
+            place.unlink(missing_ok=True)
+        old(source, self._target(path, is_save=False), *args, **options)
+
+    def _delete(self, old: Method, path: Any, *args: Any, **options: Any) -> None:
+        if self._is_result(path):
+            place = place_of(path)
+            if self._is_protected(place) or original(place) in self._view:
+                self._hide(place)
+                return
+            if os.path.lexists(place):
+                self._record(place)
+        old(path, *args, **options)
+
+    def _move(self, old: Method, source: Any, target: Any, **options: Any) -> None:
+        start, end = place_of(source), place_of(target)
+        visible = place_of(self._visible(source))
+        if not os.path.lexists(visible):
+            old(self._visible(source), target, **options)
+            return
+        keeps_source = visible != start or self._is_protected(start)
+        is_simulated = keeps_source or self._is_protected(end) or self._is_hidden(end)
+        if not keeps_source and self._is_result(source):
+            self._record(start)
+        for name in [each.relative_to(visible) for each in tree(visible)]:
+            if is_folder(visible / name):
+                self._make_folder(_ensure_folder if is_simulated else id, end / name)
+            elif not self._is_hidden(start / name):
+                new = place_of(self._target(end / name, is_save=functions.is_binary(self._visible(start / name))))
+                if keeps_source:
+                    copy_entry(place_of(self._visible(start / name)), new)
+                elif is_simulated and new != end / name:
+                    _move_file(start / name, new)
+                elif is_simulated:
+                    old(start / name, new)
+        if keeps_source:
+            self._hide(start)
+        elif not is_simulated:
+            old(source, target, **options)
+        elif is_folder(start):
+            _remove(start)
+
+    # the view
+
+    def _visible(self, path: Any) -> Any:
+        """Return the path at which the script finds a file."""
+        if not self._view or os.path.basename(os.path.abspath(os.fsdecode(path))) not in self._names:
+            return path
+        key = original(place_of(path))
+        shown = self._view.get(key, key)
+        return path if shown is key else str(shown or self._scratch / "hidden" / key.name)
+
+    def _target(self, path: Any, *, is_save: bool) -> Any:
+        """Return the path at which the script writes a file. is_save: whether the file may be a checkpoint."""
+        if not self._is_result(path):
+            return path
+        place = place_of(path)
+        self._reveal(place)
+        if self._is_protected(place):
+            stand_in = self._view[original(place)] = self._stand_ins[place] = in_mirror(self._scratch, original(place))
+            self._names.add(place.name)
+            stand_in.parent.mkdir(parents=True, exist_ok=True)
+            if stand_in.is_symlink():
+                unlink(stand_in)
+            return str(stand_in)
+        if is_save and self._progress().calls and not self._is_behind() and os.getpid() == self._pid:
+            self._has_saved = True
+            self._release()
+        self._record(place, is_save=is_save)
+        return path
+
+    def _is_behind(self) -> bool:
+        progress = self._progress()
+        return not progress.is_exact or progress.calls <= self._last_save
+
+    def _is_hidden(self, place: Path) -> bool:
+        return self._view.get(original(place), place) is None
+
+    def _is_protected(self, place: Path) -> bool:
+        """Return whether a path may belong to a checkpoint that is newer than any which the script can write now."""
+        if os.getpid() != self._pid or not (self._is_writer or is_private(place)):
+            return False
+        key = original(place)
+        is_known = (key in self._earlier or key in self._inputs) and key not in self._recreated
+        return is_known and self._is_behind() and os.path.lexists(place)
+
+    def _hide(self, place: Path) -> None:
+        for each in tree(place):
+            self._view[original(each)] = None
+            self._names.add(each.name)
+            if stand_in := self._stand_ins.pop(each, None):
+                stand_in.unlink(missing_ok=True)
+        if self._is_writer or is_private(place):
+            self._deleted.add(place)
+
+    def _reveal(self, place: Path) -> None:
+        self._stand_ins.pop(place, None)
+        self._view.pop(original(place), None)
+        self._deleted -= {place, *place.parents}
+        for folder in filter(self._is_hidden, place.parents):
+            del self._view[original(folder)]
+
+    def _release(self) -> None:
+        """End the rewind: move the stand-ins to their places, and show the real files."""
+        while self._stand_ins:
+            place, stand_in = self._stand_ins.popitem()
+            self._record(place)
+            with suppress(FileNotFoundError):
+                _move_file(stand_in, place)
+        hidden = self._journal.incomplete | {*map(original, self._deleted)}
+        self._view = {path: None for path, shown in [*self._view.items()] if shown is None and path in hidden}
+
+    # the journal
+
+    def _record(self, place: Path, *, is_save: bool = False, is_new_folder: bool = False) -> None:
+        """Add a change of the disk to the journal, before it happens."""
+        journal, progress = self._journal, self._progress()
+        is_new = not os.path.lexists(place)
+        if is_new and original(place) in self._earlier:
+            self._recreated.add(original(place))
+        if not (self._is_writer and progress.is_member and os.getpid() == self._pid):
+            return
+        with self._journaling():
+            if place in self._inputs and not is_new and place not in self._prepared:
+                journal.back_up(place)
+            if not progress.calls:  # such as downloaded data, which stay visible unless the training changes them
+                if is_new and len(self._prepared) < MAX_PATHS:
+                    self._prepared.add(place)
+                return
+            created = self._prepared & {place, *place.parents} | ({place} if is_new else set())
+            for each in created:
+                if each not in journal.created and each not in journal.backups and len(journal.created) < MAX_PATHS:
+                    journal.add("created", each)
+            if is_new_folder and not progress.is_exact:
+                journal.add("incomplete", place)
+            if is_save and progress.is_exact and (place in journal.saved or len(journal.saved) < MAX_PATHS):
+                journal.add("saving", place, progress.calls)
+                self._saving[place] = progress.calls
+
+    @contextmanager
+    def _journaling(self) -> Iterator[None]:
+        """Turn an error of the journal inside a `with` block into a warning."""
+        try:
+            yield
+        except OSError as error:
+            if not self._has_warned:
+                print_notice(
+                    f"warning: can't write into {self._journal.folder.parent}: {error.strerror}. "
+                    "If the script resumes from its own checkpoint, this peer can't rejoin after a restart"
+                )
+            self._has_warned = True
+
+
+def _in_current_folder(list_folder: Method) -> Method:
+    return wraps(list_folder)(lambda path=".": list_folder(path))
+
+
+def _ensure_folder(path: Path) -> None:
+    path.mkdir(exist_ok=True)
+
+
+def _move_file(source: Path, target: Path) -> None:
+    try:
+        replace(source, target)
+    except OSError:  # they are on different file systems
+        if source.is_symlink():
+            target.unlink(missing_ok=True)
+            target.symlink_to(source.readlink())
+        else:
+            copy_entry(source, target)
+        unlink(source)
+
+
+def _remove(path: Path) -> None:
+    for each in reversed(tree(path)):
+        if is_folder(each):
+            each.rmdir()
+        else:
+            unlink(each)

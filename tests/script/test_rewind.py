@@ -1,0 +1,297 @@
+"""Tests that a script which resumes from its own checkpoint rejoins its run, and that the newest checkpoint survives this."""
+
+from __future__ import annotations
+
+import glob
+import os
+import re
+import shutil
+import tempfile
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import pytest
+import torch
+from safetensors.torch import load_file, save_file
+
+from grapevine.script.file_access.journal import EVENTS, FileJournal
+from grapevine.script.file_access.rewind import FileRewind, ScriptProgress
+from grapevine.script.file_access.stale_weights import StaleWeightGuard
+from tests.ports import free_address
+from tests.script.machines import Start
+from tests.script.scripts.open_end import OpenEnd
+
+
+class Peer(ExitStack):
+    """One start of a script. To leave the `with` block is like a kill."""
+
+    def __init__(self, run: str = "first") -> None:
+        super().__init__()
+        self.calls, self.is_exact = 0, True
+        self.guard = StaleWeightGuard(lambda: not self.is_exact, self.fall_behind, lambda: self.calls)
+        journal = FileJournal(Path(".journal", run).absolute())
+        self.rewind = FileRewind(journal, lambda: ScriptProgress(self.calls, self.is_exact), self.guard.is_result)
+        self.guard.rewind = self.rewind
+        self.enter_context(self.rewind.active())
+        self.enter_context(self.guard.active())
+
+    def fall_behind(self) -> None:
+        self.is_exact = False
+        self.guard.begin()
+
+    def train(self, save: Callable[[int], object], first: int, last: int) -> None:
+        for epoch in range(first, last + 1):
+            self.calls += 1
+            self.rewind.confirm_saves()
+            save(epoch)
+
+
+@pytest.fixture(autouse=True)
+def in_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def in_place(epoch: int) -> None:
+    torch.save(epoch, "last.pt")
+
+
+def renamed(epoch: int) -> None:
+    with open("last.tmp", "wb") as file:
+        torch.save(epoch, file)
+    os.replace("last.tmp", "last.pt")
+
+
+def rotated(epoch: int) -> None:
+    if os.path.exists("last.pt"):
+        os.rename("last.pt", "previous.pt")
+    in_place(epoch)
+
+
+def through_temporary_file(epoch: int) -> None:
+    with tempfile.NamedTemporaryFile(delete=False) as file:
+        torch.save(epoch, file)
+    shutil.move(file.name, "last.pt")
+
+
+def numbered(epoch: int) -> None:
+    os.makedirs("out", exist_ok=True)
+    torch.save(epoch, f"out/{epoch}.pt")
+
+
+def pruned_by_name(epoch: int) -> None:
+    numbered(epoch)
+    if epoch > 1:
+        os.remove(f"out/{epoch - 1}.pt")
+
+
+def pruned_by_glob(epoch: int) -> None:
+    numbered(epoch)
+    for old in sorted(Path("out").glob("*.pt"))[:-1]:
+        old.unlink()
+
+
+def linked(epoch: int) -> None:
+    pruned_by_name(epoch)
+    Path("last.pt").unlink(missing_ok=True)
+    os.symlink(f"out/{epoch}.pt", "last.pt")
+
+
+def with_pointer(epoch: int) -> None:
+    pruned_by_name(epoch)
+    Path("latest").write_text(f"out/{epoch}.pt")
+
+
+def in_folder(epoch: int, staging: str = "") -> None:
+    os.makedirs(folder := staging or f"out/{epoch}")
+    save_file({"epoch": torch.tensor(epoch)}, f"{folder}/model.safetensors")
+    Path(folder, "state.json").write_text(str(epoch))
+    if staging:
+        os.rename(staging, f"out/{epoch}")
+    for old in sorted(os.listdir("out"))[:-1]:
+        shutil.rmtree(f"out/{old}")
+
+
+def load_last() -> int:
+    return int(torch.load("last.pt")) if os.path.exists("last.pt") else 0
+
+
+def load_numbered() -> int:
+    return int(torch.load(max(found))) if (found := glob.glob("out/*.pt")) else 0
+
+
+def load_pointer() -> int:
+    return int(torch.load(Path("latest").read_text())) if Path("latest").is_file() else 0
+
+
+def load_folder() -> int:
+    if not os.path.isdir("out"):
+        return 0
+    folder = max(each for each in Path("out").iterdir() if each.is_dir())
+    epoch = int(load_file(folder / "model.safetensors")["epoch"])
+    assert (folder / "state.json").read_text() == str(epoch)
+    return epoch
+
+
+class Style(NamedTuple):
+    save: Callable[[int], None]
+    resume: Callable[[], int]
+
+
+STYLES: Final = {
+    **{save.__name__: Style(save, load_last) for save in (in_place, renamed, rotated, through_temporary_file, linked)},
+    **{save.__name__: Style(save, load_numbered) for save in (numbered, pruned_by_name, pruned_by_glob)},
+    "with_pointer": Style(with_pointer, load_pointer),
+    "in_folder": Style(in_folder, load_folder),
+    "in_renamed_folder": Style(lambda epoch: in_folder(epoch, "out/staging"), load_folder),
+}
+
+
+@pytest.mark.parametrize("is_exact", [True, False], ids=["replay", "fast-forward"])
+@pytest.mark.parametrize("start", [0, 1], ids=["new", "resumed"])
+@pytest.mark.parametrize("style", STYLES)
+def test_a_restart_begins_like_the_run_and_keeps_the_newest_checkpoint(style: str, start: int, is_exact: bool) -> None:
+    save, resume = STYLES[style]
+    if start:
+        save(start)
+    with Peer() as peer:
+        peer.train(save, resume() + 1, 4)
+    for killed_at in range(start, 7):
+        with Peer() as peer:
+            assert resume() == start
+            if not is_exact:
+                peer.fall_behind()
+            peer.train(save, start + 1, killed_at)
+        with Peer("after all peers have stopped"):
+            assert resume() == (max(4, killed_at) if is_exact else 4)
+    with Peer() as peer:
+        assert resume() == start
+        if not is_exact:
+            peer.fall_behind()
+        peer.train(save, start + 1, 7)
+        peer.is_exact = True
+        peer.train(save, 8, 9)
+        peer.rewind.finish()
+    assert resume() == 9
+    assert len(glob.glob("out/*")) <= 1 or style == "numbered"
+
+
+@pytest.mark.parametrize("is_complete", [True, False])
+def test_a_best_model_from_before_the_restart_is_used_if_it_is_complete(is_complete: bool) -> None:
+    with Peer() as peer:
+        peer.train(lambda _: torch.save("right", "best.pt"), 1, 1)
+        if is_complete:
+            peer.train(in_place, 2, 2)
+    with Peer() as peer:
+        peer.fall_behind()
+        peer.train(lambda _: torch.save("wrong", "best.pt"), 1, 1)
+        peer.is_exact = True
+        assert (torch.load("best.pt"), peer.is_exact) == (("right", True) if is_complete else ("wrong", False))
+
+
+def test_downloaded_data_stay_visible_and_a_new_run_replaces_the_journal() -> None:
+    with Peer() as peer:
+        Path("data.bin").write_bytes(b"\0")
+        peer.train(in_place, 1, 2)
+    with Path(".journal/first", EVENTS).open("a") as events:
+        events.write('\n["sav')
+    with Peer():
+        assert glob.glob("*") == ["data.bin"]
+    with Peer("second") as peer:
+        peer.train(in_place, load_last() + 1, 4)
+    with Peer("second"):
+        assert load_last() == 2
+    assert os.listdir(".journal") == ["second"]
+
+
+def test_the_script_saves_also_if_the_journal_cannot_be_written(capfd: pytest.CaptureFixture[str]) -> None:
+    Path(".journal").touch()
+    with Peer() as peer:
+        peer.train(in_place, 1, 2)
+    assert load_last() == 2
+    assert capfd.readouterr().err.count("can't rejoin after a restart") == 1
+
+
+#: It does not save its random generator, so its result shows from which step it has resumed.
+RESUMING: Final = """
+import os, time, torch
+from tests.script.scripts import open_end
+
+torch.manual_seed(0)
+model, step = torch.nn.Linear(4, 1), 0
+model.register_forward_pre_hook(lambda _, inputs: time.sleep(float(os.environ.get("PAUSE", 0.004)) * len(inputs[0])))
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+if os.path.exists("last.pt"):
+    weights, step = torch.load("last.pt")
+    model.load_state_dict(weights)
+print("begins at", step)
+while not open_end.has_ended(step):
+    optimizer.zero_grad()
+    (model(torch.randn(16, 4)) - torch.randn(16, 1)).square().mean().backward()
+    optimizer.step()
+    step += 1
+    torch.save((model.state_dict(), step), "last.tmp")
+    os.replace("last.tmp", "last.pt")
+    print("saved", step)
+"""
+
+
+def resumable_folders(*names: str) -> list[Path]:
+    weights = torch.nn.Linear(4, 1).state_dict()
+    for name in names:
+        os.mkdir(name)
+        Path(name, "train.py").write_text(RESUMING)
+        torch.save((weights, 100), f"{name}/last.pt")
+    return [Path(name).absolute() for name in names]
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.parametrize("options", [(), ("--checkpoint", "saved", "--local", "2")], ids=["plain", "checkpoint"])
+def test_the_first_host_rejoins(options: tuple[str, ...], machine: Start, open_end: OpenEnd) -> None:
+    home, other, alone = resumable_folders("a", "b", "alone")
+    words = "run", "--metrics-port", "-1", "--join", free_address(), *options, "train.py"
+    first = machine(*words, folder=home)
+    first.wait_for("as peer")
+    second = machine(*words, folder=other)
+    first.wait_for("^saved", count=3)
+    second.wait_for(f"^saved {torch.load(home / 'last.pt')[1] + 5}")
+    while torch.load(other / "last.pt")[1] == 100:  # until it has the right weights
+        second.wait_for_more("^saved", 1)
+    first.kill()
+    newest = torch.load(home / "last.pt")[1]
+    first = machine(*words, folder=home)
+    assert first.wait_for(r"begins at \d+") == "begins at 100"
+    while (step := torch.load(home / "last.pt")[1]) == newest:
+        first.wait_for_more("^saved", 1)
+    assert step > newest
+    open_end.end()
+    assert not re.search("left the cluster|Traceback", first.finish() + second.finish())
+    machine("train.py", folder=alone, PAUSE="0").finish()
+    torch.testing.assert_close(torch.load(home / "last.pt"), torch.load(alone / "last.pt"))
+    assert not [*home.glob(".grapevine*")]
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.parametrize("has_checkpoint", [False, True])
+def test_all_peers_restart(has_checkpoint: bool, machine: Start, open_end: OpenEnd) -> None:
+    """The run continues from the checkpoint of Grapevine if there is one, and otherwise from that of the script."""
+    home, alone = resumable_folders("a", "alone")
+    options = "--checkpoint", "saved", "--checkpoint-every", "0.2" if has_checkpoint else "3000"
+    words = "run", "--metrics-port", "-1", "--local", "1", *options, "train.py"
+    first = machine(*words, folder=home)
+    first.wait_for("^saved", count=3)
+    while has_checkpoint and not [*home.glob("saved/script-*.ckpt")]:
+        first.wait_for_more("^saved", 1)
+    first.kill()
+    if not has_checkpoint:
+        shutil.copy(home / "last.pt", alone)
+    newest = torch.load(home / "last.pt")[1]
+    again = machine(*words, folder=home)
+    again.wait_for(f"^saved {newest + 3}")
+    open_end.end()
+    again.finish()
+    machine("train.py", folder=alone, PAUSE="0").finish()
+    torch.testing.assert_close(torch.load(home / "last.pt"), torch.load(alone / "last.pt"))
