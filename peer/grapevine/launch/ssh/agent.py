@@ -20,6 +20,7 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Final
 
+from grapevine.channel.journal_place import JOURNALS
 from grapevine.channel.variables import HOLD, STEPS
 from grapevine.launch.folders.shared_folder import QUEUE
 from grapevine.launch.local.gpus import find_gpus
@@ -129,6 +130,8 @@ class Agent:
                 self._process.wait(END_SECONDS)
         if self._owns_checkpoints and self._checkpoints is not None:
             with suppress(OSError):
+                if os.listdir(self._checkpoints) == [JOURNALS]:
+                    shutil.rmtree(self._checkpoints / JOURNALS)
                 self._checkpoints.rmdir()  # only if it is empty
 
     def _send(self, message: Message, data: bytes = b"") -> None:
