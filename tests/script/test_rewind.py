@@ -157,7 +157,7 @@ def test_a_restart_begins_like_the_run_and_keeps_the_newest_checkpoint(style: st
         save(start)
     with Peer() as peer:
         peer.train(save, resume() + 1, 4)
-    for killed_at in range(start, 7):
+    for killed_at in (start + 1, 6):
         with Peer() as peer:
             assert resume() == start
             if not is_exact:

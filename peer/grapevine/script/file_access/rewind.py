@@ -21,13 +21,15 @@ from typing import Any, Final, NamedTuple
 from grapevine.script.file_access import functions
 from grapevine.script.file_access.journal import FileJournal, copy_entry, is_folder, tree
 from grapevine.script.file_access.listing_order import Entries
-from grapevine.script.file_access.redirection import is_path, place_of
+from grapevine.script.file_access.redirection import CHECKPOINTS, is_path, place_of
 from grapevine.script.patching import Method
 from grapevine.system.mirror import in_mirror, is_private, original
 from grapevine.system.own_process import print_notice
 
 #: The limit for each set of paths.
 MAX_PATHS: Final = 100_000
+#: A script may read all its samples at its start. After this many files, only those named like checkpoints are recorded.
+MAX_OTHER_INPUTS: Final = 10_000
 
 
 class ScriptProgress(NamedTuple):
@@ -164,9 +166,11 @@ class FileRewind:
 
     def _load(self, old: Method, path: Any, *args: Any, **options: Any) -> Any:
         loaded = old(self._visible(path), *args, **options)
-        if not self._progress().calls and len(self._inputs) < MAX_PATHS and self._is_result(path):
-            for each in (os.path.abspath(path), place_of(path), os.path.realpath(path)):
-                read = original(Path(os.fsdecode(each)))
+        name = os.fsdecode(path)
+        limit = MAX_PATHS if name.endswith(CHECKPOINTS) else MAX_OTHER_INPUTS
+        if not self._progress().calls and len(self._inputs) < limit and "site-packages" not in name:
+            for each in {os.path.abspath(name), str(place_of(name)), os.path.realpath(name)}:
+                read = original(Path(each))
                 self._inputs.update((read, *read.parents))
         return loaded
 
@@ -233,7 +237,7 @@ class FileRewind:
         if not os.path.lexists(visible):
             old(self._visible(source), target, **options)
             return
-        keeps_source = visible != start or self._is_protected(start)
+        keeps_source = visible != start or (self._is_result(source) and self._is_protected(start))
         is_simulated = keeps_source or self._is_protected(end) or self._is_hidden(end)
         if not keeps_source and self._is_result(source):
             self._record(start)
