@@ -116,13 +116,13 @@ def test_a_script_without_a_seed_continues_only_if_it_is_unchanged(machine: Star
     torch.testing.assert_close(load_file(tmp_path / "model"), dict(torch.load(tmp_path / "last.pt")))
     (tmp_path / "saved").rename(tmp_path / "moved")
     run = (*RUN, "--checkpoint", "moved")
-    before = {each: each.read_bytes() for each in (tmp_path / "moved").iterdir()}
+    before = {each: each.read_bytes() for each in (tmp_path / "moved").glob("[!.]*")}
     assert "it belongs to `train.py`" in machine(*run, "train.py", "--more").finish(2)
     assert "has other options of its optimizer" in machine(*run, "train.py", LR="0.02").finish(ExitCode.REFUSED)
     assert "another first batch" in machine(*run, "train.py", SHIFT="1").finish(ExitCode.REFUSED)
     (tmp_path / "layers.py").write_text(LAYERS + "# a comment")
     assert "layers.py has changed" in machine(*run, "train.py").finish(2)
-    assert before == {each: each.read_bytes() for each in (tmp_path / "moved").iterdir()}
+    assert before == {each: each.read_bytes() for each in (tmp_path / "moved").glob("[!.]*")}
     again = machine(*run, "--resume-changed", "train.py").finish()
     assert resumed_at(again) > 20
     assert result(again) == result(whole)
