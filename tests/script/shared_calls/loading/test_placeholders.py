@@ -102,7 +102,10 @@ def test_a_growing_cache_is_named() -> None:
 
 
 class Origin:
-    call = num_uses = 0
+    num_uses = 0
+
+    def combined(self, other: Origin) -> Origin:
+        return self
 
     def see_use(self) -> bool:
         self.num_uses += 1

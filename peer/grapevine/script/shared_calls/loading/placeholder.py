@@ -42,11 +42,10 @@ _LOGGED_READS: Final = frozenset({*METHODS, *FUNCTIONS})
 
 
 class Origin(Protocol):
-    """The skipped batch from which a placeholder was computed."""
+    """The skipped batches from which a placeholder was computed."""
 
-    @property
-    def call(self) -> int:
-        """The number of training forward passes before the batch."""
+    def combined(self, other: Any) -> Origin:
+        """Return the origin of a tensor that was computed from both."""
 
     def see_use(self) -> bool:
         """Handle a use of the values, and return whether the script's own code makes it. Raises after the fast-forward."""
@@ -76,7 +75,9 @@ class Placeholder(Tensor):
             return result
         if name in _CONVERSIONS and type(inputs[0]) is not Placeholder:
             return result
-        origin = min((each.skipped_batch for each in placeholders), key=lambda each: each.call)
+        origin = placeholders[0].skipped_batch
+        for other in placeholders[1:]:
+            origin = origin.combined(other.skipped_batch)
         if not origin.see_use():
             return result
         if _selects(name, args):
@@ -86,9 +87,9 @@ class Placeholder(Tensor):
         elif not results and name != "backward" and (name not in _LOGGED_READS or inputs[0].nbytes > SMALL_BYTES):
             origin.reject(f"the script reads its batches with {name}()")
         for each in results:
-            if type(each) is Placeholder or not each.dim():
+            if not each.dim():
                 continue
-            if not any(each is other for other in inputs) and type(each) is Tensor:
+            if type(each) is Placeholder or (type(each) is Tensor and not any(each is given for given in inputs)):
                 mark(each, origin)
             elif name != "broadcast_tensors" and not _is_small(each):
                 origin.reject("the script copies its batches into another large tensor")

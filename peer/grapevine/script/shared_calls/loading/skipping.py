@@ -40,7 +40,7 @@ KEEPS_BATCHES: Final = "the script keeps its batches and uses them later"
 _HEADER: Final = struct.Struct("<II")  # the key and the checksum of a batch
 
 
-@dataclass
+@dataclass(eq=False)
 class LoaderHistory:
     """What is known about all DataLoaders with the same kind of dataset and batch size.
 
@@ -198,7 +198,7 @@ class Skipping:
         exchanges = self.exchanges
         if history.num_skipped >= history.next_check or not self.would_skip(history):
             return None
-        origin = SkippedBatch(self, history, exchanges.position[0], exchanges.status.loaded)
+        origin = SkippedBatches(self, {history: exchanges.position[0]}, exchanges.status.loaded)
         try:
             changes = dict(decode(logged.changes))
             batch = decode(logged.outline, history.classes or {}, partial(mark, origin=origin))
@@ -260,28 +260,32 @@ class Skipping:
             )
 
 
-class SkippedBatch(NamedTuple):
+class SkippedBatches(NamedTuple):
     """The origin of placeholders.
 
     Attributes:
-        call: The number of training forward passes before the batch.
+        calls: For each loader, the number of training forward passes before its oldest batch.
         loaded: Where the script had last loaded a state. This identifies the fast-forward.
     """
 
     skipping: Skipping
-    history: LoaderHistory
-    call: int
+    calls: dict[LoaderHistory, int]
     loaded: Position
+
+    def combined(self, other: SkippedBatches) -> SkippedBatches:
+        older = {history: min(call, self.calls.get(history, call)) for history, call in other.calls.items()}
+        return SkippedBatches(self.skipping, self.calls | older, min(self.loaded, other.loaded))
 
     def see_use(self) -> bool:
         exchanges = self.skipping.exchanges
-        self.history.max_age = max(self.history.max_age, exchanges.position[0] - self.call)
-        if exchanges.status.loaded != self.loaded or self.history.max_age > MAX_AGE:
-            self.reject(KEEPS_BATCHES)
+        for history, call in self.calls.items():
+            history.max_age = max(history.max_age, exchanges.position[0] - call)
+            if exchanges.status.loaded != self.loaded or history.max_age > MAX_AGE:
+                self.reject(KEEPS_BATCHES)
         return not (exchanges.depth or exchanges.is_nested)
 
     def reject(self, reason: str) -> NoReturn:
-        self.skipping.reject(self.history, reason)
+        self.skipping.reject(min(self.calls, key=self.calls.__getitem__), reason)
 
 
 @contextmanager
