@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, ClassVar
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -19,7 +20,7 @@ from torch import Tensor
 from grapevine.launch.tasks.launcher import Launcher
 from grapevine.launch.tasks.observer import Observer
 from grapevine.launch.tasks.results import Results
-from grapevine.launch.tasks.up import LocalRun, _final_error
+from grapevine.launch.tasks.up import MAX_UNANSWERED, LocalRun, _final_error
 from grapevine.monitoring.report.observation import Observation
 from grapevine.monitoring.report.report import SIZES, Run, make_report, write_report
 from grapevine.monitoring.terminal.live import ProgressView, summary
@@ -105,6 +106,24 @@ async def test_an_incomplete_snapshot_changes_no_model_and_is_not_in_the_mean() 
     assert (await watching.observe(evaluator, background)).loss == 10.0  # type: ignore[arg-type]
     assert watching.answered == [0]
     assert watching.models.tolist() == [[5.0, 5.0], [3.0, 3.0]]
+
+
+async def test_a_run_continues_if_all_peers_are_late_with_their_status() -> None:
+    """That happens on a busy machine. The peers are lost only if they do not send their models either."""
+    watching = observer([client := Client(1.0)])
+    watching.statuses, watching.unanswered[0] = [None], MAX_UNANSWERED
+    await watching.fetch()
+    assert watching.answered == [0]
+
+    config = validated({"save": "none"})
+    view = ProgressView(Console(quiet=True), config)
+    run = LocalRun(Results(config, view), view)
+    run.launcher.children.append(Mock(peer=0, ended=False))
+    assert not run._all_finished(watching)
+
+    client.num_sent = 0
+    with pytest.raises(PeerUnreachable):
+        await watching.fetch()
 
 
 async def test_an_error_of_the_task_during_an_evaluation_is_reported_in_one_sentence() -> None:

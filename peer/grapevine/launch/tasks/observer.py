@@ -53,10 +53,11 @@ class Observer:
         Return how many seconds after the beginning of the training the models were fetched, and the mean round of the peers. If there is a
         parameter server, the second value is the round of the parameter server."""
         fetched_at = [0.0] * len(self.clients)
+        has_status = any(status is not None for status in self.statuses)
 
         async def fetch(i: int) -> int:
-            if i < len(self.statuses) and self.statuses[i] is None:
-                # Request no model until the peer answers a status request again.
+            if has_status and self.statuses[i] is None:
+                # Request no model until the peer answers a status request again. If none has answered, this machine may only be busy.
                 raise PeerUnreachable(f"peer {i} does not answer")
             round = await self.clients[i].snapshot(self._incoming[i], timeout=timeout)
             # Copied only when it is complete, so `models` never has a part of a model.

@@ -337,7 +337,7 @@ class LocalRun:
 
     def _all_finished(self, observer: Observer) -> bool:
         """Return whether all running peers have finished their training. Peers that have not answered for a long time are ignored."""
-        if not observer.statuses:
+        if all(status is None for status in observer.statuses):
             return False
         running = [child.peer for child in self.launcher.children if not child.ended]
         statuses = [observer.statuses[peer] for peer in running if observer.unanswered[peer] < MAX_UNANSWERED]
