@@ -66,6 +66,52 @@ def test_a_straggler_that_pauses_has_equal_weights(machine: Start, open_end: Ope
     assert_trained(machine, "float32", first, slow)
 
 
+#: The machine with the argument "misses" does not get its fourth compressed gradient. With this learning rate, the exact gradient changes
+#: its weights by less than the tolerance of a fingerprint.
+MISSING = """
+import sys, zlib, torch
+from grapevine.script.shared_calls.exchanges import Exchanges
+from tests.script.scripts import emulation, open_end
+
+add_up, num_sums = Exchanges.try_to_add_up, 0
+
+def lossy_add_up(exchanges, total):
+    global num_sums
+    vector, has_own = add_up(exchanges, total)
+    if vector is not None and " first" not in total.name:
+        num_sums += 1
+        print("sum", num_sums)
+        if num_sums == 4 and sys.argv[1] == "misses":
+            vector = None
+    return vector, has_own
+
+Exchanges.try_to_add_up = lossy_add_up
+torch.manual_seed(0)
+model = torch.nn.Sequential(torch.nn.Linear(200, 200), emulation.Slow())
+optimizer = torch.optim.SGD(model.parameters(), 1e-4)
+for step in open_end.steps():
+    optimizer.zero_grad()
+    model(torch.randn(16, 200)).square().mean().backward()
+    optimizer.step()
+print("RESULT", 0, zlib.crc32(model[0].weight.detach().numpy().data))
+"""
+
+
+@pytest.mark.parametrize("roles", [("misses", "gets"), ("gets", "misses")], ids=["leader", "follower"])
+def test_a_missed_sum_is_repaired_however_small_its_effect(
+    roles: tuple[str, str], machine: Start, open_end: OpenEnd, tmp_path: Path
+) -> None:
+    (tmp_path / "train.py").write_text(MISSING)
+    words = *RUN, "--join", free_address(), "--min-peers", "2", "train.py"
+    (leader := machine(*words, roles[0])).wait_for("as peer")
+    follower = machine(*words, roles[1])
+    for each in (leader, follower):
+        each.wait_for("^sum 10$")
+    open_end.end()
+    assert result(leader) == result(follower)
+    assert "different" not in leader.output + follower.output
+
+
 def test_bfloat16_continues_from_a_checkpoint(machine: Start, open_end: OpenEnd) -> None:
     words = *RUN, "--local", "2", "--checkpoint", "saved", "--checkpoint-every", "0", WIDE, "bfloat16"
     (killed := machine(*words)).wait_for(COMPRESSED, count=15)

@@ -1,6 +1,8 @@
 """`--compress` for shared calls: two small sums (allreduce/low_rank.py) stand for the all-reduce of the gradients.
 
-Both are ordinary sums, so each has backup workers. If one is lost, the machine computes the exact gradient of all rows instead."""
+Both are ordinary sums, so each has backup workers. If one is lost, the machine computes the exact gradient of all rows instead.
+Its weights then differ from those of the machines that have got the sum, often by less than the fingerprint of a call can show. So the
+fingerprint of its next sum reports the loss, and recovery/healing.py makes the weights equal again."""
 
 from __future__ import annotations
 
@@ -17,7 +19,8 @@ from torch.optim import LBFGS, Optimizer
 
 from grapevine.allreduce.low_rank import LowRank
 from grapevine.options.request import COMPRESS_RATIO
-from grapevine.protocols.shared_calls.messages import SMALL_BYTES
+from grapevine.protocols.shared_calls.fingerprints import TOLERANCE, Fingerprint
+from grapevine.protocols.shared_calls.messages import SMALL_BYTES, Position
 from grapevine.script.devices.transfers import upload
 from grapevine.script.shared_calls.exchanges import RATIO, Exchanges, Sum
 from grapevine.script.shared_calls.reduction.gradient_layout import GRAD, Gradients, Layout
@@ -25,6 +28,9 @@ from grapevine.script.shared_calls.tensors.call_context import Precision
 
 #: Residuals are dropped if none of so many last sums has used them, for instance those of an earlier model.
 MAX_AGE: Final = 32
+#: The values of `Fingerprint.weights` in a second sum. Their difference is so slight that it is repaired as drift, without a message.
+IN_SYNC: Final = (1.0,)
+AFTER_LOST_SUM: Final = (1.0 + 2 * TOLERANCE,)
 
 
 def planned_bytes(parameters: Sequence[Tensor], ratio: float) -> int:
@@ -52,6 +58,7 @@ class Compressing:
         self._codecs: dict[object, tuple[int, LowRank]] = {}  # each with the number of its last sum
         self._num_sums = self._phase = 0
         self._needs_exact = False
+        self._lost_at: Position = ()  # of the last sum, if it was lost
 
     def see_step(self, optimizer: Optimizer) -> None:
         """Each phase of a training has its own residuals, because a GAN discards what its generator's pass gives the discriminator.
@@ -104,6 +111,7 @@ class Compressing:
         ) -> tuple[Tensor | None, bool]:
             total = whole._replace(
                 name=f"{whole.name} {word}{RATIO}{exchanges.ratio:g}",
+                fingerprint=self._fingerprint(whole) if num_flags else whole.fingerprint,
                 size=size + num_flags,
                 fill=partial(fill, write, size),
                 num_exact=num_flags and codec.num_exact + num_flags,
@@ -131,6 +139,7 @@ class Compressing:
                     for each, flag in zip(layout.parameters, vector[second:].tolist(), strict=True)
                 ]
                 codec.read_second(upload(vector, device), targets, is_finite=math.isfinite(vector.sum()))
+        self._lost_at = exchanges.position if vector is None and exchanges.is_exact else ()
         if vector is None:
             if not exchanges.is_exact:
                 return False
@@ -140,6 +149,11 @@ class Compressing:
             targets = [*map(gradients.get, layout.parameters)]
         _add_to_grad(layout.parameters, targets)
         return True
+
+    def _fingerprint(self, whole: Sum) -> Fingerprint:
+        """Report a lost sum, unless this machine has loaded a state since then, or a repair follows this step anyway."""
+        needs_repair = self._lost_at > self._exchanges.status.loaded and self._exchanges.drift.source is None
+        return whole.fingerprint._replace(weights=AFTER_LOST_SUM if needs_repair else IN_SYNC)
 
 
 def _add_to_grad(parameters: Sequence[Tensor], gradients: Sequence[Tensor | None]) -> None:
