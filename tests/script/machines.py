@@ -23,6 +23,7 @@ from typing import Any, Final, NoReturn
 from grapevine.launch.tasks.forkserver import context
 from grapevine.protocols.shared_calls.log import NEAR_ENTRIES, NEAR_SECONDS
 from grapevine.system.own_process import exit_at_once
+from tests.script import steady_planner
 
 PATIENCE_SECONDS: Final = 100.0
 
@@ -114,12 +115,13 @@ def _enter(words: list[str], folder: Path, log: Path, variables: Mapping[str, st
             os.dup2(file.fileno(), number)
     if words[0] == sys.executable:
         os.execve(words[0], words, variables)
+    steady_planner.install()
     subprocess.Popen = _Forked  # type: ignore[misc]
     if words[0] in ("run", "grapevine"):
         words = words[words[0] == "grapevine" :]
-        _run(lambda: runpy.run_module("grapevine", run_name="__main__"), ["grapevine", *words], variables)
+        run_as_program(lambda: runpy.run_module("grapevine", run_name="__main__"), ["grapevine", *words], variables)
     sys.path.insert(0, str(Path(words[0]).resolve().parent))
-    _run(lambda: runpy.run_path(words[0], run_name="__main__"), words, variables)
+    run_as_program(lambda: runpy.run_path(words[0], run_name="__main__"), words, variables)
 
 
 def _become_host(namespace: str) -> None:
@@ -130,7 +132,7 @@ def _become_host(namespace: str) -> None:
     socket.sethostname(namespace)
 
 
-def _run(main: Callable[[], object], words: Sequence[str], variables: Mapping[str, str]) -> NoReturn:
+def run_as_program(main: Callable[[], object], words: Sequence[str], variables: Mapping[str, str]) -> NoReturn:
     """Run a function as if it were the program of a new process."""
     code = 1
     try:
@@ -179,4 +181,4 @@ class _Forked(subprocess.Popen[Any]):
         for number in {*range(3, 1024)} - {*rest[3]}:
             os.closerange(number, number + 1)
         os.chdir(rest[4] or ".")
-        _run(lambda: exec(args[3], {}), ["-c", *args[4:]], rest[5])
+        run_as_program(lambda: exec(args[3], {}), ["-c", *args[4:]], rest[5])

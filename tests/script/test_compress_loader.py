@@ -14,6 +14,7 @@ from grapevine.channel.shared_batches import Ready
 from grapevine.script.shared_batches.shared_loop import SplitLoop
 from tests.ports import free_address
 from tests.script.machines import Start
+from tests.script.shared_batches.commands import PATIENT
 from tests.script.shared_calls.imagined import SCRIPTS
 from tests.script.test_compress import COMPRESSED, RUN, result
 
@@ -24,7 +25,7 @@ SCRIPT = str(SCRIPTS / "wide_loader.py")
 
 @pytest.mark.parametrize(("option", "dtype"), [("--split=loader", "float32"), ("--whole-batches", "bfloat16")])
 def test_two_machines_keep_equal_weights(machine: Start, option: str, dtype: str) -> None:
-    words = *RUN, option, "--join", free_address(), "--min-peers", "2", SCRIPT, dtype
+    words = PATIENT, *RUN, option, "--join", free_address(), "--min-peers", "2", SCRIPT, dtype
     (first := machine(*words)).wait_for("waiting")
     second = machine(*words)
     loss, weights = result(first)

@@ -16,6 +16,7 @@ import pytest
 
 from tests import forks
 from tests.ports import free_address
+from tests.script import steady_planner
 from tests.script.group_of_one import torchrun_agent
 from tests.script.machines import Machine, Start
 from tests.script.scripts.open_end import OpenEnd
@@ -71,7 +72,7 @@ def alone_and_shared(
     path = str(SCRIPTS / f"{script}.py")
     alone = start_in(machine, folder / "alone", path, *arguments, PAUSE="0").finish(seconds=LIMIT_SECONDS)
     words = *RUN, "--local", "2", "--log-dir", "logs", path, *arguments
-    interpreter = (sys.executable, "-m", "grapevine") if script == NOT_FORKED else ()
+    interpreter = (sys.executable, "-P", steady_planner.__file__) if script == NOT_FORKED else ()
     start_in(machine, folder / "shared", *interpreter, *words, PAUSE=str(pause)).finish(seconds=LIMIT_SECONDS)
     logs = [folder / "shared" / "logs" / f"peer-{number}.log" for number in range(2)]
     return results(alone), [results(log.read_text()) for log in logs]

@@ -1,0 +1,36 @@
+"""Keeps the load of the computer out of the planner's decisions. Every forked `Machine` uses this.
+
+The planner stops sharing a call if sharing is measured to be slower, and retries less and less often. On a busy computer that happens at
+random, so a test could never wait for a shard. tests/protocols/shared_calls tests these decisions in virtual time.
+
+As a program, this file is the command `grapevine` with such a planner."""
+
+from __future__ import annotations
+
+import runpy
+from typing import Final
+
+from grapevine.protocols.shared_calls import planning
+from grapevine.protocols.shared_calls.retries import Retries
+
+#: A model that sleeps for at least this long in each call stays shared. Shorter calls get the usual decisions.
+MIN_CALL_SECONDS: Final = 0.03
+
+
+class SteadyRetries(Retries):
+    """Assumes that a shared call takes at most half as long as a whole one."""
+
+    def shares(self, num_laps: int, num_shared: int, shared: float, whole: float, slowest: float, lag: float) -> bool:
+        if whole >= MIN_CALL_SECONDS:
+            shared = min(shared, whole / 2)
+        return super().shares(num_laps, num_shared, shared, whole, slowest, lag)
+
+
+def install() -> None:
+    assert vars(planning)["Retries"] in (Retries, SteadyRetries)
+    vars(planning).update(Retries=SteadyRetries)
+
+
+if __name__ == "__main__":
+    install()
+    runpy.run_module("grapevine", run_name="__main__")
