@@ -18,6 +18,7 @@ import torch
 from support import slow_links
 
 from grapevine.launch.ssh.messages import SILENT_SECONDS
+from tests.launch.ssh.fork_server import PROXY_SITE
 
 PATIENCE_SECONDS: Final = 240.0
 ROOT: Final = Path(__file__).parents[3]
@@ -82,11 +83,13 @@ class Command:
 
 
 class Lab:
-    """project: the user's folder, with train.py. Each machine has its own home folder, with its TMPDIR in it."""
+    """project: the user's folder, with train.py. Each machine has its own home folder, with its TMPDIR in it.
+    fork_server: the address of the server that runs the daemons and workers of the hosts. None: they are new interpreters."""
 
     def __init__(self, folder: Path, prefixes: list[list[str]], stack: ExitStack) -> None:
         self.folder, self.project = folder, folder / "user" / "my project"
         self._prefixes, self._stack, self._count = dict(zip(NAMES, prefixes, strict=True)), stack, 0
+        self.fork_server: Path | None = None
         self.project.mkdir(parents=True)
         (self.project / "train.py").write_bytes((ROOT / "tests/script/scripts/cluster_train.py").read_bytes())
         (folder / "bin").mkdir()
@@ -169,9 +172,10 @@ class Lab:
         for name in NAMES[1:]:
             home = self.home(name)
             (home / ".bashrc").write_text("echo Welcome\n")
+            forked = f":{PROXY_SITE} TEST_FORK_SERVER={self.fork_server}" if self.fork_server else ""
             (home / "sshd_config").write_text(
                 f"ListenAddress {self.address(name)}\nHostKey {key}\nAuthorizedKeysFile {key}.pub\nStrictModes no\nPidFile none\n"
-                f"SetEnv HOME={home} TMPDIR={home}/tmp PYTHONPATH={home}/modules OMP_NUM_THREADS=1\n{settings}\n"
+                f"SetEnv HOME={home} TMPDIR={home}/tmp PYTHONPATH={home}/modules{forked} OMP_NUM_THREADS=1\n{settings}\n"
             )
             empty = [*hidden, *[str(self.project.parent)] * (not shares_folder)]
             hide = "\n".join(f"mount -t tmpfs none {shlex.quote(each)}" for each in empty)
@@ -202,6 +206,8 @@ class Lab:
             "CgroupPlugin=cgroup/v1\n"
         )  # else slurmd looks for cgroups, which it does not use
         self.variables |= {"SLURM_CONF": str(state / "slurm.conf"), "XDG_STATE_HOME": str(self.folder / "state")}
+        if self.fork_server:
+            self.variables |= {"PYTHONPATH": str(PROXY_SITE), "TEST_FORK_SERVER": str(self.fork_server)}
         self.start("exec unshare --uts sh -c 'hostname laptop; exec slurmctld -D'").wait_for("Running as primary")
         for i in (1, 2, 3):
             (state / f"node{i}").mkdir()

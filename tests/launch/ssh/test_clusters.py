@@ -16,6 +16,7 @@ import pytest
 from support import slow_links
 
 from grapevine.system.exit_codes import ExitCode
+from tests.launch.ssh import fork_server
 from tests.launch.ssh.lab import NAMES, Expected, Lab, guide_commands, laboratory, wait_until
 from tests.script.gossip.runs import TRAIN, check_same_model, printed
 
@@ -26,6 +27,8 @@ pytestmark = [
 ]
 needs_slurm = pytest.mark.skipif(not shutil.which("slurmd"), reason="needs slurmd, slurmctld and srun")
 needs_iptables = pytest.mark.skipif(not shutil.which("iptables"), reason="needs iptables")
+#: For the commands of the guide, and for tests that depend on process groups or command lines.
+new_interpreters = pytest.mark.usefixtures("without_forks")
 RUN = "exec grapevine run --hosts alice,bob,carol"
 
 
@@ -34,12 +37,24 @@ def expected(tmp_path_factory: pytest.TempPathFactory) -> Expected:
     return Expected(tmp_path_factory.mktemp("python"))
 
 
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    with fork_server.running(tmp_path_factory.mktemp("forks") / "socket") as address:
+        yield address
+
+
 @pytest.fixture
-def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
+def lab(server: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
     if not Path("/usr/sbin/sshd").exists():
         pytest.skip("needs the server of OpenSSH")
     with laboratory(tmp_path_factory.mktemp("lab")) as made:
+        made.fork_server = server
         yield made
+
+
+@pytest.fixture
+def without_forks(lab: Lab) -> None:
+    lab.fork_server = None
 
 
 def wait_for_step(lab: Lab, step: int, *names: str) -> None:
@@ -49,6 +64,7 @@ def wait_for_step(lab: Lab, step: int, *names: str) -> None:
         wait_until(lambda log=log: log.exists() and f"step {step} " in log.read_text())  # type: ignore[misc]
 
 
+@new_interpreters
 def test_the_ssh_command_of_the_guide_has_the_result_of_python(lab: Lab, expected: Expected) -> None:
     lab.start_sshd()
     done = lab.start(guide_commands("run --hosts")).finish()
@@ -181,6 +197,7 @@ def test_a_script_that_ends_early_with_exit_code_0_ends_no_other(
     assert 'words ["2"]' in (lab.project.parent / "logs/carol.log").read_text()
 
 
+@new_interpreters
 def test_hosts_that_lack_something_are_named_with_the_cure(lab: Lab, expected: Expected) -> None:
     lab.start_sshd()
     (lab.home("bob") / "env/bin").mkdir(parents=True)
@@ -315,6 +332,7 @@ def test_results_that_cannot_be_written_here_stay_on_the_host(lab: Lab, expected
 
 
 @pytest.mark.parametrize("end", ["ctrl-C", "kill", "cut"])
+@new_interpreters
 def test_nothing_stays_on_the_hosts(lab: Lab, end: str) -> None:
     lab.start_sshd()
     run = lab.start(
@@ -334,6 +352,7 @@ def test_nothing_stays_on_the_hosts(lab: Lab, end: str) -> None:
     wait_until(lambda: not lab.leftovers(), lab.leftovers)
 
 
+@new_interpreters
 def test_checkpoints_survive_on_the_hosts_and_end_in_the_folder_of_the_user(lab: Lab) -> None:
     """The script writes empty checkpoints itself, so that the test sees where each one travels."""
     lab.start_sshd()
@@ -361,6 +380,7 @@ def test_checkpoints_survive_on_the_hosts_and_end_in_the_folder_of_the_user(lab:
 
 
 @needs_slurm
+@new_interpreters
 def test_the_slurm_command_of_the_guide_has_the_result_of_python(lab: Lab, expected: Expected) -> None:
     lab.start_slurm()
     done = lab.start(guide_commands("srun")).finish()
@@ -394,6 +414,7 @@ def test_only_srun_in_an_interactive_shell_makes_a_cluster(shell: str, lab: Lab,
 
 
 @pytest.mark.parametrize("place", [pytest.param("slurm", marks=needs_slurm), "ssh"])
+@new_interpreters
 def test_a_warning_reaches_each_script_once(place: str, lab: Lab, expected: Expected) -> None:
     def counts(text: str) -> list[int]:
         return [log.read_text().count(text) for log in (lab.project.parent / "logs").rglob("*.log")]
