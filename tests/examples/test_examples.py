@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import os
 import re
-import subprocess
-import sys
+from collections.abc import Iterator
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -14,7 +14,7 @@ import pytest
 from grapevine.options.config import validated
 from grapevine.sim.simulate import simulate
 from tests.ports import free_address
-from tests.script.machines import machines
+from tests.script.machines import Machine, Start, machines
 
 ROOT = Path(__file__).parents[2]
 FASHION = Path(os.environ.get("FASHION_MNIST", "/usr/share/datasets/fashion-mnist"))
@@ -26,19 +26,15 @@ needs_fashion = pytest.mark.skipif(
 )
 
 
-def start(*words: str) -> subprocess.Popen[str]:
-    path = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))
-    environment = {**os.environ, "PYTHONPATH": path, "OMP_NUM_THREADS": "1"}
-    return subprocess.Popen(
-        [sys.executable, *words], cwd=ROOT, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
-    )
+@pytest.fixture
+def start(tmp_path: Path) -> Iterator[Start]:
+    with machines(tmp_path) as machine:
+        yield partial(machine, folder=ROOT)
 
 
-def loss(running: subprocess.Popen[str]) -> float:
+def loss(running: Machine) -> float:
     """Wait for an example and return the validation loss that it prints."""
-    output, errors = running.communicate(timeout=LIMIT_SECONDS)
-    assert running.returncode == 0, errors[-3000:]
-    return last_loss(output)
+    return last_loss(running.finish(seconds=LIMIT_SECONDS))
 
 
 def last_loss(output: str) -> float:
@@ -48,24 +44,12 @@ def last_loss(output: str) -> float:
 @needs_fashion
 @pytest.mark.scripts
 @pytest.mark.processes
-def test_fashion_has_the_same_loss_in_a_cluster() -> None:
+def test_fashion_has_the_same_loss_in_a_cluster(start: Start) -> None:
     """One process trains alone first. Then two processes train together, and must reach the same loss. This is tested with the ordinary
     script and `grapevine run`, and with the script that uses `grapevine.join`."""
     words = ["--data", str(FASHION), "--steps", "400"]
     alone = loss(start("examples/fashion.py", *words))
-    together = loss(
-        start(
-            "-m",
-            "grapevine",
-            "run",
-            "--local",
-            "2",
-            "--metrics-port",
-            "-1",
-            "examples/fashion.py",
-            *words,
-        )
-    )
+    together = loss(start("run", "--local", "2", "--metrics-port", "-1", "examples/fashion.py", *words))
     assert together == pytest.approx(alone, rel=0.002)
     address = free_address()
     both = [start("examples/fashion_together.py", *words, "--join", address) for _ in range(2)]
@@ -75,13 +59,12 @@ def test_fashion_has_the_same_loss_in_a_cluster() -> None:
 @needs_fashion
 @pytest.mark.scripts
 @pytest.mark.processes
-def test_a_site_alone_learns_only_its_own_classes(tmp_path: Path) -> None:
+def test_a_site_alone_learns_only_its_own_classes(start: Start, tmp_path: Path) -> None:
     """The first of four sites has three of the ten classes."""
 
     def accuracy(*words: str) -> float:
         common = ["--data", str(FASHION), "--save", str(tmp_path / "model.pt")]
-        output, errors = start("examples/sites.py", *common, *words).communicate(timeout=LIMIT_SECONDS)
-        assert output, errors[-3000:]
+        output = start("examples/sites.py", *common, *words).finish(seconds=LIMIT_SECONDS)
         assert output.count("accuracy on own kinds") == (2 if "--epochs" in words else 1)
         return float(output.split()[-1].removesuffix("%"))
 
@@ -156,7 +139,7 @@ def test_the_presidents_example_trains_with_two_peers(monkeypatch: pytest.Monkey
 @pytest.mark.slow
 @pytest.mark.scripts
 @pytest.mark.timeout(2 * LIMIT_SECONDS)
-def test_lora_trains_with_another_machine() -> None:
+def test_lora_trains_with_another_machine(start: Start) -> None:
     """Two processes must reach about the same loss as one. They draw other samples."""
     address = free_address()
     both = [start("examples/lora.py", "--steps", "30", "--join", address) for _ in range(2)]

@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import json
+import os
 import signal
-import subprocess
-import sys
 from pathlib import Path
 from urllib.request import urlopen
 
 import pytest
 
 from tests.ports import free_address
+from tests.script.machines import PATIENCE_SECONDS, Start
 from tests.script.shared_batches.commands import JOIN, RUN
 
-#: A loop that makes some steps, and then runs the statement in its standard input. With arguments, it joins the cluster itself.
+#: A loop that makes some steps, and then runs the statement from a named pipe. With arguments, it joins the cluster itself.
 SCRIPT = """
 import contextlib, sys, torch
 
@@ -27,39 +27,39 @@ with joined or contextlib.nullcontext():
         model(torch.randn(8, 2)).square().mean().backward()
         optimizer.step()
     print("trained", flush=True)
-    exec(input())
+    exec(open("statement").read())
 """
 
 
 @pytest.mark.scripts
 @pytest.mark.processes
 @pytest.mark.parametrize(
-    ("way", "end", "how"),
+    ("way", "end", "how", "code"),
     [
-        ("run", "pass", "finished"),
-        ("run", "1 / 0", "failed"),
-        ("run", signal.SIGTERM, "stopped"),
-        ("join", "1 / 0", "failed"),
-        ("join", "raise KeyboardInterrupt", "stopped"),
+        ("run", "pass", "finished", 0),
+        ("run", "1 / 0", "failed", 1),
+        ("run", signal.SIGTERM, "stopped", 143),
+        ("join", "1 / 0", "failed", 1),
+        ("join", "raise KeyboardInterrupt", "stopped", 1),
     ],
 )
-def test_the_page_says_how_a_script_has_ended(way: str, end: str | signal.Signals, how: str, tmp_path: Path) -> None:
+def test_the_page_says_how_a_script_has_ended(
+    way: str, end: str | signal.Signals, how: str, code: int, machine: Start, tmp_path: Path
+) -> None:
     (tmp_path / "train.py").write_text(JOIN + SCRIPT)
     page = free_address()
     port = page.rpartition(":")[2]
     words = {
-        "run": ["-m", "grapevine", *RUN, "--metrics-port", port, "train.py"],
+        "run": [*RUN, "--metrics-port", port, "train.py"],
         "join": ["train.py", free_address(), port],
     }
-    with subprocess.Popen(
-        [sys.executable, *words[way]], cwd=tmp_path, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
-    ) as process:
-        assert process.stdout is not None
-        assert process.stdout.readline() == "trained\n"
-        with urlopen(f"http://{page}/events", timeout=30) as events:
-            if isinstance(end, str):
-                print(end, file=process.stdin, flush=True)
-            else:
-                process.send_signal(end)
-            last = events.read().decode().rpartition("event: end\ndata: ")[2]
+    os.mkfifo(tmp_path / "statement")
+    (command := machine(*words[way])).wait_for("^trained$")
+    with urlopen(f"http://{page}/events", timeout=PATIENCE_SECONDS) as events:
+        if isinstance(end, str):
+            (tmp_path / "statement").write_text(end)
+        else:
+            os.kill(command.pid, end)
+        last = events.read().decode().rpartition("event: end\ndata: ")[2]
+    command.finish(code)
     assert json.loads(last)["end"]["how"] == how

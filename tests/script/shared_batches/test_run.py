@@ -9,18 +9,14 @@ import signal
 import socket
 import subprocess
 import sys
-import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
-from grapevine.launch.local.processes import LEAVE_SECONDS
 from grapevine.options.request import ClusterRequest
 from tests.launch.test_finding import find
 from tests.ports import free_address
-from tests.script.machines import Start
+from tests.script.machines import PATIENCE_SECONDS, Machine, Start
 from tests.script.shared_batches.commands import PATIENT, RUN
 from tests.transport.proxy import Proxy
 
@@ -94,6 +90,14 @@ except KeyboardInterrupt:
     raise
 """
 
+#: The command `grapevine`, which hangs if it waits for a peer that has not joined.
+SLOW_TO_LEAVE = """
+import runpy
+from grapevine.launch.local import processes
+processes.LEAVE_SECONDS *= 1000
+runpy.run_module("grapevine", run_name="__main__")
+"""
+
 #: A script that never ends.
 ENDLESS = """
 import time
@@ -108,27 +112,10 @@ while True:
 """
 
 
-@contextmanager
-def started(folder: Path, script: str, *words: str) -> Iterator[subprocess.Popen[str]]:
-    """Run two copies of a script inside a `with` block."""
+def start_two(machine: Start, folder: Path, script: str, *words: str) -> Machine:
+    """Start two copies of a script."""
     (folder / "train.py").write_text(script)
-    command = [sys.executable, "-m", "grapevine", *RUN, "--local", "2", "--metrics-port", "-1", *words, "train.py"]
-    environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[3])}
-    process = subprocess.Popen(
-        command,
-        cwd=folder,
-        env=environment,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        start_new_session=True,
-    )
-    with process:
-        try:
-            yield process
-        finally:
-            if process.poll() is None:
-                os.killpg(process.pid, signal.SIGKILL)
+    return machine(*RUN, "--local", "2", "--metrics-port", "-1", *words, "train.py")
 
 
 def run(folder: Path, **variables: str) -> tuple[str, str]:
@@ -167,23 +154,18 @@ def test_a_script_with_an_optimizer_that_is_refused_continues_alone(machine: Sta
 
 
 @pytest.mark.scripts
-def test_two_copies_can_write_to_the_same_new_folder(tmp_path: Path) -> None:
-    with started(tmp_path, SHORT, "--log-dir", "logs") as process:
-        output, _ = process.communicate(timeout=60)
-    assert process.returncode == 0, output
+def test_two_copies_can_write_to_the_same_new_folder(machine: Start, tmp_path: Path) -> None:
+    start_two(machine, tmp_path, SHORT, "--log-dir", "logs").finish()
     assert len((tmp_path / "results" / "log.csv").read_text().splitlines()) == 1
 
 
 @pytest.mark.scripts
 @pytest.mark.parametrize("is_terminal", [True, False])
-def test_ctrl_c_reaches_each_copy_once(is_terminal: bool, tmp_path: Path) -> None:
+def test_ctrl_c_reaches_each_copy_once(is_terminal: bool, machine: Start, tmp_path: Path) -> None:
     """A terminal sends the signal to all processes, and other programs only to the first one."""
-    with started(tmp_path, INTERRUPTED) as process:
-        assert process.stdout is not None
-        assert any("step" in line for line in process.stdout)
-        (os.killpg if is_terminal else os.kill)(process.pid, signal.SIGINT)
-        output, _ = process.communicate(timeout=60)
-    assert process.returncode == 130
+    (command := start_two(machine, tmp_path, INTERRUPTED)).wait_for("^step$")
+    (os.killpg if is_terminal else os.kill)(command.pid, signal.SIGINT)
+    output = command.finish(130)
     assert re.search(r"^saved\ngrapevine: interrupted\ngrapevine: \d+ steps in", output, re.MULTILINE), output
     assert "Traceback" not in output
 
@@ -202,7 +184,7 @@ def test_ctrl_c_ends_all_copies_if_the_shell_has_ignored_it(tmp_path: Path) -> N
             assert launcher.stderr is not None
             assert any("as peer" in line for line in launcher.stderr)
             launcher.send_signal(signal.SIGINT)
-            _, errors = launcher.communicate(timeout=60)
+            _, errors = launcher.communicate(timeout=PATIENCE_SECONDS)
         finally:
             launcher.terminate()
     assert launcher.returncode == 130
@@ -211,64 +193,39 @@ def test_ctrl_c_ends_all_copies_if_the_shell_has_ignored_it(tmp_path: Path) -> N
 
 @pytest.mark.scripts
 @pytest.mark.processes
-def test_a_machine_that_waits_for_the_first_one_ends_at_once(tmp_path: Path) -> None:
+def test_a_machine_that_waits_for_the_first_one_ends_at_once(machine: Start, tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(ENDLESS)
-    environment = {**os.environ, "PYTHONPATH": str(HOME)}
+    (tmp_path / "command.py").write_text(SLOW_TO_LEAVE)
     with socket.socket() as other:
         other.bind(("127.0.0.1", 0))
-        command = [
-            sys.executable,
-            "-m",
-            "grapevine",
-            *RUN,
-            "--join",
-            f"127.0.0.1:{other.getsockname()[1]}",
-            "train.py",
-        ]
-        with subprocess.Popen(command, cwd=tmp_path, env=environment, stderr=subprocess.PIPE, text=True) as machine:
-            assert machine.stderr is not None
-            assert "Another program of this machine uses port" in machine.stderr.readline()
-            began = time.monotonic()
-            machine.terminate()
-            assert machine.wait(60) == 128 + signal.SIGTERM
-            assert time.monotonic() - began < LEAVE_SECONDS
+        waiting = machine("command.py", *RUN, "--join", f"127.0.0.1:{other.getsockname()[1]}", "train.py")
+        waiting.wait_for("Another program of this machine uses port")
+        os.kill(waiting.pid, signal.SIGTERM)
+        waiting.finish(128 + signal.SIGTERM)
 
 
 @pytest.mark.scripts
 @pytest.mark.processes
-async def test_machines_meet_at_the_address_of_a_router(tmp_path: Path) -> None:
+async def test_machines_meet_at_the_address_of_a_router(machine: Start, tmp_path: Path) -> None:
     """A router passes the connections to its own port on to the first machine, which listens at another port."""
     (tmp_path / "train.py").write_text(ENDLESS)
     here = free_address()
     router = Proxy(here)
-    command = [sys.executable, "-m", "grapevine", *RUN, "--metrics-port", "-1", "--join", await router.start()]
-    environment = {**os.environ, "PYTHONPATH": str(HOME), "OMP_NUM_THREADS": "1"}
+    words = [*RUN, "--metrics-port", "-1", "--join", await router.start()]
     running = []
     try:
         for options, notice in ((["--listen", here], "can join at"), ([], "joined one other peer")):
-            running.append(
-                await asyncio.create_subprocess_exec(
-                    *command, *options, "train.py", cwd=tmp_path, env=environment, stderr=asyncio.subprocess.PIPE
-                )
-            )
-            stream = running[-1].stderr
-            assert stream is not None
-            async with asyncio.timeout(60):
-                while notice not in (line := (await stream.readline()).decode()):
-                    assert line, "the machine has ended"
+            running.append(machine(*words, *options, "train.py"))
+            await asyncio.to_thread(running[-1].wait_for, notice)
     finally:
-        for machine in running:
-            if machine.returncode is None:
-                machine.terminate()
-            await machine.communicate()
+        for each in running:
+            each.kill()
         await router.stop()
 
 
 @pytest.mark.scripts
-async def test_machines_that_start_at_the_same_time_get_different_slots(tmp_path: Path) -> None:
+async def test_machines_that_start_at_the_same_time_get_different_slots(machine: Start, tmp_path: Path) -> None:
     address = free_address()
-    with started(tmp_path, ENDLESS, "--join", address) as process:
-        assert process.stdout is not None
-        assert any("connected to one other peer" in line for line in process.stdout)
-        slots = await asyncio.gather(*(find(ClusterRequest([address])) for _ in range(3)))
+    start_two(machine, tmp_path, ENDLESS, "--join", address).wait_for("connected to one other peer")
+    slots = await asyncio.gather(*(find(ClusterRequest([address])) for _ in range(3)))
     assert sorted(slot.number for slot in slots) == [2, 3, 4]
