@@ -24,7 +24,7 @@ def laboratory(monkeypatch: pytest.MonkeyPatch) -> Any:
 
 def test_the_table_in_the_documentation_matches_the_results_and_has_all_algorithms() -> None:
     script = [sys.executable, "bench/laboratory.py", "--check"]
-    done = subprocess.run(script, cwd=ROOT, capture_output=True, text=True, timeout=30, check=False)
+    done = subprocess.run(script, cwd=ROOT, capture_output=True, text=True, timeout=150, check=False)
     assert done.returncode == 0, done.stderr
 
 

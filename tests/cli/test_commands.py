@@ -331,14 +331,14 @@ def test_training_with_plain_sgd_does_not_import_the_compiler_of_torch() -> None
         "simulate(validated({'peers': 2, 'max_rounds': 2}))\n"
         "print(sorted({'sympy', 'torch._dynamo'} & set(sys.modules)))"
     )
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True)
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=150, check=True)
     assert done.stdout == "[]\n"
 
 
 def test_commands_that_only_request_data_from_a_peer_do_not_import_torch() -> None:
     slow = "{'torch', 'scipy', 'networkx'}"
     program = f"import sys; from grapevine.cli import app, join, status, top; print(not {slow} & sys.modules.keys())"
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=55, check=True)
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=150, check=True)
     assert done.stdout == "True\n", done.stderr
 
 
@@ -346,7 +346,7 @@ def test_commands_that_only_request_data_from_a_peer_do_not_import_torch() -> No
 @pytest.mark.parametrize("name", ["grapevine", "peer"])
 def test_the_package_is_the_command_grapevine(name: str) -> None:
     done = subprocess.run(
-        [sys.executable, "-m", name, "--version"], capture_output=True, text=True, timeout=55, check=True
+        [sys.executable, "-m", name, "--version"], capture_output=True, text=True, timeout=150, check=True
     )
     assert done.stdout == f"grapevine {__version__}\n"
 

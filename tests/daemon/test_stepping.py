@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import time
+import threading
 from typing import Any, cast
 
 import pytest
@@ -18,9 +18,11 @@ from grapevine.protocols.shared_batches.steps import Steps
 
 async def test_a_process_that_leaves_does_not_stop_the_sum_of_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
     compute, neighbors, sums = stepping._mean, dict[int, StepDriver](), dict[int, Tensor]()
+    loop, has_begun, may_end = asyncio.get_running_loop(), asyncio.Event(), threading.Event()
 
     def slow_mean(*args: Any) -> Tensor:
-        time.sleep(0.1)
+        loop.call_soon_threadsafe(has_begun.set)
+        assert may_end.wait(100)
         return compute(*args)
 
     monkeypatch.setattr(stepping, "_mean", slow_mean)
@@ -30,7 +32,9 @@ async def test_a_process_that_leaves_does_not_stop_the_sum_of_the_others(monkeyp
         one._vector = torch.full((4,), float(slot))
         monkeypatch.setattr(one.steps, "transferred", lambda _, total, *__, slot=slot: sums.update({slot: total}))
     tasks = [asyncio.create_task(one._sum(close)) for one in neighbors.values()]
-    await asyncio.sleep(0.02)
+    await has_begun.wait()
     tasks[2].cancel()
+    await asyncio.wait([tasks[2]])
+    may_end.set()
     await asyncio.gather(*tasks, return_exceptions=True)
     assert {slot: total.tolist() for slot, total in sums.items()} == {0: [0.75] * 4, 1: [0.75] * 4}

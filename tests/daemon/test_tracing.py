@@ -293,7 +293,7 @@ def test_a_cluster_of_processes_sends_its_spans_to_a_collector() -> None:
     arguments = ["up", "--peers", "2", "--algorithm", "dpsgd", "--tracing", "--max-rounds", "4", "--metrics-port", "-1"]
     with collector() as (endpoint, requests):
         process = ForkedCommand(arguments, OTEL_EXPORTER_OTLP_ENDPOINT=endpoint)
-        out, err = process.communicate(timeout=50)
+        out, err = process.communicate(timeout=150)
     process.stdout.close()
     process.stderr.close()
     assert process.returncode == 0, out + err

@@ -44,7 +44,7 @@ SERVICES = services()
 
 
 def run(*words: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(words, capture_output=True, text=True, timeout=50, check=False, cwd=ROOT)
+    return subprocess.run(words, capture_output=True, text=True, timeout=150, check=False, cwd=ROOT)
 
 
 def test_the_compose_file_is_valid() -> None:

@@ -54,7 +54,7 @@ class Signs(Task):
 
 
 class SlowToLoad(Linear):
-    """A task whose training set takes a minute to load. With it, tests stop a run while it loads its data.
+    """A task whose training set takes an hour to load. With it, tests stop a run while it loads its data.
 
     The launcher loads the data first, and then the peers. If the environment variable LOADED names a file, the first load is fast, so only
     the peers are slow."""
@@ -62,14 +62,14 @@ class SlowToLoad(Linear):
     def train_data(self) -> Dataset[Any]:
         marker = os.environ.get("LOADED")
         if marker is None or Path(marker).exists():
-            time.sleep(60)
+            time.sleep(3600)
         else:
             Path(marker).touch()
         return super().train_data()
 
 
 class SlowToEvaluateLater(Linear):
-    """A task whose model takes a minute to evaluate, from the fifth evaluation on. So a test can stop a run in the middle of an evaluation.
+    """A task whose model takes an hour to evaluate, from the fifth evaluation on. So a test can stop a run in the middle of an evaluation.
     The training itself is fast."""
 
     evaluations: ClassVar[int] = 0
@@ -78,14 +78,14 @@ class SlowToEvaluateLater(Linear):
         if not torch.is_grad_enabled():
             type(self).evaluations += 1
             if self.evaluations > 4:
-                time.sleep(60)
+                time.sleep(3600)
         return super().loss(outputs, targets)
 
 
 class SlowToEvaluate(Linear):
-    """A task whose model takes a minute to evaluate. With it, tests stop a run during its first evaluation. The training itself is fast."""
+    """A task whose model takes an hour to evaluate. With it, tests stop a run during its first evaluation. The training itself is fast."""
 
     def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
         if not torch.is_grad_enabled():
-            time.sleep(60)
+            time.sleep(3600)
         return super().loss(outputs, targets)

@@ -8,7 +8,7 @@ import os
 import signal
 import socket
 from collections.abc import Callable
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 import uvloop
@@ -101,9 +101,15 @@ async def test_waiting_for_the_end_of_a_child_does_not_block_the_event_loop(capl
     child = start(closes_channel_and_runs_on, theirs)
     launcher.add(child)
     await asyncio.to_thread(closed.recv, 6)
-    before = asyncio.get_running_loop().time()
-    await asyncio.sleep(0)  # now the launcher notices that the connection is closed
-    assert asyncio.get_running_loop().time() - before < 0.5, "the event loop was blocked"
+    is_alive, is_polled = child.process.is_alive, asyncio.Event()
+
+    def poll() -> bool:
+        is_polled.set()
+        return is_alive()
+
+    with patch.object(child.process, "is_alive", poll), patch.object(child.process, "join") as join:
+        await is_polled.wait()
+    join.assert_not_called()
     assert not child.ended
     assert child.process.pid is not None
     os.kill(child.process.pid, signal.SIGKILL)

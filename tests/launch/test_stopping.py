@@ -1,5 +1,7 @@
 """Tests that a run ends properly after Ctrl-C or when the terminal closes, whatever it does at this time. If only standard output is
-closed, the run must continue."""
+closed, the run must continue.
+
+The tasks in these tests have functions that take an hour, so a run that waits for them fails the test."""
 
 from __future__ import annotations
 
@@ -20,10 +22,6 @@ from grapevine.system.exit_codes import ConfigError
 from tests.conftest import Grapevine
 from tests.launch.test_up import DONE_WITHIN, assert_no_orphans, start_command, wait_for
 
-#: A run must end within so many seconds after a signal. The tasks in these tests have functions that take a minute, so a run that waits for
-#: them fails the test.
-STOP_SECONDS = 25.0
-
 
 @pytest.mark.slow
 @pytest.mark.processes
@@ -32,10 +30,8 @@ def test_ctrl_c_ends_a_run_that_loads_its_data(loading: str, tmp_path: Path) -> 
     environment = {"LOADED": str(tmp_path / "loaded")} if loading == "peers" else {}
     with start_command("up", "--peers", "2", "--task", "tests.launch.tasks:SlowToLoad", **environment) as process:
         wait_for(process, "loading the data" if loading == "launcher" else "0 of 2 peers have loaded")
-        began = time.monotonic()
         os.killpg(process.pid, signal.SIGINT)
         out, err = process.communicate(timeout=DONE_WITHIN)
-        assert time.monotonic() - began < STOP_SECONDS
         assert process.returncode == 0, out + err
         assert "interrupted before training began" in out
         assert err == ""
@@ -49,10 +45,8 @@ def test_ctrl_c_ends_a_run_during_an_evaluation(tmp_path: Path) -> None:
     words = ["--peers", "2", "--task", "tests.launch.tasks:SlowToEvaluate", "--lr", "0.01"]
     with start_command("up", *words, "--report", str(report), "--save", str(model)) as process:
         wait_for(process, "2 peers train")
-        began = time.monotonic()
         process.send_signal(signal.SIGINT)
         out, err = process.communicate(timeout=DONE_WITHIN)
-        assert time.monotonic() - began < STOP_SECONDS
         assert process.returncode == 0, out + err
         assert_no_orphans(process.pid)
     result = json.loads(report.read_text())

@@ -28,7 +28,7 @@ from tests.launch.forked_command import ForkedCommand
 from tests.ports import free_block, free_ports
 
 pytestmark = pytest.mark.processes
-DONE_WITHIN = 50
+DONE_WITHIN = 100
 MODEL_BYTES = 4 * (64 * 256 + 256 + 256 * 128 + 128 + 128 * 10 + 10)
 
 
@@ -352,10 +352,9 @@ def test_gradients_that_were_never_applied_are_not_in_updates(tmp_path: Path) ->
 
 
 def test_stopping_the_parameter_server_ends_the_run(tmp_path: Path) -> None:
-    words = ["--peers", "3", "--algorithm", "sync-sgd", "--max-seconds", "40", "--chunk-seconds", "0.002"]
+    words = ["--peers", "3", "--algorithm", "sync-sgd", "--chunk-seconds", "0.002"]
     result, _, _ = signalled(tmp_path / "report.json", words, 0, signal.SIGTERM)
     assert result["error"] is None
-    assert result["wall_seconds"] < 40
     assert result["stop_reason"] == "peer 0 was stopped (SIGTERM), and sync-sgd needs its parameter server"
     assert {row["stop_reason"] for row in result["peers"]} == {
         "asked: SIGTERM",

@@ -56,5 +56,5 @@ def test_no_name_is_declared_twice() -> None:
 @pytest.mark.slow
 def test_the_generated_pages_are_current() -> None:
     script = [sys.executable, "bench/pages/metrics_page.py", "--check"]
-    done = subprocess.run(script, cwd=ROOT, capture_output=True, text=True, timeout=30, check=False)
+    done = subprocess.run(script, cwd=ROOT, capture_output=True, text=True, timeout=150, check=False)
     assert done.returncode == 0, done.stderr

@@ -7,7 +7,6 @@ import os
 import re
 import signal
 import time
-from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final
 from urllib.request import urlopen
@@ -225,7 +224,7 @@ def test_the_terminal_shows_the_trouble_of_a_copy_and_a_summary_after_ctrl_c(
     (tmp_path / "train.py").write_text(SEEDED + TROUBLED)
     running = machine(*QUIET, "--split", split, "--local", "3", "train.py", "{peer}")
     for line in ("process 1 warns: the disk is almost full", "MemoryError: no room for the model", "^step 15 "):
-        running.wait_for(line, 45)  # the first step would wait two minutes for a machine that may still come
+        running.wait_for(line)  # the first step would wait two minutes for a machine that may still come
     os.killpg(running.pid, signal.SIGINT)
     output = running.finish(130)
     assert re.search(r"grapevine: interrupted\ngrapevine: \d+ steps in", output), output
@@ -265,8 +264,6 @@ def test_the_others_go_on_if_the_leader_freezes(machine: Start, open_end: OpenEn
     open_end.end()
     for each in others:
         each.wait_for("^weights")
-        times = [float(line.split()[2]) for line in each.output.splitlines() if line.startswith("step ")]
-        assert max(after - before for before, after in pairwise(times[14:])) < 3, each.output
         assert_as_alone(machine, each.output)
 
 

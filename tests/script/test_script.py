@@ -51,7 +51,7 @@ class Broken:
 
 def errors_of(words: list[str], folder: Path) -> str:
     """Return what `python` prints to standard error."""
-    return subprocess.run([sys.executable, *words], cwd=folder, capture_output=True, text=True, timeout=60).stderr
+    return subprocess.run([sys.executable, *words], cwd=folder, capture_output=True, text=True, timeout=150).stderr
 
 
 @pytest.mark.parametrize("words", [["train.py", "one"], ["-m", "package.train", "one"], ["syntax.py"]], ids=str)

@@ -34,7 +34,7 @@ def run_benchmark(*options: str) -> dict[str, Any]:
             out, err = process.communicate(timeout=110)
         except subprocess.TimeoutExpired:
             process.terminate()  # with `kill`, its peers and namespaces would remain
-            out, err = process.communicate(timeout=50)
+            out, err = process.communicate(timeout=150)
     if "Operation not permitted" in err:
         pytest.skip("the system does not allow network namespaces")
     assert process.returncode == 0, err

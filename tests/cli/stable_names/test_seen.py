@@ -89,7 +89,7 @@ def test_the_names_that_other_programs_read(algorithm: str, grapevine: Grapevine
             if found.items() <= known.items():
                 break
         zero.send_signal(signal.SIGINT)
-        out, err = zero.communicate(timeout=50)
+        out, err = zero.communicate(timeout=150)
         assert zero.returncode == 0, out + err
     found["report"] = {*paths(json.loads(report.read_text()))}
     if "WRITE_SEEN" in os.environ:

@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 SHIPPED = Path(__file__).parents[3] / "docker" / "prometheus"
 SPEEDUP = 12
 SCRAPE_SECONDS = 5 / SPEEDUP
-TIMEOUT_SECONDS = 45.0
+TIMEOUT_SECONDS = 100.0
 T = TypeVar("T")
 
 

@@ -29,6 +29,7 @@ from tests.docker.monitoring.prometheus import (
     static,
     wait_until,
 )
+from tests.launch.forked_command import ForkedCommand
 from tests.launch.test_up import assert_no_orphans, pids_of_peers, start_command, wait_for
 from tests.ports import free_block
 
@@ -43,6 +44,8 @@ STRAGGLER, VICTIM = 0, 3
 #: The time span in milliseconds over which Grafana computes rates. In this time, Prometheus reads the metrics four times.
 RATE_MS = int(4 * SCRAPE_SECONDS * 1000)
 VALUES = {"__rate_interval": f"{RATE_MS}ms", "__range": f"{15 * 60 // SPEEDUP}s", "peers": ".*", "neighbors": ".*"}
+#: A scrape fails after SCRAPE_SECONDS, so the peers must not be busy.
+RARE_EVALUATIONS = ("--eval-every", "2", "--metrics-eval-every", "2")
 CHOSEN = {
     "cluster.json": {"run": "gossip"},
     "peer.json": {"run": "gossip", "peer": str(STRAGGLER)},
@@ -77,7 +80,7 @@ def monitoring(tmp_path: Path) -> Iterator[Monitoring]:
     test begins."""
     first = free_block(8)
     # long enough that the straggler is 4x slower also on a busy machine
-    common = ["--chunk-seconds", "0.03", "--metrics-eval-every", "0.3"]
+    common = ["--chunk-seconds", "0.03", *RARE_EVALUATIONS]
     task = ["--task", "tests.docker.monitoring.tasks:SometimesNan"]
     gossip = ["--run", "gossip", "--algorithm", "dpsgd", "--peers", "4", "--straggler", f"{STRAGGLER}=6x", *task]
     matcha = ["--run", "matcha", "--peers", "3", "--algorithm", "matcha", "--topology", "complete"]
@@ -165,7 +168,7 @@ def test_panels_have_data_for_algorithms_without_rounds(tmp_path: Path) -> None:
     """Algorithms without common rounds, such as relay, have no data for some panels (WITHOUT_DATA). All other panels must have data.
     docs/guides/monitoring.md also lists these exceptions."""
     first = free_block(10)
-    common = ["--peers", "3", "--chunk-seconds", "0.03", "--metrics-eval-every", "0.3"]
+    common = ["--peers", "3", "--chunk-seconds", "0.1", *RARE_EVALUATIONS]
     with (
         start_command("up", "--run", "async", "--algorithm", "async-sgd", *common, "--metrics-port", str(first)) as one,
         start_command(
@@ -180,9 +183,8 @@ def test_panels_have_data_for_algorithms_without_rounds(tmp_path: Path) -> None:
         for process in (one, two, three):
             wait_for(process, "loss")
         prometheus.wait_until("count(run_peer:grapevine_slowness:ratio_rate1m)", lambda found: bool(found))
-        wait_until(
-            lambda: {run: _without_data(monitoring, run) for run in WITHOUT_DATA}, lambda found: found == WITHOUT_DATA
-        )
+        for run, process in zip(WITHOUT_DATA, (one, two, three), strict=True):
+            _wait_for_panels(monitoring, run, process)
         for expr in (
             'grapevine_rounds_total{run="async",peer="0",reason="gradient"} > 0',
             'grapevine_staleness_updates_sum{run="async",peer="0"} > 0',
@@ -194,6 +196,19 @@ def test_panels_have_data_for_algorithms_without_rounds(tmp_path: Path) -> None:
             out, err = process.communicate(timeout=60)
             assert process.returncode == 0, out + err
             assert_no_orphans(process.pid)
+
+
+def _wait_for_panels(monitoring: Monitoring, run: str, process: ForkedCommand) -> None:
+    """Wait until each panel has had data, except those in WITHOUT_DATA. A late scrape empties some panels until the next one."""
+    missing = _without_data(monitoring, run)
+
+    def still_missing() -> set[str]:
+        assert process.returncode is None, process.communicate(timeout=60)
+        if missing != WITHOUT_DATA[run]:
+            missing.intersection_update(_without_data(monitoring, run))
+        return missing
+
+    wait_until(still_missing, lambda found: found == WITHOUT_DATA[run])
 
 
 def _without_data(monitoring: Monitoring, run: str) -> set[str]:

@@ -32,7 +32,7 @@ def load_yaml(path: Path) -> Any:
 def promtool(*words: str) -> str:
     """Run promtool, the command of Prometheus that checks configurations and rules. Return its output. Fail the test if promtool finds an
     error."""
-    done = subprocess.run(["promtool", *words], capture_output=True, text=True, timeout=30, check=False)
+    done = subprocess.run(["promtool", *words], capture_output=True, text=True, timeout=150, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import sys
 import threading
-import time
 from collections.abc import Mapping
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -24,12 +23,13 @@ class Broken:
 
     def __init__(self, fails: str) -> None:
         self._fails = fails
+        self.released = threading.Event()
 
     def log(self, values: Mapping[str, float], step: int) -> None:
         if self._fails == "log":
             raise OSError("no connection")
         if not self._fails:
-            threading.Event().wait(30)
+            self.released.wait()
 
     def close(self) -> None:
         raise OSError("no connection")
@@ -38,12 +38,12 @@ class Broken:
 @pytest.mark.parametrize("fails", ["log", "close", ""])
 def test_a_broken_tracker_does_not_delay_the_training(fails: str) -> None:
     broken = Broken(fails)
-    tracker, began = Tracker(Adapter(broken.log, broken.close)), time.monotonic()
+    tracker = Tracker(Adapter(broken.log, broken.close))
     for step in range(2000):
         tracker.log({"loss": 1.0}, step)
     tracker.close(seconds=0.5)
     tracker.close()
-    assert time.monotonic() - began < 5
+    broken.released.set()  # a call that waits for the hanging tracker never gets here
 
 
 def test_variables_of_wandb_name_its_project_and_run(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -19,7 +19,7 @@ from rich.console import Console
 from grapevine.cli.top import show_top
 from grapevine.monitoring.terminal.crawl import Crawl
 from grapevine.transport.base import Listener
-from grapevine.transport.client import PeerUnreachable
+from grapevine.transport.client import PeerClient, PeerUnreachable
 from grapevine.transport.grpc import GrpcTransport
 from grapevine.wire.gossip_pb2 import Neighbor, State, StatusReply
 from tests.transport.rig import KEYRING, Recorder, StubService, identity
@@ -163,19 +163,23 @@ async def test_invalid_and_excessive_neighbors_in_a_reply_are_ignored(monkeypatc
         assert max(found.rows) < 1000
 
 
-async def test_a_refresh_has_a_time_limit() -> None:
-    """199 of 200 peers accept connections, but never answer. The crawl must not wait long for each of them."""
-    with socket.create_server(("127.0.0.1", 0)) as silent:
-        port = silent.getsockname()[1]
-        async with cluster(200, started=[0]) as peers, crawl(peers.addresses[0], 0.2) as found:
-            reply = peers.services[0].reply
-            del reply.neighbors[:]
-            reply.neighbors.extend(Neighbor(peer=i, address=f"127.0.0.1:{port}") for i in range(1, 200))
-            loop = asyncio.get_running_loop()
-            began = loop.time()
-            await found.refresh()
-            assert loop.time() - began < 10.0, "five timeouts of 0.2 s take much less, also on a slow machine"
-            assert answering(found) == [0]
+async def test_a_refresh_has_a_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The requests to 199 of 200 peers never end, so only the limit of the whole refresh can end it."""
+    async with cluster(200, started=[0]) as peers, crawl(peers.addresses[0], 1.0) as found:
+        reply = peers.services[0].reply
+        del reply.neighbors[:]
+        await found.refresh()
+        reply.neighbors.extend(Neighbor(peer=i, address=UNUSED_ADDRESS) for i in range(1, 200))
+        replies = [reply]
+
+        async def status(client: PeerClient, timeout: float) -> StatusReply:
+            return replies.pop() if replies else await asyncio.Future[StatusReply]()
+
+        monkeypatch.setattr(PeerClient, "status", status)
+        monkeypatch.setattr("grapevine.monitoring.terminal.crawl.MAX_TIMEOUTS", 1)
+        await found.refresh()
+        assert len(found.rows) == 200
+        assert answering(found) == [0]
 
 
 async def test_no_answer_from_the_first_peer_is_an_error() -> None:
