@@ -1,6 +1,6 @@
 """Runs the daemons and workers of the hosts in a `Lab` as forks of a process that has imported torch. That saves 10 s for each host.
 
-ssh, Slurm and the agent run as usual. The processes that they start become proxies for the forks, which enter their namespaces."""
+ssh and the agent run as usual. The processes that they start become proxies for the forks, which enter their namespaces."""
 
 from __future__ import annotations
 

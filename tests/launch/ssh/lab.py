@@ -84,7 +84,7 @@ class Command:
 
 class Lab:
     """project: the user's folder, with train.py. Each machine has its own home folder, with its TMPDIR in it.
-    fork_server: the address of the server that runs the daemons and workers of the hosts. None: they are new interpreters."""
+    fork_server: the address of the server that runs the daemons and workers of ssh hosts. None: they are new interpreters."""
 
     def __init__(self, folder: Path, prefixes: list[list[str]], stack: ExitStack) -> None:
         self.folder, self.project = folder, folder / "user" / "my project"
@@ -206,8 +206,6 @@ class Lab:
             "CgroupPlugin=cgroup/v1\n"
         )  # else slurmd looks for cgroups, which it does not use
         self.variables |= {"SLURM_CONF": str(state / "slurm.conf"), "XDG_STATE_HOME": str(self.folder / "state")}
-        if self.fork_server:
-            self.variables |= {"PYTHONPATH": str(PROXY_SITE), "TEST_FORK_SERVER": str(self.fork_server)}
         self.start("exec unshare --uts sh -c 'hostname laptop; exec slurmctld -D'").wait_for("Running as primary")
         for i in (1, 2, 3):
             (state / f"node{i}").mkdir()

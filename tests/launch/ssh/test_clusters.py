@@ -380,7 +380,6 @@ def test_checkpoints_survive_on_the_hosts_and_end_in_the_folder_of_the_user(lab:
 
 
 @needs_slurm
-@new_interpreters
 def test_the_slurm_command_of_the_guide_has_the_result_of_python(lab: Lab, expected: Expected) -> None:
     lab.start_slurm()
     done = lab.start(guide_commands("srun")).finish()
