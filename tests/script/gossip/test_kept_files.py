@@ -11,7 +11,7 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from grapevine.script.gossip.kept_files import KeptFiles
+from grapevine.script.file_access.kept_files import KeptFiles
 
 WEIGHTS = {"weight": torch.ones(1)}
 

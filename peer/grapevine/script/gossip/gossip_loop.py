@@ -20,10 +20,10 @@ from grapevine.channel.shared_memory import remove_file
 from grapevine.options.request import ClusterRequest
 from grapevine.script import stop_signals
 from grapevine.script.daemon_connection import ClusterError, DaemonConnection
+from grapevine.script.file_access.kept_files import KeptFiles
 from grapevine.script.gossip.common_steps import CommonSteps
 from grapevine.script.gossip.gradient_mixing import CURE_OF_MIXING, exchanges_gradients
 from grapevine.script.gossip.gradient_slots import GradientSlots
-from grapevine.script.gossip.kept_files import KeptFiles
 from grapevine.script.gossip.loop_end import LoopEnd
 from grapevine.script.gossip.model_vector import ModelVector
 from grapevine.script.gossip.outcome import Outcome
