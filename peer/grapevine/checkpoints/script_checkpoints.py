@@ -69,6 +69,7 @@ class Header(NamedTuple):
     log_bytes: int = 0
     parts: tuple[LogPart, ...] = ()
     format: int = FORMAT
+    split: str = "calls"  # the value of `--split`
 
 
 class Checkpoint(NamedTuple):

@@ -19,6 +19,7 @@ def with_checkpoints(request: ClusterRequest, words: Sequence[str]) -> ClusterRe
     if request.checkpoint is None:
         return request
     files.check_writable(folder := Path(request.checkpoint))
+    _check_engine(request, folder)
     if request.is_gossip:  # its peers have the checkpoints of tasks
         return request
     seed = files.seed_for(folder)
@@ -31,6 +32,21 @@ def with_checkpoints(request: ClusterRequest, words: Sequence[str]) -> ClusterRe
             )
         print_notice(f"the script fast-forwards to the checkpoint of step {found.header.steps} in {folder}")
     return request._replace(words=words, run_seed=seed, seed=None if request.seed is None else seed)
+
+
+def _check_engine(request: ClusterRequest, folder: Path) -> None:
+    """Raise ConfigError if a folder has checkpoints of `--split loader` and the request has another mode, or the other way round."""
+    if (newest := files.newest_header(folder)) is not None:
+        saved = f"--split {newest[0].split}"
+    elif any(folder.glob("peer-*/*.safetensors")):
+        saved = "a gossip algorithm or a task"
+    else:
+        return
+    if (saved == "--split loader") != (request.splits_loader and not request.is_gossip):
+        raise ConfigError(
+            f"--checkpoint: can't continue from {folder}, because its checkpoints belong to a run with {saved}. Use the options of "
+            "that run, or choose another folder to begin again"
+        )
 
 
 def with_site_seed(request: ClusterRequest, words: Sequence[str], first: int) -> ClusterRequest:
