@@ -201,6 +201,8 @@ SAMPLER_ITERATOR: Final = _field(f"{_ITERATOR}._sampler_iter")
 collates: Final[Callable[[Any], bool]] = attrgetter(_field(f"{_ITERATOR}._auto_collation"))
 dataset_of: Final[Callable[[Any], Any]] = attrgetter(_field(f"{_ITERATOR}._dataset"))
 index_sampler: Final[Callable[[Any], Any]] = attrgetter(_member("torch.utils.data:DataLoader._index_sampler"))
+MapFetcher: Final[Any] = _find("torch.utils.data._utils.fetch:_MapDatasetFetcher")
+_find("torch.utils.data._utils.fetch:_MapDatasetFetcher.fetch")
 StreamFetcher: Final[Any] = _find("torch.utils.data._utils.fetch:_IterableDatasetFetcher")
 _find("torch.utils.data._utils.fetch:_IterableDatasetFetcher.fetch")
 

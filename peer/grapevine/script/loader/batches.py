@@ -4,7 +4,7 @@ All machines draw the same random order (random_order.py), and each takes anothe
 as one machine would. A loader's batches are divided only when an optimizer has made a step with them. Until then, and in evaluations, each
 machine reads whole batches, which is always correct. Batches that another thread of the script reads are never divided.
 
-The machines have no common position in the data. One that has skipped steps continues where its own loader is.
+A peer that is behind gets placeholders (placeholders.py) until its loaders reach the position of the others (position.py).
 """
 
 from __future__ import annotations
@@ -36,6 +36,8 @@ from grapevine.script.loader.passes import (
     place_in_script,
     read_batch,
 )
+from grapevine.script.loader.placeholders import is_cycled, placeholder_batches, request_placeholder
+from grapevine.script.loader.position import DataPosition, PassPosition, has_used
 from grapevine.script.loader.random_order import OrderState, StepRandom, has_drawn
 from grapevine.script.loader.step_samples import StepSamples
 from grapevine.script.loader.streams import StreamRequest, divided_streams, filled, prepared_workers
@@ -55,6 +57,8 @@ T = TypeVar("T")
 
 #: After the end of the training, a script that still asks for so many epochs waits for a number of steps that never comes.
 MAX_EMPTY_PASSES: Final = 1000
+#: A position describes at most this many training loaders.
+MAX_LOADERS: Final = 64
 
 _active: Batches | None = None
 
@@ -92,7 +96,7 @@ class Batches:
         self._has_begun = self._has_ended = False
         self.min_samples = 1
         self._schedule = PartSchedule()
-        self._own_seed = 0  # added to the seeds of worker processes, so that machines augment their samples differently
+        self.own_seed = 0  # added to the seeds of worker processes, so that machines augment their samples differently
         self._order = OrderState()
         self.random = StepRandom()
         self._modes = Modes()
@@ -105,6 +109,10 @@ class Batches:
         self._threads: set[int] = set()  # those that have read loaders
         self._has_older_pass = False  # whether the script reads a pass that began before `active`
         self._own = Progress(Source(), -1, 0)  # of the batches that the loop makes itself
+        self._newest: dict[int, Pass] = {}  # the last training pass of each source, by the id of the source
+        self._target: DataPosition | None = None  # the position to which the loop skips
+        self._target_passes: list[PassPosition] = []  # those of the target that have not begun here
+        self._placeholder_size = 1
 
     # for the cluster
 
@@ -180,10 +188,10 @@ class Batches:
         the first of them. If that batch has been requested already, the part changes with the next one.
 
         machine: the number of this one. Machines that join one after another can get the same part, but need different random numbers."""
-        if part.start > 0 and not self._own_seed and self._seed is not None:
-            self._own_seed = round(part.start * 2**32) - machine
+        if part.start > 0 and not self.own_seed and self._seed is not None:
+            self.own_seed = round(part.start * 2**32) - machine
             if not self._own.num_requested:  # otherwise the loop draws the common order of its batches itself
-                self.random.diverge(self._own_seed, makes_own_batches=self._sources.longest is None)
+                self.random.diverge(self.own_seed, makes_own_batches=self._sources.longest is None)
         if self._are_whole:
             self._offset, part = 0.0 if self._seed is None else part.start, WHOLE
         self._schedule.add(part, self._steps.next_number + delay)
@@ -191,6 +199,37 @@ class Batches:
     def skip(self) -> None:
         """Give the script almost empty batches until the next call of `use_part`."""
         self._schedule.add(EMPTY, self._steps.next_number)
+
+    def position(self) -> DataPosition:
+        """Return the position after the last step."""
+        passes = [
+            PassPosition(
+                first=each.first,
+                length=each.length,
+                num_used=each.num_used,
+                number=each.number,
+                order=each.order_at_start,
+            )
+            for each in sorted(self._newest.values(), key=lambda each: each.number)
+        ]
+        return DataPosition(
+            num_batches=self._steps.next_number - self._steps.num_unused,
+            passes=passes,
+            num_passes=self._num_passes,
+            order=self._order.state,
+            digest=0 if self._are_whole else self.digest,
+        )
+
+    def skip_to(self, target: DataPosition, num_samples: int) -> None:
+        """Replace the training batches before a position by placeholders with `num_samples` samples."""
+        self._target, self._target_passes = target, [*target["passes"]]
+        self._placeholder_size = max(num_samples, self.min_samples)
+
+    def end_skip(self, *, has_arrived: bool) -> None:
+        """Load real batches again. has_arrived: whether the loop is exactly at the position of `skip_to`."""
+        target, self._target, self._target_passes = self._target, None, []
+        if target is not None and has_arrived and self._num_passes != target["num_passes"]:
+            self._num_passes, self._order.state = target["num_passes"], target["order"]
 
     def catch_up(self, num_steps: int) -> None:
         """Leave out this machine's part of the next steps whose batches loaders request, because it is late by so many."""
@@ -205,6 +244,7 @@ class Batches:
         if self._thread is None and threading.get_ident() in self._threads:
             self._thread = threading.get_ident()
         weight = self._steps.finish()
+        self._record_passes()
         self.random.leave_batch()
         if all(p.is_over or p.num_received == p.length for p in self._steps.latest):
             self.random.leave_pass(self._num_passes)
@@ -233,12 +273,16 @@ class Batches:
             return cast(T, list(self.take_part(tuple(batch))))  # a DataLoader has made this list
         length = num_samples(batch)
         part = self._next_part(self._own, length)
+        is_skipped = part is not None and self._is_skipped(self._own)
+        part = EMPTY if is_skipped else part
         samples = (part or WHOLE).of(length)
         count, index = samples.stop - samples.start, self._own.num_requested
         self._own.num_requested += 1
         self._steps.receive(LoaderBatch(self._own, index, count, length, part is not None, self._modes.is_evaluation))
         if self._order.is_separate:
-            self.random.enter(self._own_seed, is_pass=False)
+            self.random.enter(self.own_seed, is_pass=False)
+        if is_skipped:
+            return batch if self._are_whole else cut(batch, slice(0, self._placeholder_size))
         return batch if part is None else cut(batch, samples if count else slice(0, 1))
 
     # passes
@@ -252,11 +296,33 @@ class Batches:
             self._begin()
 
     def _new_pass(self, loader: DataLoader[Any], source: Source) -> Pass:
+        place = place_in_script()
+        if source.is_training and place in source.places:
+            self._restore_order()
         current = Pass(loader, source, self._num_passes, self._steps.next_number, self._seed, self._order)
-        current.place = place_in_script()
+        current.place = place
         self._steps.begin_pass(current)
         self._num_passes += 1
         return current
+
+    def _restore_order(self) -> None:
+        """If the loop skips into the training pass that begins now, shuffle it as the run did."""
+        for index, saved in enumerate(self._target_passes):
+            if saved["first"] == self._steps.next_number and saved["order"] is not None:
+                self._num_passes, self._order.state = saved["number"], saved["order"]
+                del self._target_passes[index]
+                return
+
+    def _record_passes(self) -> None:
+        """Record the passes of the last step, for `position`."""
+        for current in self._steps.latest:
+            if isinstance(current, Pass):
+                self._newest.pop(id(current.source), None)
+                self._newest[id(current.source)] = current
+                if current.source.is_cycled is None:
+                    current.source.is_cycled = is_cycled(current.iterator())
+        while len(self._newest) > MAX_LOADERS:
+            del self._newest[next(iter(self._newest))]
 
     def _stops(self, source: Source) -> bool:
         """Return whether the script gets no more data from this source, because the training is complete."""
@@ -273,6 +339,12 @@ class Batches:
         is_evaluation = self._modes.is_evaluation and not progress.source.ignores_mode
         return progress.is_training and not is_evaluation and torch.is_grad_enabled()
 
+    def _is_skipped(self, progress: Progress) -> bool:
+        """Return whether the next batch that a pass requests belongs to a skipped step."""
+        if self._target is None or progress.source.is_cycled or not self._trains_with(progress):
+            return False
+        return has_used(self._target, progress.first, progress.length, progress.num_requested)
+
     def _next_part(self, progress: Progress, length: int) -> Part | None:
         """Return this machine's part of the next batch; None: the batch is not divided."""
         if not self._trains_with(progress):
@@ -287,7 +359,8 @@ class Batches:
         part = self._next_part(current, length)
         is_cut = is_batch and part not in (None, WHOLE)
         own = indices[part.of(length)] if part and is_cut else indices
-        count = 0 if part is EMPTY else len(own) if is_batch else 1
+        is_skipped = self._is_skipped(current)
+        count = 0 if part is EMPTY or is_skipped else len(own) if is_batch else 1
         current.requested.append(
             LoaderBatch(
                 current,
@@ -300,12 +373,18 @@ class Batches:
             )
         )
         current.num_requested += 1
+        if is_skipped:
+            few = indices[: self._placeholder_size] if is_batch and not self._are_whole else indices
+            return request_placeholder(few, is_batch=is_batch)
         return filled(own, indices, self.min_samples) if is_cut else own
 
     def _request_stream(self, current: Pass, length: int) -> StreamRequest:
         index, part = current.num_requested, self._next_part(current, length)
+        min_samples = self.min_samples
+        if part is not None and not self._are_whole and self._is_skipped(current):
+            part, min_samples = EMPTY, self._placeholder_size
         current.num_requested += 1
-        return StreamRequest(length, index, part, current.order, self.min_samples)
+        return StreamRequest(length, index, part, current.order, min_samples)
 
     # hooks in torch
 
@@ -324,6 +403,7 @@ class Batches:
             patched(nn.Module, "train", self._change_mode),
             patched(NormBase, "__init__", self._need_two),
             divided_streams(),
+            placeholder_batches(),
             nullcontext() if self._seed is None else seeded_numpy(),
         ):
             try:
@@ -342,7 +422,7 @@ class Batches:
             current = self._new_pass(loader, source)
             before, self._starting = self._starting, current
             try:
-                with current.random, prepared_workers(loader) if current.is_stream else nullcontext():
+                with current.random, prepared_workers(loader):
                     iterator = iterate(loader)
             finally:
                 self._starting = before
@@ -393,7 +473,7 @@ class Batches:
             with random:
                 make(iterator, loader)
             if not isinstance(loader.dataset, IterableDataset):  # all machines must read the same stream
-                setattr(iterator, BASE_SEED, getattr(iterator, BASE_SEED) + self._own_seed)
+                setattr(iterator, BASE_SEED, getattr(iterator, BASE_SEED) + self.own_seed)
 
         return new
 
@@ -426,7 +506,7 @@ class Batches:
             if self._stops(current.source):
                 raise StopIteration
             if self._order.is_separate and self._trains_with(current) and current.num_received != current.length:
-                self.random.enter(self._own_seed)
+                self.random.enter(self.own_seed)
             if not current.num_received:
                 current.is_looped = is_in_for_statement()
             with self._read_samples():

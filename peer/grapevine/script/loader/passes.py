@@ -36,12 +36,14 @@ class Source:
     """The loaders that read the same data set in the same way. Many scripts create a new loader for each epoch.
 
     is_training: an optimizer has made a step with these batches. ignores_mode: its passes begin while the model is still in evaluation
-    mode. longest: the size of its largest batch; 0: unknown. places: those of its passes with which an optimizer has made a step."""
+    mode. longest: the size of its largest batch; 0: unknown. places: those of its passes with which an optimizer has made a step.
+    is_cycled: whether `itertools.cycle` repeats its batches; None before its first step."""
 
     is_training: bool = False
     ignores_mode: bool = False
     longest: int = 0
     places: set[int | None] = field(default_factory=lambda: {None})
+    is_cycled: bool | None = None
 
 
 class Sources:
@@ -156,7 +158,7 @@ class Progress:
 class Pass(Progress):
     """One iteration over the data of a loader, usually an epoch.
 
-    is_rotated: whether the batches have another order than on the other machines."""
+    is_rotated: whether the batches have another order than on the other machines. order_at_start: the state of `order` before the pass."""
 
     is_rotated = False
 
@@ -172,6 +174,7 @@ class Pass(Progress):
         if (poisson := _poisson_sampler(loader)) is not None:
             self.num_poisson_batches = len(poisson)
         self.order = (seed, number)
+        self.order_at_start = order.state
         self.draws_at_start = draws_at_start(loader)
         only_torch = self.draws_at_start and not self.is_stream
         self.random = CommonRandom(*self.order, only_torch=only_torch, order=None if self.is_stream else order)

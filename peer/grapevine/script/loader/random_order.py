@@ -39,22 +39,22 @@ class OrderState:
     the same order as on one machine, if the script uses no other random numbers during its steps."""
 
     def __init__(self) -> None:
-        self._state: Tensor | None = None
+        self.state: Tensor | None = None
 
     @property
     def is_separate(self) -> bool:
-        return self._state is not None
+        return self.state is not None
 
     def separate(self) -> None:
         """Use a copy from now on."""
-        self._state = torch.default_generator.get_state()
+        self.state = torch.default_generator.get_state()
 
     def enter(self) -> None:
-        assert self._state is not None
-        torch.default_generator.set_state(self._state)
+        assert self.state is not None
+        torch.default_generator.set_state(self.state)
 
     def leave(self) -> None:
-        self._state = torch.default_generator.get_state()
+        self.state = torch.default_generator.get_state()
 
 
 class CommonRandom:

@@ -34,6 +34,11 @@ class StepSamples:
         return any(batch.is_divided for batch in self._received)
 
     @property
+    def num_unused(self) -> int:
+        """How many batches the loop has received that no step has used yet."""
+        return len(self._received)
+
+    @property
     def is_first_part(self) -> bool:
         return not self._has_used_part and any(batch.num_own < batch.num_samples for batch in self._received)
 

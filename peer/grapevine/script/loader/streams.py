@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from torch.utils.data import DataLoader, get_worker_info
 
 from grapevine.balancing.shards import Part
+from grapevine.script.loader.placeholders import placeholder_batches
 from grapevine.script.loader.random_order import CommonRandom
 from grapevine.script.patching import Method, patched
 from grapevine.system.torch_internals import StreamFetcher
@@ -121,6 +122,7 @@ class _PreparedWorker:
     def __call__(self, worker: int) -> None:
         if StreamFetcher.fetch.__module__ != __name__:  # a forked process has the patches already
             _patches.enter_context(divided_streams())
+            _patches.enter_context(placeholder_batches())
         if self.original is not None:
             self.original(worker)
 

@@ -1,0 +1,52 @@
+"""The position of a training loop in its data, to which another peer or a resumed run can skip."""
+
+from __future__ import annotations
+
+from typing import TypedDict
+
+from torch import Tensor
+
+
+class PassPosition(TypedDict):
+    """A pass over a training loader.
+
+    Attributes:
+        first: The number of its first batch in the whole training. Together with `length`, it identifies the pass.
+        length: Its number of batches, or None.
+        num_used: How many of them the steps have used.
+        number: How many passes came before it, including evaluations.
+        order: The state of the samplers' generator at its start. None before the loop has joined.
+    """
+
+    first: int
+    length: int | None
+    num_used: int
+    number: int
+    order: Tensor | None
+
+
+class DataPosition(TypedDict):
+    """The position after a step.
+
+    A script that skips steps can run other evaluations, for instance if it tests only its best models. Each evaluation draws a random
+    number, so the position includes the generator from which the samplers shuffle.
+
+    Attributes:
+        num_batches: How many training batches the steps have used.
+        passes: The newest pass of each recently used training loader, in the order of their starts.
+        num_passes: How many passes have begun, including evaluations.
+        order: The state of the samplers' generator.
+        digest: Identifies the samples of the last batch, or is 0.
+    """
+
+    num_batches: int
+    passes: list[PassPosition]
+    num_passes: int
+    order: Tensor | None
+    digest: int
+
+
+def has_used(position: DataPosition, first: int, length: int | None, index: int) -> bool:
+    """Return whether a batch comes before a position. `first` and `length` identify its pass, and `index` is its number there."""
+    counts = (each["num_used"] for each in position["passes"] if (each["first"], each["length"]) == (first, length))
+    return index < min(counts, default=position["num_batches"] - first)
