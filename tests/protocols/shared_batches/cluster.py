@@ -53,6 +53,7 @@ class Machine:
         self.steps = Steps(slot, min_machines, stragglers=cluster.stragglers, **cluster.rules)
         self.x = torch.full((3,), 0.0 if cluster.stragglers == "redo" else float(slot))
         self.step = 0
+        self.checkpoint: Origin | None = None  # the state with which it begins
         self.vector = self.x  # its last gradient
         self.models: dict[Origin, Tensor] = {}
         self.has_begun = self.has_ended = self.has_failed = self.is_dead = False
@@ -83,7 +84,7 @@ class Machine:
     def begin(self) -> None:
         self.has_begun = True
         size = self._cluster.num_elements
-        self.call(lambda now: self.steps.begin(now, "", None, BATCH * self.seconds if size else 0.0, size))
+        self.call(lambda now: self.steps.begin(now, "", self.checkpoint, BATCH * self.seconds if size else 0.0, size))
 
     def _handle(self) -> None:
         self.steps.drain(lambda to, message: self._cluster.send(self.slot, to, message), self._carry_out)

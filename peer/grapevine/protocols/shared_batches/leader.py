@@ -97,7 +97,7 @@ class Leader:
         self.planner = Planner(rules, self.roster, self.history)
         self.is_away = False
         self._deadlines = Deadlines(slot, rules, self.roster, self.history, self.planner)
-        self._start = None if origin.step > 0 else Start(min_machines, can_donate)
+        self._start = Start(min_machines, can_donate) if origin.step <= 0 or self._is_checkpoint(origin) else None
         self._open = OpenStep(now)
         self._paused_until: float | None = None
         self._elected_at = now
@@ -203,6 +203,8 @@ class Leader:
         cannot_follow = join.waits and roster.holds.is_too_soon(slot, now) and resting.is_allowed({slot})
         if self._start is not None:
             roster.pending[slot] = join
+        elif self._is_checkpoint(join.origin, self.origin.step + 1):
+            self._admit(slot, join)
         elif cannot_follow or resting.is_useless(slot, join, history.durations, history.num_steps):
             resting.send_away(slot, join)
         else:
@@ -285,7 +287,7 @@ class Leader:
         if self.slot not in roster.pending or not is_enough:
             return
         self._start, self._open = None, OpenStep(now)
-        if not (team := roster.take_first_team()):
+        if self._resume(self.origin.step) or not (team := roster.take_first_team()):
             return
         others = tuple(slot for slot, join in team.items() if join.origin != self.origin and slot != self.slot)
         for slot, join in team.items():
@@ -300,6 +302,8 @@ class Leader:
 
     def _step_collecting(self, now: float) -> None:
         """Close the step if its gradients have arrived, or at its deadline."""
+        if not self.is_away and self._resume(self.origin.step + 1):
+            self._open = OpenStep(now)
         step = self._open
         step.restore_unused()
         if self.roster.lacks_state:
@@ -320,6 +324,37 @@ class Leader:
             self.planner.measure_all_reduce(self._open, all_reduce, now)
             self._finish(None, now)
 
+    # checkpoints of scripts
+
+    def _is_checkpoint(self, origin: Origin | None, min_step: int = 1) -> bool:
+        """Return whether a state comes from a checkpoint of at least this step. Such a state has steps, but no leader."""
+        return (
+            self._rules.stragglers == "wait"
+            and origin is not None
+            and origin.leader < 0
+            and origin.step >= max(min_step, 1)
+        )
+
+    def _has_checkpoint(self, min_step: int) -> bool:
+        return any(self._is_checkpoint(join.origin, min_step) for join in self.roster.pending.values())
+
+    def _resume(self, min_step: int) -> bool:
+        """Continue from the newest checkpoint of the waiting peers, if it has at least this step. Return whether there is one.
+
+        The peers that lack it copy the state after the next step."""
+        roster = self.roster
+        if not self._has_checkpoint(min_step):
+            return False
+        self.history.jump_to(max(join.origin or Origin() for join in roster.pending.values()))
+        for slot in list(roster.machines):
+            roster.drop(slot)
+        team = [slot for slot, join in roster.pending.items() if join.origin == self.origin]
+        self.planner.divide_equally(team)
+        for slot in team:
+            self.planner.expect(slot, roster.pending.pop(slot))
+            self._welcome(slot, self.origin)
+        return True
+
     # machines that join after the start
 
     def _admit(self, slot: int, join: Join) -> None:
@@ -337,6 +372,13 @@ class Leader:
         else:
             self.roster.pending[slot] = join
             self.roster.stop_awaiting(slot)  # it sends no gradient before it has the state
+
+    def _take_joining(self, kind: str) -> dict[int, Join]:
+        """Return the machines that get the state after the open step. There are none if a newer checkpoint will replace that state."""
+        if self._has_checkpoint(self.origin.step + 2):
+            return {}
+        is_in_step = any(each.about.last_kind for each in self._open.gradients.values())
+        return self.roster.take_joining(kind, can_skip=self._rules.stragglers == "wait" and not is_in_step)
 
     def _welcome(self, slot: int, origin: Origin, donor: int | None = None) -> None:
         self.roster.add(slot, is_awaited=donor is None)
@@ -415,7 +457,7 @@ class Leader:
         plan = self.planner.next_plan(step, now)
         donor = self.slot if self.slot in step.gradients else min(step.gradients)
         kind = next(iter(step.gradients.values())).about.kind
-        joining = roster.take_joining(kind)
+        joining = self._take_joining(kind)
         attempt = 0 if step.all_reduce is None else step.all_reduce.close.attempt
         done = Done(self.origin, self.history.after(1), step.total(), plan, (), vector, attempt, kind)
         for slot in roster.machines:

@@ -168,6 +168,11 @@ class Steps:
         self._worker.add(gradient, now)
         self._flush(now)
 
+    def waive_hold(self) -> None:
+        """Do not let the other peers wait during the next copy of the state, because the loop is too far behind."""
+        self._replica.caught_up()
+        self._replica.needs_hold = False
+
     def may_train_alone(self) -> bool:
         """Return whether the loop may make steps without this object until its next gradient, because no other machine takes part. Machines
         that join meanwhile wait for this gradient."""

@@ -20,6 +20,8 @@ from grapevine.protocols.shared_batches.rules import MAX_MISSED, Rules
 
 #: A machine is refused if it could not join after so many steps, because it has another optimizer.
 MAX_UNMATCHED: Final = 100
+#: An optimizer that has made none of this many steps is probably no longer in use.
+MAX_ALTERNATING: Final = 8
 OTHER_MODEL: Final = "the other machines train a different model; run the same script on all machines"
 
 
@@ -124,10 +126,15 @@ class Roster:
         joins, self.pending = self.pending, {}
         return self.resting.first_team(joins)
 
-    def take_joining(self, kind: str) -> dict[int, Join]:
-        """Return the machines that can join after a step of this kind, and remove them from those that wait."""
+    def take_joining(self, kind: str, *, can_skip: bool) -> dict[int, Join]:
+        """Return the machines that can join after a step of this kind, and remove them from those that wait.
+
+        can_skip: whether a script can skip to this step, also from an optimizer that the others have replaced since."""
         joining = {
-            slot: join for slot, join in self.pending.items() if optimizer_of(join.after) in ("", optimizer_of(kind))
+            slot: join
+            for slot, join in self.pending.items()
+            if optimizer_of(join.after) in ("", optimizer_of(kind))
+            or (can_skip and self._unmatched[slot] >= MAX_ALTERNATING)
         }
         for slot in self.pending.keys() - joining.keys():
             self._unmatched[slot] += 1
