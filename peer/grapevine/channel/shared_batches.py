@@ -60,6 +60,28 @@ class Project(NamedTuple):
     number: int
 
 
+class Skipping(NamedTuple):
+    """The loop still skips the steps before its last state. If the training is complete, the daemon replies with `StopSkipping`."""
+
+
+class CheckpointState(NamedTuple):
+    """The loop has saved its state for `--checkpoint`.
+
+    Attributes:
+        steps: How many steps the state contains.
+        sources: The name and the digest of each file of the script.
+        seconds: How long the loop took to save the state.
+        is_final: Whether the script has ended. The state then has only the weights.
+        path: The file with the state; empty if the loop could not write it.
+    """
+
+    steps: int
+    sources: list[tuple[str, str]]
+    seconds: float
+    is_final: bool
+    path: str = ""
+
+
 # from the daemon
 
 
@@ -82,14 +104,20 @@ class Summed(NamedTuple):
     alone_seconds: float = 0.0
     has_rounded: bool = False
     round_trip: float = 0.0  # as in `Pace`
+    needs_checkpoint: bool = False  # whether the loop must send a `CheckpointState` after this step
 
 
 class Restore(NamedTuple):
-    """The loop must continue with the state in this file, and skip the step in which it is. is_final: as in `Load`."""
+    """The loop must continue with the state in this file, and skip the steps that it contains. is_final: as in `Load`."""
 
     path: str
     share: Share
     is_final: bool = False
+    is_checkpoint: bool = False
+
+
+class StopSkipping(NamedTuple):
+    """The other peers have completed the training. The loop gets the final state in reply to its next `Step`."""
 
 
 class Resting(NamedTuple):
@@ -104,4 +132,17 @@ class TrainingEnded(NamedTuple):
     has_model: bool
 
 
-BatchMessage: TypeAlias = Ready | Memory | Step | Project | Start | Summed | Restore | Resting | TrainingEnded
+BatchMessage: TypeAlias = (
+    Ready
+    | Memory
+    | Step
+    | Project
+    | Start
+    | Summed
+    | Restore
+    | Resting
+    | TrainingEnded
+    | Skipping
+    | StopSkipping
+    | CheckpointState
+)

@@ -20,9 +20,6 @@ CHECKPOINT_SECONDS: Final = 30.0
 SHARED_BATCH: Final = "shared-batch"
 #: The algorithms that have the option --mix-gradients.
 MIXING_GRADIENTS: Final = ("dpsgd", "matcha")
-NO_CHECKPOINTS: Final = (
-    "--checkpoint: a script that splits its loader has no log for a fast-forward; let it save its own checkpoints"
-)
 
 
 class ClusterRequest(NamedTuple):
@@ -30,7 +27,7 @@ class ClusterRequest(NamedTuple):
 
     options: the values of `Config`, with the defaults for scripts, but without the place of a peer (listen, addresses, peer). num_loops:
     how many scripts one daemon connects. seed: that of the cluster, if it is a new one; its scripts then start before their daemon.
-    short_seconds: as in `Rules`. words, run_seed: with checkpoints of shared calls, the script and its arguments, and the seed if this
+    short_seconds: as in `Rules`. words, run_seed: with checkpoints of shared-batch, the script and its arguments, and the seed if this
     machine begins the run. run, script: the value of `--run`, and the path or module after which a run without it is named.
     seed_file: where a site that can restart has its secret seed."""
 

@@ -28,7 +28,6 @@ from grapevine.options.methods import LocalStepsOptions
 from grapevine.options.request import (
     MIN_BATCH_NORM,
     MIXING_GRADIENTS,
-    NO_CHECKPOINTS,
     OF_LOGS,
     SHARED_BATCH,
     SLOTS,
@@ -318,8 +317,6 @@ def _shared_conflicts(given: Mapping[str, Any], unchanged: set[str]) -> Iterator
         yield f"--min-peers: a cluster has at most {SLOTS} machines with shared-batch, not {given['min_peers']}"
     if given.get("whole_batches") or given.get("split") == "loader":
         yield from _loader_conflicts(given, "--whole-batches" if given.get("whole_batches") else "--split loader")
-        if "checkpoint" in given:
-            yield NO_CHECKPOINTS
         if given.get("tracing"):
             yield "--tracing: a script that splits its loader records no spans; leave it out"
 

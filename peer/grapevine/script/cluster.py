@@ -16,7 +16,7 @@ from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 from grapevine.channel.messages import FOR_CALLS, Interrupt
 from grapevine.channel.reached import Reached
 from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
-from grapevine.options.request import NO_CHECKPOINTS, ClusterRequest
+from grapevine.options.request import ClusterRequest
 from grapevine.protocols.shared_calls.messages import START, Fact
 from grapevine.script import stop_signals
 from grapevine.script.daemon_connection import ClusterError, DaemonConnection, connect
@@ -122,7 +122,8 @@ class Cluster:
             self._patches.enter_context(private_randomness(request, self._number, is_whole_process=is_whole_process))
         elif not has_seed:
             seed_generators(seed)
-        if request.is_gossip and request.seed is None:
+        # Without a log, a checkpoint can't keep the order in which the first host has listed its folders.
+        if request.seed is None and (request.is_gossip or (request.splits_loader and request.checkpoint is not None)):
             self._patches.enter_context(sorted_order())
         elif not request.is_gossip and (request.seed is None or request.checkpoint is not None):
             self._patches.enter_context(common_order(self._agree))  # other machines can have other file systems
@@ -150,8 +151,8 @@ class Cluster:
         """Divide the batches from now on, and no longer the calls."""
         if self._split is not None:
             return
-        if self._request.checkpoint is not None:
-            raise ClusterError(NO_CHECKPOINTS, ExitCode.CONFIG)
+        if self._request.checkpoint is not None and not self._request.splits_loader:
+            raise ClusterError("--checkpoint: this script calls grapevine.part, so add --split loader", ExitCode.CONFIG)
         if self._request.trusts_network:
             raise ClusterError(
                 "--trusted-network: this option has no effect with grapevine.part; leave it out", ExitCode.CONFIG
@@ -172,6 +173,9 @@ class Cluster:
         split.gradients.is_whole_process = self._optimizers is None
         for optimizer in self._optimizers or ():
             split.gradients.register(optimizer)
+        split.catch_up.has_common_start = self._builds_same_models
+        if request.checkpoint is not None:
+            split.use_checkpoints(request, None if self._sources is None else lambda: self._describe()[0])
         split.activate()
 
     def _before_first_step(self) -> None:
@@ -345,7 +349,7 @@ class Cluster:
     def _failure(self) -> ClusterError | None:
         """Return why a loop that ends now lacks the result of the training."""
         if self._split is not None:
-            return self._split.failure if isinstance(self._split, GossipLoop) else None
+            return self._split.failure if isinstance(self._split, GossipLoop) or not self._number else None
         return self._hooks.parts[2].failure if self._hooks.is_connected and not self._number else None
 
     def close(self, *, is_complete: bool = True) -> None:
@@ -361,6 +365,7 @@ class Cluster:
             failure = self._failure()
         elif self._split is not None:  # resting machines must not take the model of a stopped script for the final one
             self._split.close(is_complete=is_complete and not stop_signals.received)
+            failure = self._failure()
         elif self._hooks.is_connected:
             _, pending, forward = self._hooks.parts
             if is_complete and self._optimizers is not None:  # the program goes on, and may read the gradients

@@ -27,7 +27,7 @@ from grapevine.channel.messages import (
     Save,
     Saved,
 )
-from grapevine.channel.shared_batches import Memory, Resting, Start, Summed
+from grapevine.channel.shared_batches import CheckpointState, Memory, Resting, Start, Summed
 from grapevine.channel.shared_memory import make_file, map_vector, remove_file
 from grapevine.checkpoints.snapshot import pack_tree
 from grapevine.script.state.weights import exported
@@ -155,6 +155,9 @@ class DaemonConnection:
     def send_state(self, packed: Tensor) -> None:
         if path := _write(packed, "another machine can't join yet"):
             self.send(Saved(path))
+
+    def send_checkpoint(self, state: CheckpointState, packed: Tensor | None) -> None:
+        self.send(state._replace(path="" if packed is None else _write(packed, "no checkpoint")))
 
     def send_optimizers(self, packed: Tensor | None, steps: int) -> None:
         """Send the state of the optimizers after so many steps, for a snapshot of a gossip algorithm."""

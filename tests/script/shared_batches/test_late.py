@@ -105,7 +105,7 @@ def test_the_only_process_that_writes_reaches_its_last_line_although_it_has_miss
     words = ["--local", "2", "--min-peers", "1", "--log-dir", "logs", "train.py", "{peer}"]
     machine(*QUIET, *words, FAR=str(tmp_path / "far")).finish()
     first = (tmp_path / "logs" / "peer-0.log").read_text()
-    assert "counts too few epochs" in first
+    assert "skips the steps before it" in first
     assert f"bias {torch.load(tmp_path / 'model.pt')['bias'].item()}\n" in first
 
 
@@ -199,7 +199,7 @@ def test_a_late_machine_with_two_optimizers_takes_part(machine: Start, tmp_path:
     leader.wait_for("started a cluster")
     first, second = (each.finish() for each in (leader, machine(*words, "1")))
     assert re.search(r"this one computed [5-9]\d% of the samples", first), first + second
-    assert "counts too few epochs" in second
+    assert "skips the steps before it" in second
     assert "different orders" not in first + second
     assert re.findall("weights .*", first)[-1] in re.findall("weights .*", second)
 

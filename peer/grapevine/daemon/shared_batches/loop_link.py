@@ -17,27 +17,35 @@ from grapevine.allreduce.vector_sum import time_limit
 from grapevine.channel.connection import ENCODING, Message
 from grapevine.channel.messages import Advanced, DaemonFailed, Export, Exported, Finish, Interrupt, Left, Save, Saved
 from grapevine.channel.shared_batches import (
+    CheckpointState,
     Memory,
     Project,
     Ready,
     Resting,
     Restore,
+    Skipping,
     Start,
     Step,
+    StopSkipping,
     Summed,
     TrainingEnded,
 )
 from grapevine.channel.shared_memory import make_file, map_vector, remove_file, take_bytes, take_vector
 from grapevine.daemon.script_socket import ScriptSocket
+from grapevine.daemon.shared_batches.checkpoints import LoopCheckpoints
 from grapevine.daemon.shared_batches.driver import StepDriver
 from grapevine.protocols.shared_batches.events import Begin, Donate, Ended, Failed, Load, Rested, Result, StepEvent
 from grapevine.protocols.shared_batches.messages import Gradient, Origin
-from grapevine.system.exit_codes import ExitCode
+from grapevine.system.exit_codes import ConfigError, ExitCode
 
 #: Vectors with more elements are copied in a thread, so that they do not block the event loop.
 INLINE_ELEMENTS: Final = 1 << 18
 #: If no other machine takes part, the loop makes steps for so many seconds without this process.
 ALONE_SECONDS: Final = 0.25
+#: A loop that has skipped steps lacks those that the others made meanwhile. They wait while it skips these too, but only if its last
+#: skip took at most this many seconds, plus this many times the transfer of the state.
+SHORT_SKIP_SECONDS: Final = 5.0
+SHORT_SKIP_TRANSFERS: Final = 3
 
 
 @dataclass(slots=True)
@@ -53,12 +61,13 @@ class Work:
 class LoopLink:
     """The training loop of a peer, in another process. All methods run on the event loop.
 
-    stepping: set it before `run`. on_finished: called when the loop has ended, with whether it has ended normally. is_complete: this or
-    another machine has completed the training. was_interrupted: the loop has sent `Interrupt`.
+    stepping, checkpoints: set them before `run`. on_finished: called when the loop has ended, with whether it has ended normally.
+    is_complete: this or another machine has completed the training. was_interrupted: the loop has sent `Interrupt`.
     is_stopped: returns whether a signal has stopped the loop. Then its normal end does not mean that the training is complete.
     on_advanced: gets the reports of the loop about its progress. total, new: its work since the start, and since `take_new`."""
 
     stepping: StepDriver
+    checkpoints: LoopCheckpoints | None = None
 
     def __init__(self, connection: Connection, on_finished: Callable[[bool], None]) -> None:
         self.total, self.new = Work(), Work()
@@ -70,6 +79,8 @@ class LoopLink:
         self._events = asyncio.get_running_loop()
         self._vectors: dict[int, Tensor] = {}
         self._state: Path | None = None  # the file with the state of another machine
+        self._checkpoint: Path | None = None  # the file with the state of a checkpoint, until the loop begins
+        self._transfer_began_at = self._short_skip_until = 0.0
         self._waiting: Tensor | None = None  # the vector for whose sum the loop waits
         self._scratch: Tensor | None = None  # as in `Step`, while the loop waits
         self._projected: tuple[int, asyncio.Event] = 0, asyncio.Event()  # of the last `Project`
@@ -83,6 +94,7 @@ class LoopLink:
     def close(self) -> None:
         self._socket.close()
         self._remove_state()
+        self._remove_checkpoint()
         self._exported(None)
 
     async def weights(self) -> Tensor | None:
@@ -110,8 +122,16 @@ class LoopLink:
 
     def _receive(self, message: Message) -> None:
         match message:
-            case Ready(after, whole_seconds, digest, num_elements):
-                self.stepping.begin(after, None if digest is None else Origin(0, digest), whole_seconds, num_elements)
+            case Ready() if self.checkpoints is not None:
+                self._spawn(self._resume(message, self.checkpoints), "read a checkpoint")
+            case Ready():
+                self._begin(message)
+            case Skipping() if self.stepping.steps.has_ended and not self.stepping.steps.is_member:
+                self.send(StopSkipping())
+            case Skipping() if self._events.time() > self._short_skip_until:
+                self.stepping.steps.waive_hold()
+            case CheckpointState() if self.checkpoints is not None:
+                self.checkpoints.save(message, self.stepping.steps.next_step)
             case Memory(number, path, num_elements):
                 self._vectors[number] = take_vector(Path(path), num_elements, torch.float32)
             case Step():
@@ -132,6 +152,28 @@ class LoopLink:
                 self.is_complete = True
                 self.stepping.end()
                 self._on_finished(True)
+
+    def _begin(self, ready: Ready, origin: Origin | None = None) -> None:
+        if origin is None and ready.digest is not None:
+            origin = Origin(0, ready.digest)
+        self.stepping.begin(ready.after, origin, ready.whole_seconds, ready.num_elements)
+
+    async def _resume(self, ready: Ready, checkpoints: LoopCheckpoints) -> None:
+        """Join with the newest checkpoint. The loop gets it only if no other peer has a newer state."""
+        try:
+            origin, self._checkpoint = await asyncio.to_thread(checkpoints.read) or (None, None)
+        except ConfigError as error:
+            self.send(DaemonFailed(str(error), int(ExitCode.CONFIG), is_refusal=True))
+            return
+        if self._socket.is_closed:
+            self._remove_checkpoint()
+        else:
+            self._begin(ready, origin)
+
+    def _remove_checkpoint(self) -> None:
+        if self._checkpoint is not None:
+            remove_file(self._checkpoint)
+        self._checkpoint = None
 
     def count(self, steps: int, samples: float = 0.0, seconds: float = 0.0, loss: float | None = None) -> None:
         """Record what the loop has computed. loss: the mean loss of these samples."""
@@ -175,6 +217,7 @@ class LoopLink:
 
     async def allocate(self, num_bytes: int) -> Tensor:
         self._remove_state()
+        self._transfer_began_at = self._events.time()
         self._state = await asyncio.to_thread(make_file, num_bytes)
         return map_vector(self._state, num_bytes, torch.uint8)
 
@@ -188,6 +231,9 @@ class LoopLink:
         if isinstance(event, Result | Load | Ended):
             self._scratch = None
         match event:
+            case Begin() if self._checkpoint is not None:
+                self.send(Restore(str(self._checkpoint), steps.share, is_checkpoint=True))
+                self._checkpoint = None
             case Begin(donates_to):
                 self.send(Start(steps.share, bool(donates_to)))
             case Result(done):
@@ -195,6 +241,8 @@ class LoopLink:
                 alone_seconds = ALONE_SECONDS if steps.may_train_alone() else 0.0
                 share = None if done.plan is None else done.plan.share_of(steps.slot)
                 summed = Summed(done.sum, share, steps.num_behind, bool(done.donates_to), alone_seconds)
+                if self.checkpoints is not None and self.checkpoints.saver.take_due(self._events.time()):
+                    summed = summed._replace(needs_checkpoint=True)
                 self._answer(
                     done.vector,
                     summed._replace(has_rounded=self.stepping.has_rounded, round_trip=self.stepping.pace.round_trip),
@@ -202,6 +250,11 @@ class LoopLink:
             case Load(is_final):
                 self.send(Restore(str(self._state), steps.share, is_final))
                 self._state = None
+                self._remove_checkpoint()
+                now = self._events.time()
+                self._short_skip_until = (
+                    now + SHORT_SKIP_SECONDS + SHORT_SKIP_TRANSFERS * (now - self._transfer_began_at)
+                )
             case Rested(link_seconds):
                 self.send(Resting(link_seconds))
             case Donate():

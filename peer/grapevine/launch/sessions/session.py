@@ -15,6 +15,7 @@ from typing import Final
 
 from grapevine.channel.messages import FOR_CALLS, DaemonFailed, Joined, Left, Others
 from grapevine.daemon.base_peer import BasePeer, BoundPorts
+from grapevine.daemon.shared_batches.checkpoints import LoopCheckpoints
 from grapevine.daemon.shared_batches.driver import FINAL_SECONDS, StepDriver
 from grapevine.daemon.shared_batches.loop_link import LoopLink
 from grapevine.daemon.shared_calls.checkpoints import CallCheckpoints
@@ -116,6 +117,8 @@ class Session:
             if has_ended:
                 if calling.checkpoints is not None:
                     await calling.checkpoints.finish()
+                if loop.checkpoints is not None:
+                    await loop.checkpoints.saver.finish()
                 await loop.stepping.wait_until_needless()
                 loop.send(Left())
                 host.request_stop("the training loop has ended", is_complete=True)
@@ -261,6 +264,8 @@ class Sharing:
         )
         stepping = StepDriver(steps, host.transport, loop, self._neighbors, project=loop.project)
         stepping.pace.is_whole = request.whole_batches
+        if request.checkpoint is not None and request.splits_loader:
+            loop.checkpoints = LoopCheckpoints(request, seed_of(host.config.run))
         return stepping
 
     def make_calling(self, number: int, host: BasePeer, loop: LoopLink) -> CallDriver:
@@ -269,7 +274,7 @@ class Sharing:
             loop.count(steps, now.samples - before.samples, now.seconds - before.seconds, loss)
 
         options = Options(self._min_peers, not self._request.full_precision)
-        has_checkpoints = self._request.checkpoint is not None
+        has_checkpoints = self._request.checkpoint is not None and not self._request.splits_loader
         # Further processes keep more in memory, so the store gets the entries of the first one.
         replica = Replica(Log(self._store, tail_bytes=2 * TAIL_BYTES if number else TAIL_BYTES))
         member = Member(host.peer, options, host=self._number, is_secondary=number > 0, replica=replica)

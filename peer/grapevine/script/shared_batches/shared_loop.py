@@ -2,7 +2,7 @@
 
 All machines run the same loop. Each one computes a shard of every batch (script/loader/batches.py). The gradients are all-reduced before
 their first use (script/step_gradients/hooks.py), so all machines make the same optimizer steps. A machine that joins late copies the model
-and the optimizer, but neither the variables of the script nor the position in the data.
+and the optimizer, and skips the steps that it has missed (catch_up.py).
 
 The daemon is another process (launch/sessions/loop_daemon.py), so the process of the loop imports no network library.
 """
@@ -13,11 +13,11 @@ import math
 import os
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from functools import cached_property
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import torch
 from torch import Tensor
@@ -26,11 +26,26 @@ from grapevine.allreduce.contribution import SKIPPED, Contribution, Sum, optimiz
 from grapevine.allreduce.low_rank import compressed_bytes
 from grapevine.balancing.pace import Pace, cure_for
 from grapevine.balancing.shards import Share
-from grapevine.channel.shared_batches import Alone, Project, Ready, Restore, Start, Step, Summed, TrainingEnded
+from grapevine.channel.shared_batches import (
+    Alone,
+    Project,
+    Ready,
+    Restore,
+    Skipping,
+    Start,
+    Step,
+    StopSkipping,
+    Summed,
+    TrainingEnded,
+)
 from grapevine.channel.shared_memory import remove_file
+from grapevine.checkpoints.script_checkpoints import files_in
 from grapevine.checkpoints.snapshot import BadSnapshot, digest_tree, pack_tree, unpack_tree
+from grapevine.options.request import ClusterRequest
 from grapevine.script.daemon_connection import ClusterError, DaemonConnection
 from grapevine.script.loader.batches import Batches, TrainingComplete
+from grapevine.script.shared_batches.catch_up import CatchUp
+from grapevine.script.shared_batches.checkpoints import CheckpointSender
 from grapevine.script.state.heap import instances_of
 from grapevine.script.state.optimizer_state import StateError, parameters_of
 from grapevine.script.step_gradients.agreement import Agreement
@@ -49,10 +64,8 @@ MAX_LATE: Final = 5
 #: a DataLoader does so a step later, if the loader has not joined before.
 JOINS_AT_STEP: Final = 3
 MAX_FIRST_SUMS: Final = 100
-SKIPPING: Final = (
-    "this machine skips the steps that the others have made without it, so the script counts too few epochs and batches, reads other "
-    "batches than the others, and trains on after their end"
-)
+#: A loop that skips steps reports to its daemon at this interval, in seconds.
+REPORT_SECONDS: Final = 0.25
 
 
 class SplitLoop:
@@ -81,7 +94,8 @@ class SplitLoop:
         self._pid = os.getpid()
         self._patches = ExitStack()
         self.on_first_step: Callable[[], object] = lambda: None
-        self._has_begun = self._has_ended = self._must_save = False
+        self._has_begun = self._has_ended = self._must_save = self._needs_checkpoint = False
+        self._checkpoints: CheckpointSender | None = None
         self._num_sums = self._num_small = 0
         # Before the loop joins: the kind of the last gradient, the size of the largest one, and the steps of each optimizer.
         self._kind, self._num_elements, self._first_steps = "", 0, Counter[str]()
@@ -91,8 +105,9 @@ class SplitLoop:
         self._last_sum_at = 0.0
         self._alone_until = 0.0  # the loop makes steps without the daemon until this time
         self._alone = Alone()
-        self._skips = False  # whether a copied state contains the step of the next sum
-        self._num_late = self._num_skipped = 0
+        self._report_at = 0.0  # while it skips steps
+        self._num_late = 0
+        self._num_uncounted = 0  # steps in a copied state that the script has neither made nor skipped
         self._is_silent = whole_batches  # or if it has printed why batches can't be shared
         self._samples: float | None = None  # of a step, if the loop reports them
         self._loss: float | None = None
@@ -111,6 +126,15 @@ class SplitLoop:
         self.batches.random.accelerators = self.gradients.accelerators
         self.gradients.ratio = ratio
         self.gradients.agreement = Agreement(self._batch_mark, print_warning)
+        self.catch_up = CatchUp(self.gradients, self.batches)
+
+    def use_checkpoints(self, request: ClusterRequest, sources: Callable[[], Mapping[str, str]] | None) -> None:
+        """Prepare for `--checkpoint`. sources: returns the digests of the script's files; None if another local process saves."""
+        assert request.checkpoint is not None
+        self.catch_up.accepts_changes = request.resumes_changed
+        self.catch_up.expects_checkpoint = bool(files_in(Path(request.checkpoint)))
+        if sources is not None:
+            self._checkpoints = CheckpointSender(self._daemon, self.gradients, sources)
 
     def activate(self) -> None:
         """Share the batches and the gradients of this process from now on. Models, optimizers and loaders may exist already."""
@@ -119,6 +143,7 @@ class SplitLoop:
         has_seed = torch.initial_seed() < 2**32  # torch's own first seed has 64 random bits
         self._patches.enter_context(self.batches.active(has_seed=has_seed))
         self._patches.enter_context(self.gradients.active())
+        self._patches.enter_context(self.catch_up.files.active())
 
     # for the user
 
@@ -156,6 +181,11 @@ class SplitLoop:
         """How many times as fast as the fastest machine alone the cluster is."""
         return self.pace.gain
 
+    @property
+    def failure(self) -> ClusterError | None:
+        """Why a loop that ends now lacks the result of the training."""
+        return self.catch_up.failure(self._num_sums)
+
     def summary(self) -> list[str]:
         """Return sentences about the steps, the gain and the loss. There are none if the loop has made no step."""
         if not self.pace.num_steps:
@@ -177,8 +207,11 @@ class SplitLoop:
         self._patches.close()
         if not self.is_connected:
             return
-        if is_complete and not self._has_ended:
-            self._daemon.finish(self._save_final)
+        if is_complete and self.failure is None:
+            if self._checkpoints is not None and self.has_trained:
+                self._checkpoints.send_final(self._num_run_steps)
+            if not self._has_ended or self._checkpoints is not None:
+                self._daemon.finish(self._save_final)
         self._daemon.close()
 
     def _save_final(self) -> None:
@@ -223,20 +256,22 @@ class SplitLoop:
 
     def _add_up(self, vector: Tensor, contribution: Contribution, computed: float) -> Sum:
         own = Sum(contribution.weight, contribution.present, contribution.is_finite, contribution.settings)
-        self._num_sums += 1
-        if self._num_sums == 1:
-            self.on_first_step()
+        if not self._num_sums:
+            self._before_first_sum()
         if self._must_save:
             self._save()
         if self._has_begun:
             self._is_stale &= self.gradients.is_in_step
         else:
             self._begin_if_due(contribution, self._compressed_bytes(contribution) or vector.numel())
+        self._report_skipping()
+        if not self.gradients.is_in_step:
+            self._load_if_due()
+        self._num_sums += 1
         if self._is_stale:
             contribution = contribution._replace(weight=0.0, present=0)
-        if self._skips:  # the state of another machine contains this step
-            self._skips = bool(contribution.last_kind)
-            return SKIPPED
+        if self.catch_up.is_skipping:
+            return self._skip(contribution)
         if self._has_ended:
             self._num_late += 1
             if self._num_late > MAX_LATE:
@@ -246,8 +281,14 @@ class SplitLoop:
         if not self._has_begun or not self.is_connected:
             return own
         total = self._exchange(vector, contribution, computed) or own
-        self._skips = total is SKIPPED and bool(contribution.last_kind)
-        return total
+        return self._skip(contribution) if self.catch_up.is_skipping else total
+
+    def _before_first_sum(self) -> None:
+        self.on_first_step()
+        if self.gradients.summing is not None:
+            self.catch_up.record_start(self.gradients.summing)
+        if self._checkpoints is not None:
+            self._checkpoints.describe()
 
     def _begin_if_due(self, contribution: Contribution, num_elements: int) -> None:
         """Measure one of the first steps, and join before a step if no loader has done so."""
@@ -258,7 +299,7 @@ class SplitLoop:
             # With two steps in an epoch, `Batches` knows the batches of a step only after the third one. It must join first, between steps.
             if (
                 self._first_steps[optimizer] >= JOINS_AT_STEP + self.batches.has_loader
-                or self._num_sums > MAX_FIRST_SUMS
+                or self._num_sums >= MAX_FIRST_SUMS
             ):
                 self._begin()
         self._kind, self._num_elements = contribution.kind, max(self._num_elements, num_elements)
@@ -304,12 +345,12 @@ class SplitLoop:
         now = time.monotonic()
         if now < self._alone_until or not self._alone.num_steps or kind is None:
             self._count_alone(weight, now)
-        else:
-            self.gradients.loss = sum(map(float, self.gradients.whole_loss)) or None
-            own = Contribution(kind(), weight, 1, True, "")
-            self._skips = self._exchange(self._nothing, own, now - self._computes_since) is SKIPPED
-            self._report_pace()
-        return not self._skips
+            return True
+        self.gradients.loss = sum(map(float, self.gradients.whole_loss)) or None
+        own = Contribution(kind(), weight, 1, True, "")
+        total = self._exchange(self._nothing, own, now - self._computes_since)
+        self._report_pace()
+        return total is not SKIPPED
 
     @cached_property
     def _nothing(self) -> Tensor:
@@ -323,8 +364,8 @@ class SplitLoop:
         self._computes_since = now
 
     def _batch_mark(self) -> float:
-        """Return the number for `Agreement`. A loop that has skipped steps reads other batches, and has printed that already."""
-        if self._num_skipped:
+        """Return the number for `Agreement`. A loop that counts other steps reads other batches, and has printed that already."""
+        if not self.catch_up.is_aligned:
             return math.nan
         return 0.0 if self.pace.is_whole else self.batches.digest / 2**32
 
@@ -342,8 +383,8 @@ class SplitLoop:
                     self._daemon.send(message)
                 case Summed():
                     return self._take_result(message)
-                case Restore(path, share, is_final):
-                    self._load(Path(path), share, is_final)
+                case Restore():
+                    self._receive_state(message)
                     return SKIPPED
                 case TrainingEnded(has_model):
                     self._end(has_model)
@@ -367,6 +408,7 @@ class SplitLoop:
             self._num_small = result.num_behind
         self.pace.round_trip = result.round_trip
         self._must_save = result.saves
+        self._needs_checkpoint |= result.needs_checkpoint
         self._alone_until = time.monotonic() + result.alone_seconds if result.alone_seconds else 0.0
         total = result.sum
         return total if total.weight else total._replace(present=0)
@@ -391,65 +433,92 @@ class SplitLoop:
 
     def _refuse(self, sentence: str) -> None:
         """Continue without the cluster, because the gradients of this script can't be added up."""
-        self._has_begun = True
+        self._has_begun, self.catch_up.expects_checkpoint = True, False
         self._daemon.lose(sentence)
 
     # the state
 
-    def _after_step(self, optimizer: Optimizer) -> None:
-        if self._must_save and self.gradients.is_between_steps:
-            self._save()
-        if self._daemon.must_export and self.gradients.is_between_steps:
-            self._daemon.export(
-                [each for one in self.gradients.optimizers for each in parameters_of(one)],
-                self._num_sums + self._num_skipped,
-            )
+    @property
+    def _num_run_steps(self) -> int:
+        """How many steps the weights contain."""
+        return self._num_sums + self._num_uncounted
 
-    def _state(self) -> dict[str, object]:
+    def _after_step(self, optimizer: Optimizer) -> None:
+        if self.catch_up.is_skipping or not self.gradients.is_between_steps:
+            return
+        if self._must_save:
+            self._save(ends_step=True)
+        if self._needs_checkpoint and self._checkpoints is not None:
+            self._needs_checkpoint = False
+            self._checkpoints.send(self._checkpoint_state, self._num_sums)
+            self._computes_since = time.monotonic()
+        if self._daemon.must_export:
+            trained = [each for one in self.gradients.optimizers for each in parameters_of(one)]
+            self._daemon.export(trained, self._num_run_steps)
+
+    def _state(self, *, ends_step: bool) -> dict[str, Any]:
         """Return what another machine needs to continue the training. Raises StateError."""
-        return {
-            "training": self.gradients.state(),
-            "counts": [self._num_sums + self._num_skipped, self.pace.num_missing],
+        return self.catch_up.state(self._num_sums, ends_step=ends_step) | {
+            "counts": [self._num_run_steps, self.pace.num_missing]
         }
+
+    def _checkpoint_state(self) -> dict[str, Any]:
+        if not self.catch_up.is_aligned:
+            raise StateError("this script counts other steps than the run")
+        return self._state(ends_step=True)
 
     def _digest(self) -> int | None:
         """Return a number that identifies the state of the loop. Return None if no other machine could have the same state now."""
         if self.num_others or self._min_peers > 1:
             with suppress(StateError, BadSnapshot):
-                return int.from_bytes(digest_tree(self._state())[:6])
+                return int.from_bytes(digest_tree([self.gradients.state(), self._num_sums])[:6])
         return None
 
-    def _save(self) -> None:
+    def _save(self, *, ends_step: bool = False) -> None:
         """Write the state of the loop to a file, because another machine needs it."""
         self._must_save = False
         try:
-            packed = pack_tree(self._state())
+            packed = pack_tree(self._state(ends_step=ends_step))
         except (StateError, BadSnapshot) as error:
             sentence = str(error) if isinstance(error, StateError) else f"the state of this training {error}"
             print_notice(f"another machine can't join: {sentence}")
             packed = pack_tree({"refusal": sentence})
         self._daemon.send_state(packed)
 
-    def _load(self, path: Path, share: Share, is_final: bool) -> None:
-        """Continue with the state of another machine."""
-        state = unpack_tree(path.read_bytes())
-        remove_file(path)
+    def _receive_state(self, message: Restore) -> None:
+        """Begin to skip to the state of another peer or of a checkpoint."""
+        state = unpack_tree(Path(message.path).read_bytes())
+        remove_file(Path(message.path))
         if "refusal" in state:
             raise ClusterError(state["refusal"])
-        try:
-            self.gradients.restore(state["training"])
-        except StateError as error:
-            raise ClusterError(str(error)) from None
-        self._use(share._replace(delay=0))
-        num_sums, num_missing = state["counts"]
-        # The final state replaces the steps that this loop has made after the end.
-        self.pace.num_missing = num_missing if is_final else max(self.pace.num_missing, num_missing)
-        self._num_skipped = max(num_sums - self._num_sums, 0)
-        if self._num_skipped and not (self.pace.has_copied or is_final):
-            print_notice(SKIPPING)
-        self.pace.has_copied |= self._num_skipped > 0
-        self._is_stale = True
-        self._computes_since = time.monotonic()
+        self._use(message.share._replace(delay=0))
+        self.catch_up.begin(state, self._num_sums, is_checkpoint=message.is_checkpoint, is_final=message.is_final)
+        num_steps, num_missing = state["counts"]
+        self._num_uncounted = num_steps - (state["steps"] if self.catch_up.is_aligned else self._num_sums)
+        if not message.is_checkpoint:
+            # The final state replaces the steps that this loop has made after the end.
+            self.pace.num_missing = num_missing if message.is_final else max(self.pace.num_missing, num_missing)
+            self.pace.has_copied |= num_steps > self._num_sums
+
+    # skipped steps
+
+    def _load_if_due(self) -> None:
+        self._is_stale |= self.catch_up.load_before_sum(self._num_sums)
+
+    def _skip(self, contribution: Contribution) -> Sum:
+        self.catch_up.skip_sum(self._num_sums, is_last=not contribution.last_kind)
+        self._is_stale, self._computes_since = True, time.monotonic()
+        return SKIPPED
+
+    def _report_skipping(self) -> None:
+        """Stop skipping if the others have completed the training, because they offer the final model only for a short time."""
+        if not self.catch_up.is_skipping or time.monotonic() < self._report_at:
+            return
+        self._report_at = time.monotonic() + REPORT_SECONDS
+        if isinstance(self._daemon.receive(waits=False), StopSkipping):
+            self.catch_up.cancel()
+        else:
+            self._daemon.send(Skipping())
 
     # joining
 
@@ -457,7 +526,7 @@ class SplitLoop:
         """Begin to make steps with the other machines. Continue with their state if they train already."""
         if self._has_begun or not self.is_connected:
             return
-        self._has_begun = True
+        self._has_begun, self.catch_up.expects_checkpoint = True, False
         self._daemon.join()
         size = self._num_elements if self.batches.problem is None else 0  # whole batches of its own always help
         self._daemon.send(Ready(self._kind, self._whole_seconds, self._digest(), size))
@@ -470,8 +539,9 @@ class SplitLoop:
                         self._save()
                     self._use(share)
                     break
-                case Restore(path, share, is_final):
-                    self._load(Path(path), share, is_final)
+                case Restore():
+                    self._receive_state(message)
+                    self._load_if_due()
                     break
                 case TrainingEnded(has_model):
                     self._end(has_model)

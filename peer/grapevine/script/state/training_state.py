@@ -86,9 +86,11 @@ def restore_state(
     schedulers = schedulers_of(optimizers)
     if len(schedulers) != len(state["schedulers"]):
         schedulers = []
+    own_epochs = [each.last_epoch if hasattr(each, "total_steps") else None for each in schedulers]
     restore_schedules(state, schedulers, scalers)
-    for scheduler in schedulers:
-        if hasattr(scheduler, "total_steps"):
+    for scheduler, own_epoch in zip(schedulers, own_epochs, strict=True):
+        # A loop that has skipped to this step ends with the others, so it needs no spare steps.
+        if hasattr(scheduler, "total_steps") and not own_epoch == scheduler.last_epoch < scheduler.total_steps:
             scheduler.last_epoch = max(min(scheduler.last_epoch, scheduler.total_steps - SPARE_STEPS), 0)
 
 

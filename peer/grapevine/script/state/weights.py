@@ -50,8 +50,13 @@ def names_in(state: Any, weights: Mapping[str, Tensor]) -> dict[str, int | None]
 def exported(trained: Iterable[Tensor], steps: int) -> dict[str, Any]:
     """Return a state with nothing but the models."""
     weights = named_weights(trained)
-    groups = [*{id(each): each for each in weights.values() if is_plain(each)}.values()]
+    groups = plain_tensors(weights)
     return {"groups": groups, "names": names_in(groups, weights), "steps": steps}
+
+
+def plain_tensors(weights: Mapping[str, Tensor]) -> list[Tensor]:
+    """Return the weights that a file can contain, each one once."""
+    return [*{id(each): each for each in weights.values() if is_plain(each)}.values()]
 
 
 def weights_in(state: Any, names: Mapping[str, int | None]) -> dict[str, Tensor]:

@@ -254,6 +254,13 @@ class Gradients:
             if trained.vector is not None:
                 trained.vector.buffers.keep()
 
+    def restore_weights(self, state: TrainingState) -> None:
+        """Load only the parameters and buffers of a later state, for a script that skips the steps before it. Raises StateError."""
+        optimizers = [each | {"states": [], "settings": []} for each in state["optimizers"]]
+        self.restore(
+            state | {"optimizers": optimizers, "schedulers": [], "scalers": [], "is_trained": self._are_trained()}
+        )
+
     def _are_trained(self) -> list[bool]:
         """Return for each parameter whether the last step of its optimizer has trained it. Between these steps, a GAN freezes it."""
         found: list[bool] = []

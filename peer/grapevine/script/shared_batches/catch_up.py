@@ -1,0 +1,148 @@
+"""Saves the state of a training loop, and brings a loop to the step of a saved state.
+
+A loop that is behind skips steps, as with gossip: the script runs on placeholder batches, and its optimizers change nothing. So its
+counters, schedulers and samplers advance as in the real steps. It loads a state at the point of the script at which it was saved."""
+
+from __future__ import annotations
+
+import math
+import time
+from contextlib import suppress
+from typing import Any, Final
+
+import torch
+from torch.optim import Optimizer
+
+from grapevine.script.daemon_connection import ClusterError
+from grapevine.script.file_access.kept_files import KeptFiles
+from grapevine.script.loader.batches import Batches
+from grapevine.script.state.generators import random_state, restore_random
+from grapevine.script.state.optimizer_state import StateError, parameters_of
+from grapevine.script.step_gradients.hooks import Gradients
+from grapevine.system.exit_codes import ExitCode
+from grapevine.system.own_process import print_notice
+
+#: This many values of this many parameters identify the weights with which a script starts.
+NUM_VALUES: Final = 64
+NUM_PARAMETERS: Final = 8
+SKIPPING: Final = "the run is at step {}; the script skips the steps before it, so its figures for them are wrong"
+OTHER_START: Final = (
+    "this script started with other weights than the run, perhaps from a checkpoint of its own. It copies the model of the run, but keeps "
+    "its own count of epochs and its own position in the data"
+)
+OTHER_TRAINING: Final = (
+    "the checkpoint belongs to another training: this script {}; undo the change, or choose another folder"
+)
+ENDED_EARLY: Final = (
+    "the training has not continued: the script ended after {} steps, while it skipped to step {}. Evaluations do not improve in "
+    "skipped steps, so turn off early stopping if the script uses it"
+)
+
+
+class CatchUp:
+    """The state of one training loop. Positions count all-reduces, so a step of a GAN counts twice.
+
+    Attributes:
+        files: Protects the files that the run wrote in the skipped steps.
+        has_common_start: Whether all peers build the same initial weights.
+        expects_checkpoint: Whether the loop is still in its first steps, after which it gets a checkpoint.
+        accepts_changes: `--resume-changed`.
+        is_aligned: Whether the loop counts the same steps as the peer whose state it got last.
+    """
+
+    def __init__(self, gradients: Gradients, batches: Batches) -> None:
+        self.files = KeptFiles(lambda: self.is_skipping or (self.expects_checkpoint and bool(self._start)))
+        self.has_common_start = self.expects_checkpoint = self.accepts_changes = False
+        self.is_aligned = True
+        self._gradients, self._batches = gradients, batches
+        self._state: dict[str, Any] = {}  # the state that waits for its step
+        self._target = 0
+        self._is_checkpoint = self._has_printed = False
+        self._start: list[float] = []
+        self._began_at = time.time()  # of the run, also across restarts
+
+    def record_start(self, optimizer: Optimizer) -> None:
+        """Record the initial weights. Call this before the first step."""
+        trained = [each for each in parameters_of(optimizer) if each.grad is not None][-NUM_PARAMETERS:]
+        self._start = [float(each.detach().flatten()[:NUM_VALUES].abs().sum(dtype=torch.float32)) for each in trained]
+
+    def state(self, num_sums: int, *, ends_step: bool) -> dict[str, Any]:
+        """Return the state after `num_sums` all-reduces. Raises StateError.
+
+        ends_step: whether the script is still inside `optimizer.step()`. Otherwise its schedulers have made their step too."""
+        return {
+            "groups": self._gradients.state(),
+            "steps": num_sums,
+            "ends_step": ends_step,
+            "data": self._batches.position(),
+            "random": [self._batches.own_seed, random_state(self._gradients.accelerators())],
+            "start": self._start,
+            "began_at": self._began_at,
+        }
+
+    @property
+    def is_skipping(self) -> bool:
+        return bool(self._state)
+
+    def failure(self, num_sums: int) -> ClusterError | None:
+        """Return the error for a script that ends now, if it has not reached the step of its state."""
+        if self.is_skipping and num_sums < self._target:
+            return ClusterError(ENDED_EARLY.format(num_sums, self._target), ExitCode.CONFIG)
+        return None
+
+    def begin(self, state: dict[str, Any], num_sums: int, *, is_checkpoint: bool, is_final: bool) -> None:
+        """Skip from all-reduce number `num_sums` to a state. The final state of a run needs no skipping. Raises ClusterError."""
+        has_same_start = not self.has_common_start or all(
+            math.isclose(own, other, rel_tol=1e-5) for own, other in zip(self._start, state["start"], strict=False)
+        )
+        if is_checkpoint and not has_same_start:
+            reason = "begins with other weights, perhaps from a checkpoint of its own"
+            raise ClusterError(OTHER_TRAINING.format(reason), ExitCode.CONFIG)
+        self.is_aligned = not is_final and (has_same_start or state["steps"] == num_sums)
+        self._state, self._target, self._is_checkpoint = state, state["steps"] if self.is_aligned else 0, is_checkpoint
+        self.files.began_at = self._began_at = min(self._began_at, state["began_at"])
+        if state["steps"] > num_sums and not (is_final or self._has_printed):
+            self._has_printed = True
+            print_notice(SKIPPING.format(self._target) if self.is_aligned else OTHER_START)
+        if self._target > num_sums:
+            # Many scripts fail on one sample, because of `squeeze()`. A peer that joins late gets such a shard anyway.
+            self._batches.skip_to(state["data"], num_samples=2 if is_checkpoint else 1)
+            with suppress(StateError):  # the script may create further optimizers before that step
+                self._gradients.restore_weights(state["groups"])
+
+    def cancel(self) -> None:
+        """Stop skipping, because the training is complete."""
+        self._state = {}
+        self._batches.end_skip(has_arrived=False)
+
+    def load_before_sum(self, num_sums: int) -> bool:
+        """Load the state if the script has completed its step, after `num_sums` all-reduces. Return whether it was loaded."""
+        if is_due := self.is_skipping and num_sums >= self._target:
+            self._load(has_arrived=False)
+        return is_due
+
+    def skip_sum(self, number: int, *, is_last: bool) -> None:
+        """Load the state if it ends with this all-reduce. is_last: whether no other one follows before the optimizers make their steps."""
+        if number == self._target and self._state["ends_step"]:
+            self._load(has_arrived=True)
+        elif number > self._target and is_last:
+            self._load(has_arrived=False)
+
+    def _load(self, *, has_arrived: bool) -> None:
+        """has_arrived: whether the script is exactly where the state was saved. Raises ClusterError."""
+        state, self._state, batches = self._state, {}, self._batches
+        try:
+            self._gradients.restore(state["groups"])
+        except StateError as error:
+            if self._is_checkpoint:
+                raise ClusterError(OTHER_TRAINING.format("has another model or optimizer"), ExitCode.CONFIG) from None
+            raise ClusterError(str(error)) from None
+        batches.end_skip(has_arrived=has_arrived)
+        if not self._is_checkpoint:
+            return
+        if batches.position()["digest"] != state["data"]["digest"] and not self.accepts_changes:
+            sentence = OTHER_TRAINING.format(f"reads other samples in step {self._target}")
+            raise ClusterError(f"{sentence}. To continue with this order, add --resume-changed", ExitCode.CONFIG)
+        own_seed, generators = state["random"]
+        if own_seed == batches.own_seed:  # the other peers need different noise
+            restore_random(generators, self._gradients.accelerators())
