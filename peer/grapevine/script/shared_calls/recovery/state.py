@@ -222,7 +222,7 @@ def _names(owners: Sequence[Any]) -> dict[int, set[str]]:
     """Return the names of the variables, attributes and keys under which the script holds each of these objects."""
     names: dict[int, set[str]] = defaultdict(set)
     tables = [each if type(each) is dict else getattr(each, "__dict__", None) for each in referrers_of(*owners)]
-    frame: FrameType | None = sys._getframe()
+    frame: FrameType | None = sys._getframe(1)  # this frame would refer to itself
     while frame is not None and owners:
         if not frame.f_globals.get("__name__", "").startswith("grapevine."):
             tables.append(dict(frame.f_locals))

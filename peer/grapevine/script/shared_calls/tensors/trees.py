@@ -60,10 +60,13 @@ def take_apart(value: Any, *, objects: bool = False) -> Tree:
         shape.append((type(node).__name__, len(leaves), keys))
         if isinstance(node, list | tuple) and depth > 1 and not any(isinstance(child, Tensor) for child in children):
             lengths.add(len(children))
-        builders = [visit(child, depth + 1, is_inside or is_object) for child in children]
+        builders = [visit(child, depth + 1, is_inside or is_object) for child in children]  # noqa: F821
         return lambda rest: make([builder(rest) for builder in builders])
 
-    builder = visit(value, 0, False)
+    try:
+        builder = visit(value, 0, False)
+    finally:
+        del visit  # it refers to itself, which would keep the leaves alive until a garbage collection
     return Tree(leaves, tuple(shape), frozenset(in_objects), frozenset(lengths), builder)
 
 
