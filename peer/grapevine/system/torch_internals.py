@@ -123,6 +123,8 @@ backward_keeps_graph: Final[Callable[[], bool]] = _find("torch:_C._autograd._get
 backward_reaches_all_leaves: Final[Callable[[], bool]] = _find("torch:autograd._is_checkpoint_valid")
 #: Returns the innermost hooks, or None. Its argument says whether they also count while the compiler traces.
 saved_tensors_hooks: Final[Callable[[bool], object]] = _find("torch:_C._autograd._top_saved_tensors_default_hooks")
+#: The function behind `backward` and `autograd.grad`. It gets the roots, their gradients, retain_graph, create_graph and the inputs.
+RUN_BACKWARD: Final = _member("torch.autograd:_engine_run_backward")
 next_node_number: Final[Callable[[], int]] = _find("torch:_C._autograd._get_sequence_nr")
 _NODES: Final = "torch:_C._functions"
 node_number: Final[Callable[[Any], int]] = methodcaller(_member(f"{_NODES}.MulBackward0._sequence_nr"))
@@ -133,6 +135,9 @@ SAVED_DIM: Final = _member(f"{_NODES}.MeanBackward1._saved_dim")
 SAVED_REDUCTION: Final = _member(f"{_NODES}.NllLossBackward0._saved_reduction")
 SAVED_TOTAL_WEIGHT: Final = _member(f"{_NODES}.NllLossBackward0._saved_total_weight")
 
+step_pre_hooks: Final[Callable[[torch.optim.Optimizer], dict[int, Any]]] = attrgetter(
+    _field("torch.optim:Optimizer._optimizer_step_pre_hooks")
+)
 step_post_hooks: Final[Callable[[torch.optim.Optimizer], dict[int, Any]]] = attrgetter(
     _field("torch.optim:Optimizer._optimizer_step_post_hooks")
 )
