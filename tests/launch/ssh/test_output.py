@@ -75,6 +75,7 @@ def test_the_scripts_still_print_the_notices_that_the_launcher_reads() -> None:
         "cluster",
         "script_process",
         "shared_calls/recovery/fast_forward",
+        "shared_calls/recovery/progress_bar",
         "shared_calls/exchanges",
         "gossip/gossip_loop",
     ):

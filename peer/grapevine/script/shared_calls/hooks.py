@@ -37,10 +37,13 @@ from grapevine.script.shared_calls.profile.kinds import Kind
 from grapevine.script.shared_calls.profile.recipe import ARGUMENTS, Recipe
 from grapevine.script.shared_calls.recovery.fast_forward import FastForward
 from grapevine.script.shared_calls.recovery.reads import Reads, seen_reads
+from grapevine.script.shared_calls.recovery.skipped_updates import Arguments, SkippedUpdates
 from grapevine.script.shared_calls.reduction.compressing import compressed_fraction, planned_bytes
 from grapevine.script.shared_calls.reduction.gradients import PendingGradients
 from grapevine.script.shared_calls.reduction.group import Group
 from grapevine.script.shared_calls.reduction.network_group import TrustedNetwork
+from grapevine.script.shared_calls.reduction.placeholders import Placeholders
+from grapevine.script.shared_calls.reduction.shortcuts import gradient_shortcuts
 from grapevine.script.shared_calls.tensors.call_context import is_transformed
 from grapevine.script.shared_calls.tensors.digests import fingerprint, number_of
 from grapevine.script.shared_calls.tensors.trees import Opaque, Tree, take_apart
@@ -74,6 +77,8 @@ class Hooks:
         self._parts: tuple[Exchanges, PendingGradients, FastForward] | None = None
         self._kinds: dict[int, dict[object, Kind]] = {}  # by the id of their module or trainer
         self._unread, self._replays = UnreadCalls(), Replays()
+        self._placeholders = Placeholders()
+        self._updates = SkippedUpdates(self._placeholders)
         self._weights: bytes | None = None  # samples, after the last backward pass
         self._is_new = False  # the kind of the last call
         self._loss: Tensor | None = None
@@ -90,7 +95,10 @@ class Hooks:
     def parts(self) -> tuple[Exchanges, PendingGradients, FastForward]:
         if self._parts is None:
             exchanges = self._connect()
-            self._parts = exchanges, PendingGradients(exchanges, self._group, self._network), FastForward(exchanges)
+            pending = PendingGradients(exchanges, self._group, self._network, self._placeholders)
+            self._parts = exchanges, pending, FastForward(exchanges)
+            self._parts[2].before_load = self._end_fast_forward
+            self._patches.callback(self._parts[2].close_progress)
         return self._parts
 
     @property
@@ -105,6 +113,7 @@ class Hooks:
             patches.enter_context(patched(nn.Module, "__call__", self._calling))
             patches.enter_context(patched(torch.autograd, "backward", self._seeing_loss))
             patches.enter_context(patched(GradScaler, "scale", self._seeing_scaler))
+            patches.enter_context(gradient_shortcuts(self._placeholders))
             patches.enter_context(replaced_code("get_total_norm", partial(self._logging, "norm")))
             patches.enter_context(patched(GradScaler, UNSCALE_GRADIENTS, partial(self._logging, "overflow")))
             patches.enter_context(patched(DataLoader, "__init__", self._finding_trainer))
@@ -183,14 +192,15 @@ class Hooks:
             kind := self._kinds.get(id(module), {}).get(key) or self._new_kind(module, key, is_training=is_training)
         ) is None:
             return None
-        exchanges, pending, _ = self.parts
+        exchanges, pending, forward = self.parts
         work = ModuleCall(
             exchanges, pending, self._unread, self._replays, kind, module, given, arguments, is_training=is_training
         )
         kind.costs.num_calls += 1
+        work.is_far_behind = forward.is_far_behind
         if arguments is None:
             kind.recipe = Recipe(ARGUMENTS)
-        elif kind.costs.num_calls >= kind.due and not kind.is_whole:
+        elif work.is_trial_due:
             self._begin(work)
             work.run_trial()
         return work
@@ -245,7 +255,7 @@ class Hooks:
 
     # steps
 
-    def _before_step(self, optimizer: Optimizer, args: Any, options: Any) -> None:
+    def _before_step(self, optimizer: Optimizer, args: Any, options: Any) -> Arguments | None:
         if self._parts is not None and self.has_trained and self._parts[0].is_outside():
             exchanges, pending, forward = self._parts
             # Rows that are computed again need the weights of their call.
@@ -259,12 +269,15 @@ class Hooks:
                 exchanges.gain.steps = 0
             forward.before_step(optimizer)
             self._step_began_at = time.monotonic()
-            if exchanges.is_exact:
-                exchanges.gain.sheet.enter("optimizer")
+            if not exchanges.is_exact:
+                return self._updates.before_step(optimizer, args, options)
+            exchanges.gain.sheet.enter("optimizer")
+        return None
 
     def _after_step(self, optimizer: Optimizer, args: Any, options: Any) -> None:
         if self._parts is not None and self.has_trained and self._parts[0].is_outside():
             exchanges, _, forward = self._parts
+            self._updates.after_step()
             if exchanges.link.view.plan.teams and not all(
                 each.is_cpu for each in optimizer.param_groups[0]["params"][:1]
             ):
@@ -276,6 +289,18 @@ class Hooks:
             exchanges.gain.step()
             with exchanges.gain.sheet.on("sharing"):
                 forward.after_step(optimizer)
+
+    def _allocate_gradients(self) -> None:
+        if self._placeholders.is_used:
+            self._placeholders.allocate(
+                each for module in self.parts[2].modules.alive() for each in module.parameters()
+            )
+
+    def _end_fast_forward(self) -> None:
+        self._allocate_gradients()
+        self._placeholders.clear()
+        for kind in self.parts[0].gain.kinds:
+            kind.inventory = None
 
     def _begins_step(self, optimizer: Optimizer) -> bool:
         """Several optimizers make one step together, until one of them repeats. A later new optimizer begins another training."""
@@ -348,6 +373,7 @@ class Hooks:
         if self.is_active and self._parts is not None and self._parts[0].is_outside():
             self._parts[1].is_eager = True
             self._parts[1].add_up()
+            self._allocate_gradients()
 
     def _logging(self, name: str, compute: Method) -> Method:
         """A machine that fast-forwards has no gradients. But scripts record their norm, and skip the steps in which they overflow."""

@@ -29,7 +29,8 @@ from grapevine.protocols.shared_calls.messages import (
 )
 from grapevine.system.own_process import print_notice
 
-#: A script reports to its daemon after so many seconds: before a call that it computes whole, and before one that it shares.
+#: A script reports to its daemon after so many seconds: before a call that it computes whole, and before one that it shares or
+#: takes from a checkpoint.
 REPORT_SECONDS: Final = 0.05
 SHARING_REPORT_SECONDS: Final = 0.5
 
@@ -57,7 +58,8 @@ class Link:
 
     def is_due(self, *, will_exchange: bool) -> bool:
         """Return whether the script should report to its daemon. An exchange does that too."""
-        return time.monotonic() > self._replied_at + (SHARING_REPORT_SECONDS if will_exchange else REPORT_SECONDS)
+        is_rare = will_exchange or self.view.can_resume
+        return time.monotonic() > self._replied_at + (SHARING_REPORT_SECONDS if is_rare else REPORT_SECONDS)
 
     def ask(self, ask: Ask, *messages: Message) -> list[Message]:
         """Send a request with these messages, and wait for the reply. Return the answers to them."""

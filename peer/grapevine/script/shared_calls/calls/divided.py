@@ -23,7 +23,7 @@ from grapevine.script.shared_calls.calls.shards import Shard, Shards
 from grapevine.script.shared_calls.exchanges import Exchanges, Sum
 from grapevine.script.shared_calls.profile.kinds import Kind
 from grapevine.script.shared_calls.reduction.gradient_layout import Gradients
-from grapevine.script.shared_calls.reduction.gradients import Backward, PendingGradients, add_zeros, captured
+from grapevine.script.shared_calls.reduction.gradients import Backward, PendingGradients, captured
 from grapevine.script.shared_calls.tensors.call_context import has_hooks
 from grapevine.script.shared_calls.tensors.graphs import backward
 from grapevine.script.shared_calls.tensors.rows import take_rows
@@ -32,11 +32,12 @@ from grapevine.system.torch_internals import backward_keeps_graph, backward_pass
 
 class Output(NamedTuple):
     """A result of a divided call, or a function of one. select: returns it for a shard. dim: that of its rows; negative: the shards are
-    added up with `weights`, or with 1 if they are not in there."""
+    added up with `weights`, or with 1 if they are not in there. fill: the value of its elements in a fast-forward."""
 
     select: Callable[[Shard], Tensor]
     dim: int
     weights: Mapping[range, float] = {}
+    fill: float = 0.0
 
 
 _Seeds = Sequence[tuple[Output, Tensor]]
@@ -115,8 +116,9 @@ class DividedCall:
                         lambda machines, vector: write(self._shards_of(machines), vector),
                     )
                 )
-                self.kind.costs.num_exchanges += 1
-                self.kind.costs.result_bytes += 4 * sum(sizes)
+                if self.exchanges.is_exact:
+                    self.kind.costs.num_exchanges += 1
+                    self.kind.costs.result_bytes += 4 * sum(sizes)
             elif self.exchanges.is_exact:
                 write(self.pieces, total := torch.empty(sum(sizes), dtype=torch.float32, device="cpu"))
             else:
@@ -171,14 +173,16 @@ class DividedCall:
         if not seeds:
             return [None] * (len(inputs) + len(trained))
         # The script can add hooks after the call.
-        if self.kind.is_whole or not self.sources or has_hooks((), trained):
+        if self.kind.is_whole or not self.sources or (exchanges.is_exact and has_hooks((), trained)):
             if exchanges.is_exact:
                 with exchanges.inside("shards again"):
                     self._whole(inputs, present)
                     return self._differentiate(present, present.aliases, retains=False)
-            if is_ordinary:
-                add_zeros(trained)
-            return [*(0 * each for each in inputs), *(None if is_ordinary else 0 * each for each in trained)]
+            if not is_ordinary and self.shards.has_snapshot:
+                return [0 * each for each in (*inputs, *trained)]
+            if backward_reaches_all_leaves():
+                self._pending.add_zeros(trained)
+            return [*(_expanded_zeros(each) if is_ordinary else 0 * each for each in inputs), *[None] * len(trained)]
         # The log of a restarted machine has shards of its earlier process. A fast-forward does not compute them again.
         own, found = self._shards_of([exchanges.slot] * exchanges.is_exact), dict[range, list[Tensor | None]]()
 
@@ -202,7 +206,7 @@ class DividedCall:
             if inputs
             else []
         )
-        return [*(gradients or map(torch.zeros_like, inputs)), *[None] * len(trained)]
+        return [*(gradients or map(_expanded_zeros, inputs)), *[None] * len(trained)]
 
     def _gradients_for(self, shard: Shard, seeds: _Seeds) -> tuple[list[Tensor], list[Tensor | None]]:
         """Return (the results of a shard, their gradients)."""
@@ -251,7 +255,12 @@ class DividedCall:
 
     def token(self, inputs: Sequence[Tensor]) -> list[Tensor]:
         """Return a tensor that depends on the arguments and parameters, and on which all results depend; none without gradients."""
-        return [_Call.apply(self, len(inputs), *inputs, *self.shards.trained)] if self.shards.records else []  # type: ignore[no-untyped-call]
+        if not self.shards.records:
+            return []
+        parameters = self.shards.trained
+        if not self.shards.has_snapshot:  # an edge for each parameter would be most of a skipped step
+            parameters, self._pending.placeholders.is_used = parameters[:1], True
+        return [_Call.apply(self, len(inputs), *inputs, *parameters)]  # type: ignore[no-untyped-call]
 
     def attach(self, tokens: Sequence[Tensor], output: Output, value: Tensor) -> Tensor:
         """Return a whole result as a tensor of the script's graph. tokens: that of the call, and those of earlier results."""
@@ -265,6 +274,10 @@ class DividedCall:
             return []
         with torch.enable_grad():
             return [_Inner.apply(self, token[0].grad_fn, output, value)]  # type: ignore[no-untyped-call]
+
+
+def _expanded_zeros(like: Tensor) -> Tensor:
+    return like.new_zeros(()).expand(like.shape)
 
 
 def _is_ordinary() -> bool:
@@ -296,7 +309,11 @@ class _Call(torch.autograd.Function):
         if context.call is None:
             context.inputs = ()
         with call.timed():
-            return None, None, *call.backward(inputs)
+            gradients, num_edges = call.backward(inputs), len(context.needs_input_grad) - 2
+        if len(gradients) > num_edges and call.exchanges.is_exact and backward_reaches_all_leaves():
+            # The script has kept this graph until after its fast-forward.
+            backward(call.shards.trained[1:], gradients[num_edges:])
+        return None, None, *gradients[:num_edges]
 
 
 class _Result(torch.autograd.Function):

@@ -8,6 +8,7 @@ import weakref
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
+import numpy
 import torch
 import torch.nn.functional as F
 from torch import Tensor
@@ -65,6 +66,13 @@ RESHAPING: Final = {T.view, T.reshape, T.flatten, torch.flatten}
 #: A function of a result is gathered at once if it has at most so many bytes.
 SMALL_BYTES: Final = 1 << 17
 OLD_WEIGHTS: Final = "the script reads a large result of the last step of its fast-forward, so its figures for this one batch may be wrong"
+
+
+def _zeros_like(like: Tensor) -> Tensor:
+    """Return contiguous zeros. Unlike torch, numpy gets large ones from the operating system without writing them."""
+    if not like.is_cpu or like.nbytes <= SMALL_BYTES:
+        return like.new_zeros(like.shape)
+    return torch.from_numpy(numpy.zeros(like.nbytes, numpy.uint8)).view(like.dtype).view(like.shape)
 
 
 class _Alias(torch.autograd.Function):
@@ -131,7 +139,9 @@ class LazyResult(Tensor):
         empty = torch.zeros((), dtype=like.dtype, device=device or like.device).expand(like.shape)
         found = self.call.collect([empty], [output.dim], of)
         self.call.exchanges.has_zeros |= found is None
-        return empty.clone(memory_format=torch.contiguous_format) if found is None else found[0]
+        if found is not None:
+            return found[0]
+        return empty.new_full(empty.shape, output.fill) if output.fill else _zeros_like(empty)
 
     def whole(self) -> Tensor:
         """Return an ordinary tensor that stands for this one from now on."""
@@ -155,9 +165,12 @@ class LazyResult(Tensor):
             self._origin[0].whole()
 
     def _apply(
-        self, function: Callable[[Tensor], Tensor], on_shard: Callable[[Tensor], Tensor] | None = None
+        self,
+        function: Callable[[Tensor], Tensor],
+        on_shard: Callable[[Tensor], Tensor] | None = None,
+        fill: float = 0.0,
     ) -> Tensor | None:
-        """Return the result of a function that treats each row by itself. None: it does not keep the rows."""
+        """Return the result of a function that treats each row by itself. None: it does not keep the rows. fill: as in `Output`."""
         size, source = (
             self.call.shards.size,
             torch.empty(self.shape, dtype=self.dtype, device="meta", requires_grad=self.requires_grad),
@@ -175,7 +188,7 @@ class LazyResult(Tensor):
                 value = shard.derived[key] if key in shard.derived else (on_shard or function)(select(shard))
             return shard.derived.setdefault(key, value) if shard.keeps_all else value
 
-        output, tokens = Output(apply, 0), self.tokens if like.requires_grad else []
+        output, tokens = Output(apply, 0, fill=fill or self.output.fill), self.tokens if like.requires_grad else []
         shares_memory = is_view(like)
         if like.nbytes <= SMALL_BYTES and not shares_memory:
             return self.call.attach(tokens, output, self._gather(output, like, self.device))
@@ -240,7 +253,10 @@ class LazyResult(Tensor):
                 and 0 not in dims[: 1 if function in (F.softmax, F.log_softmax) else None]
             )
         ):
-            return self._apply(lambda each: function(each, *args, **options))
+            fill = (
+                1 / self.shape[dims[0]] if function in (T.softmax, F.softmax) else 0.0
+            )  # the script may sample from it
+            return self._apply(lambda each: function(each, *args, **options), fill=fill)
         return None
 
     @classmethod

@@ -25,8 +25,9 @@ from grapevine.script.shared_calls.profile import counts
 from grapevine.script.shared_calls.profile.kinds import Kind
 from grapevine.script.shared_calls.profile.recipe import HOOKS, MEANS, ONE_ROW, RESULTS, UNCLEAR, Contradicted, Recipe
 from grapevine.script.shared_calls.reduction.gradients import PendingGradients
-from grapevine.script.shared_calls.tensors.call_context import has_hooks, own_random
+from grapevine.script.shared_calls.tensors.call_context import own_random
 from grapevine.script.shared_calls.tensors.digests import fingerprint, number_of
+from grapevine.script.shared_calls.tensors.inventory import Inventory, ReusableInventory
 from grapevine.script.shared_calls.tensors.packing import (
     ADDED,
     SAME,
@@ -58,7 +59,8 @@ def _call(module: nn.Module, arguments: Any) -> Any:
 
 
 class ModuleCall(Work):
-    """given: (args, kwargs). arguments: their tree; None if they contain other objects than tensors and plain values."""
+    """given: (args, kwargs). arguments: their tree; None if they contain other objects than tensors and plain values.
+    is_far_behind: as in `FastForward`."""
 
     def __init__(
         self,
@@ -78,7 +80,7 @@ class ModuleCall(Work):
         super().__init__(exchanges, kind, name, 1, max(size_of(self._inputs), 1), is_training=is_training)
         self._pending, self._module, self._given, self._arguments = pending, module, given, arguments
         self._unread, self._replays, self._device = unread, replays, next(module.parameters()).device
-        self._is_tried = False
+        self._is_tried = self.is_far_behind = False
         self._shards: Shards | None = None
         self._weights = torch.zeros(0)  # of each row in a mean
         self._find_rows()
@@ -101,6 +103,14 @@ class ModuleCall(Work):
         return self.kind.recipe
 
     # trials
+
+    @property
+    def is_trial_due(self) -> bool:
+        """A fast-forward only needs to know whether it may skip the call."""
+        kind = self.kind
+        if self.is_far_behind and kind.recipe is not None and kind.recipe.form is not None:
+            return False
+        return kind.costs.num_calls >= kind.due and not kind.is_whole
 
     def run_trial(self, first_rows: Sequence[int] = ()) -> None:
         assert self._arguments is not None
@@ -154,11 +164,15 @@ class ModuleCall(Work):
     # whole calls
 
     def _fingerprint(self) -> Fingerprint:
-        return fingerprint(self.exchanges.settings, self._parameters, self._inputs)
+        return fingerprint(self.exchanges.settings, self._inventory.parameters, self._inputs)
 
     @cached_property
-    def _parameters(self) -> list[nn.Parameter]:
-        return list(self._module.parameters())
+    def _inventory(self) -> Inventory:
+        if not self.is_far_behind:
+            return Inventory(self._module)
+        if self.kind.inventory is None or not self.kind.inventory.is_current():
+            self.kind.inventory = ReusableInventory(self._module)
+        return self.kind.inventory
 
     def wait_for_device(self) -> None:
         if self._recipe.cuts:  # otherwise its time is of no use
@@ -252,16 +266,17 @@ class ModuleCall(Work):
         if self._shards is None:
             shards = Shards(
                 self._module,
-                self._parameters,
+                self._inventory,
                 self._arguments,
                 self._recipe,
                 self.rows,
                 self._chance,
                 self.exchanges.gain,
+                has_snapshot=not self.is_far_behind,
             )
-            if has_hooks(shards.layers, shards.parameters):
+            if self._inventory.has_hooks:
                 self.kind.refuse(HOOKS)
-            elif all(isinstance(each, nn.Parameter) for each in shards.parameters):  # `functional_call` replaces them
+            elif not self._inventory.is_functional:
                 self._shards = shards
         return self._shards
 
@@ -272,7 +287,7 @@ class ModuleCall(Work):
             return False
         if (shards := self._make_shards()) is None:
             return False
-        if not self._is_tried and self._needs_trial(shards.watch):
+        if not (self._is_tried or self.is_far_behind) and self._needs_trial(shards.watch):
             self.run_trial()
             if self._recipe.obstacle:
                 return False
@@ -348,7 +363,9 @@ class ModuleCall(Work):
             or (shards := self._make_shards()) is None
         ):
             return MISSING
-        count = len(form.places) + bool(shards.statistics and is_divided)
+        if self.is_far_behind and is_divided:  # the running statistics follow the results, and arrive with the state
+            unpacked = [(results[: len(form.places)], extra) for results, extra in unpacked]
+        count = len(form.places) + bool(is_divided and not self.is_far_behind and shards.statistics)
         if any(len(results) != count for results, _ in unpacked):
             return MISSING
         columns = list(zip(*(results for results, _ in unpacked), strict=True))
@@ -403,6 +420,8 @@ class ModuleCall(Work):
                 tokens[number] = call.token_of(token, output, results[number]) if number in earlier else []
             else:
                 self._unread.add(call)
+                if self.is_far_behind and len(column) == 1 and not first.shape[0] % self.rows:
+                    output = output._replace(dim=0)  # so a loss of a whole call needs no zeros either
                 like = torch.empty(_shape(column), dtype=first.dtype, device="meta")
                 results[number] = later = LazyResult.make(call, before, output, like, device)
                 tokens[number] = later.tokens[1:]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import cached_property
 from typing import Any, Final
 
 import torch
@@ -15,6 +16,7 @@ from grapevine.script.shared_calls.profile.recipe import KEEPS, RESULTS, Contrad
 from grapevine.script.shared_calls.tensors.call_context import Precision, own_random, statistics_of
 from grapevine.script.shared_calls.tensors.digests import number_of
 from grapevine.script.shared_calls.tensors.graphs import twins_of
+from grapevine.script.shared_calls.tensors.inventory import Inventory
 from grapevine.script.shared_calls.tensors.rows import Rows, cut_rows, take_rows
 from grapevine.script.shared_calls.tensors.trees import (
     Form,
@@ -48,24 +50,26 @@ class Shard:
 class Shards:
     """The shards of a call with `size` rows. kept: those that wait for their backward pass. trained: the parameters that get gradients.
     records: whether there is a backward pass. old_weights: copies of parameters that have changed since the call.
+    has_snapshot: whether it copies the arguments and the state of the module. A call long before the end of a fast-forward does not.
 
     With BatchNorm, the rows of a shard are a range in a random order of the batch. Otherwise an ordered batch would bias its statistics."""
 
     def __init__(
         self,
         module: nn.Module,
-        parameters: list[nn.Parameter],
+        inventory: Inventory,
         arguments: Tree,
         recipe: Recipe,
         size: int,
         chance: Chance,
         gain: Gain,
+        *,
+        has_snapshot: bool,
     ) -> None:
         self.size, self._gain = size, gain
-        self.layers, self.parameters = list(module.modules()), parameters
+        self.layers, self.parameters = [module, *inventory.submodules], inventory.parameters
         self.records = torch.is_grad_enabled()
-        self.trained = [each for each in self.parameters if each.requires_grad and self.records]
-        self.statistics = statistics_of(self.layers)
+        self.trained = inventory.trained if self.records else []
         self.device = self.parameters[0].device
         self.kept: dict[range, Shard] = {}
         self.old_weights: dict[Tensor, Tensor] = {}
@@ -75,14 +79,23 @@ class Shards:
             for place, leaf in enumerate(arguments.leaves)
             if self.records and getattr(leaf, "requires_grad", False)
         ]
-        # The script may reuse the memory of its batch.
-        self._arguments = arguments._replace(
-            leaves=[leaf.detach().clone() if isinstance(leaf, Tensor) else leaf for leaf in arguments.leaves]
-        )
-        self._precision = Precision(self.device)
-        self.watch = Watch(self.layers, self.statistics)
-        self._versions = _versions(self.parameters)
-        self._were_trained = [each.requires_grad for each in self.parameters]
+        self._precision, self.has_snapshot = Precision(self.device), has_snapshot
+        leaves = [leaf.detach() if isinstance(leaf, Tensor) else leaf for leaf in arguments.leaves]
+        if has_snapshot:  # the script may reuse the memory of its batch
+            leaves = [leaf.clone() if isinstance(leaf, Tensor) else leaf for leaf in leaves]
+            _ = self.watch
+        self._arguments = arguments._replace(leaves=leaves)
+        self._watched: Sequence[Tensor] = self.parameters if has_snapshot else tensors_of(self._arguments)
+        self._versions = _versions(self._watched)
+        self._were_trained = inventory.requires_grad
+
+    @cached_property
+    def statistics(self) -> list[Tensor]:
+        return statistics_of(self.layers)
+
+    @cached_property
+    def watch(self) -> Watch:
+        return Watch(self.layers, self.statistics)
 
     def numbers_of(self, rows: range) -> Rows:
         """Return the rows of the batch that a shard computes. They keep their order, which can be that of their lengths."""
@@ -128,7 +141,7 @@ class Shards:
 
     def compute(self, rows: range, aliases: Sequence[Tensor] | None = None) -> Shard:
         """Compute a shard after the call. aliases: tensors that stand for the differentiable arguments and the trained parameters."""
-        versions = zip(self.parameters, _versions(self.parameters), self._versions, strict=True)
+        versions = zip(self._watched, _versions(self._watched), self._versions, strict=True)
         if any(now != before and each not in self.old_weights for each, now, before in versions):
             raise ClusterError(STALE, ExitCode.INCOMPLETE)
         # The script may have called `eval` or `requires_grad_` since then.

@@ -20,7 +20,7 @@ from grapevine.script.shared_calls.exchanges import Exchanges
 from grapevine.script.shared_calls.profile.kinds import Kind
 from grapevine.script.shared_calls.profile.recipe import HOOKS, KEEPS, Contradicted, Recipe
 from grapevine.script.shared_calls.reduction.gradient_layout import Gradients
-from grapevine.script.shared_calls.reduction.gradients import Backward, PendingGradients, add_zeros, captured
+from grapevine.script.shared_calls.reduction.gradients import Backward, PendingGradients, captured
 from grapevine.script.shared_calls.tensors.call_context import has_hooks, own_random
 from grapevine.script.shared_calls.tensors.digests import fingerprint, number_of
 from grapevine.script.shared_calls.tensors.packing import describe, on_host, pack, unpack
@@ -199,7 +199,7 @@ class TrainerStep(Work):
             }
             self._pending.add(Backward(self.kind, self._trained, counts, (), 0, add))
         else:
-            add_zeros(self._trained)
+            self._pending.add_zeros(self._trained)
         return sum(losses[1:], losses[0]).to(self._trainer.args.device)
 
 

@@ -35,7 +35,9 @@ class UnreadCalls:
                 if result is not None:
                     result.whole()
             call.shards.old_weights = {}
-        calls = [call for call in _alive(self._new) if any(map(_is_unread, call.large_results))]
+        calls = [
+            call for call in _alive(self._new) if call.shards.has_snapshot and any(map(_is_unread, call.large_results))
+        ]
         wanted, copies = set(changing) if calls else set(), dict[Tensor, Tensor]()
         with suppress(torch.OutOfMemoryError):  # `Shards.compute` raises an error if it needs them
             for shards in (call.shards for call in calls):

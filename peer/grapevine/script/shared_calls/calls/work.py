@@ -173,7 +173,7 @@ def _carry_out(work: Work, position: Position) -> Any:
         Entry(
             position,
             work.name,
-            work.mark if is_marked and work.is_training else None,
+            work.mark if is_marked and work.is_training and exchanges.is_exact else None,
             seconds=seconds,
             data=join([data]),
         )
@@ -248,7 +248,7 @@ def _take(work: Work, entry: Entry) -> Any:
         )
         if not has_rows:
             exchanges.gain.add_foreign(work.kind, work.work)
-        if entry.division:
+        if entry.division and exchanges.is_exact:
             costs.result_bytes = len(entry.data) + (costs.result_bytes if costs.num_shared else 0.0)
             costs.num_shared, costs.num_exchanges = costs.num_shared + 1, costs.num_exchanges + 1
     return result

@@ -12,6 +12,7 @@ from grapevine.protocols.shared_calls.messages import SMALL_BYTES, Cost, Obstacl
 from grapevine.script.shared_calls.profile.doubts import Doubts
 from grapevine.script.shared_calls.profile.laps import Laps
 from grapevine.script.shared_calls.profile.recipe import ARGUMENTS, MIXES, ONE_ROW, Recipe
+from grapevine.script.shared_calls.tensors.inventory import ReusableInventory
 
 #: Rates are those of so many last calls.
 NUM_RATES: Final = 7
@@ -143,6 +144,7 @@ class Kind:
         self.untried_step: int | None = None
         self.draws: bool | None = None
         self._pause = 1  # in calls, after the next obstacle
+        self.inventory: ReusableInventory | None = None  # during a fast-forward
         self.is_whole = False
         self.whole_seconds = 0.0
         self.compressed = 1.0  # the fraction of its gradient's bytes that would remain if the user added --compress

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final, Generic, TypeVar
 
-from torch import Tensor, nn
+from torch import nn
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
@@ -19,6 +19,7 @@ from grapevine.protocols.shared_calls.messages import Offer, Position
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.shared_calls.exchanges import OTHER_BEGINNING, OTHER_TRAINING, Exchanges
 from grapevine.script.shared_calls.recovery.healing import heal
+from grapevine.script.shared_calls.recovery.progress_bar import ProgressBar
 from grapevine.script.shared_calls.recovery.reads import Reads
 from grapevine.script.shared_calls.recovery.state import Training, read_state, restore_state
 from grapevine.script.shared_calls.recovery.variables import Variables, small_tensors
@@ -29,8 +30,8 @@ from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice
 from grapevine.system.torch_internals import version_of
 
-#: The speed of a fast-forward is measured for so many seconds before a line says how long it will take.
-MEASURED_SECONDS: Final = 1.0
+#: The script may use a call after the state is loaded, if at most so many training calls lie in between.
+NEAR_CALLS: Final = 16
 UNFIT: Final = "the state of the other machine does not fit this script"
 PREMATURE: Final = (
     "the training has not continued: the script has ended after {} steps, but its checkpoint has {}. The checkpoint stays; let the "
@@ -66,12 +67,13 @@ class Used(Generic[T]):
 class FastForward:
     """has_all_weights: whether the last state that this machine has loaded has replaced all its weights. describe: returns the
     digests of the script's files, and further values for a checkpoint. on_checkpoint, on_resume: get these values at the first step
-    towards a checkpoint, and after it is loaded. accepts_changes: `--resume-changed`."""
+    towards a checkpoint, and after it is loaded. accepts_changes: `--resume-changed`. before_load: called before a state is loaded."""
 
     def __init__(self, exchanges: Exchanges) -> None:
         self.describe: Callable[[], tuple[Mapping[str, str], object]] = lambda: ({}, None)
         self.on_checkpoint: Callable[[Any], object] = lambda values: None
         self.on_resume: Callable[[Any], object] = lambda values: None
+        self.before_load: Callable[[], object] = lambda: None
         self.accepts_changes = False
         self.optimizers, self.modules, self.scalers = Used[Optimizer](), Used[nn.Module](), Used[GradScaler]()
         self.has_all_weights = True
@@ -82,11 +84,10 @@ class FastForward:
         self._follows_end = False  # whether the last step has loaded a final state, which has no variables
         self._state: dict[str, Any] | None = None  # of another machine
         self._final: dict[str, Any] | None = None  # a final state that was loaded, until the script trains on
-        self._hidden: list[tuple[Tensor, Tensor]] = []
         self._versions = 0  # of the trained parameters after the last step
         self._held: object = None  # what another machine may need after the script has dropped it
         self._first_settings: list[float] | None = None  # of the first step
-        self._began: tuple[float, int, int] | None = None  # the time, this machine's position and that of the others
+        self._progress: ProgressBar | None = None
 
     @property
     def training(self) -> Training:
@@ -102,38 +103,44 @@ class FastForward:
             return ClusterError(PREMATURE.format(exchanges.gain.steps, self._state["steps"]), ExitCode.CONFIG)
         return ClusterError(WITHOUT_WEIGHTS, ExitCode.INCOMPLETE)
 
+    @property
+    def is_far_behind(self) -> bool:
+        """Whether this machine fast-forwards, and will not load a state soon."""
+        exchanges = self._exchanges
+        end = exchanges.link.view.head if self._state is None else self._state["position"]
+        return not exchanges.is_exact and end > (exchanges.position[0] + NEAR_CALLS,)
+
     # events
 
     def begin(self) -> None:
-        exchanges, self._variables = self._exchanges, Variables()
-        self._began = time.monotonic(), exchanges.position[0], max([0, *exchanges.link.view.head[:1]])
+        self._variables = Variables()
+        self._progress = None if self._exchanges.drift.is_copying else ProgressBar()
 
     def see_reply(self) -> None:
-        view, position = self._exchanges.link.view, self._exchanges.position
+        view = self._exchanges.link.view
         if view.state:
             self._state = _read(Path(view.state))
             self.reads.is_logged = self._state is None or "variables" in self._state
         self.reads.is_lenient = self.accepts_changes
-        if view.can_resume or self._exchanges.drift.is_copying:
-            self._began = None  # a line has named the checkpoint, and drift needs none
-        if self._began is not None and (seconds := time.monotonic() - self._began[0]) > MEASURED_SECONDS and view.head:
-            behind, gaining = (
-                view.head[0] - position[0],
-                (position[0] - self._began[1]) - (view.head[0] - self._began[2]),
-            )
-            self._began = None
-            if behind > 1:
-                how_long = (
-                    f"for about {behind * seconds / gaining:.0f} s"
-                    if gaining > 0
-                    else "until they end, because its script is no faster without the model"
-                )
-                print_notice(
-                    f"this machine is {behind} calls of the model behind the others, and fast-forwards {how_long}"
-                )
+        self._show_progress()
+
+    def _show_progress(self) -> None:
+        exchanges, done = self._exchanges, self._exchanges.gain.steps
+        if self._progress is None or done < 3:  # the first steps are slow
+            return
+        if self._state is not None:
+            total = self._state["steps"]
+        else:  # the other peers report their calls, not their steps
+            total = done * max([0, *exchanges.link.view.head[:1]]) // max(exchanges.position[0], 1)
+        self._progress.update(done, max(total, done), time.monotonic())
+
+    def close_progress(self) -> None:
+        if self._progress is not None:
+            self._progress.close()
+            self._progress = None
 
     def before_step(self, optimizer: Optimizer) -> None:
-        """Let an optimizer do nothing during a fast-forward. Its first step creates its state."""
+        """Record an optimizer. Raises ClusterError if its options differ from those of the checkpoint."""
         self.optimizers.add(optimizer)
         self._copy_if_scope_has_grown()
         if self._first_settings is None:
@@ -143,17 +150,11 @@ class FastForward:
             is_checked = self._exchanges.link.view.can_resume and not self.accepts_changes
             if is_checked and self._state is not None and self._state["first settings"] not in (None, own):
                 raise ClusterError(OTHER_TRAINING.format(OTHER_BEGINNING["settings"]), ExitCode.REFUSED)
-        if not self._exchanges.is_exact and optimizer.state:
-            self._hidden = [(each, each.grad) for each in parameters_of(optimizer) if each.grad is not None]
-            for parameter, _ in self._hidden:
-                parameter.grad = None
 
     def after_step(self, optimizer: Optimizer) -> None:
         exchanges, self._final, self._follows_end = self._exchanges, None, False
-        for parameter, gradient in self._hidden:
-            parameter.grad = gradient
         heal(exchanges, self.training, optimizer)
-        self._hidden, position = [], exchanges.next_position()
+        position = exchanges.next_position()
         if not exchanges.is_exact:
             # If this is the last step, the script must not reach its last lines without the weights.
             while self._has_no_state(position) and exchanges.link.view.stepped <= position:
@@ -247,6 +248,8 @@ class FastForward:
         self._state = None
         if state["position"] < position:
             return
+        self.close_progress()
+        self.before_load()
         try:
             if self._variables is not None:
                 self._variables.restore(dict(state.get("variables", ())))
@@ -257,7 +260,7 @@ class FastForward:
             raise ClusterError(f"{UNFIT}: {error!r}", ExitCode.REFUSED) from None
         exchanges.is_exact, exchanges.status = True, exchanges.status._replace(loaded=position)
         self._follows_end, exchanges.has_zeros = state["is_final"], False
-        self._final, self._began = state if state["is_final"] else None, None
+        self._final = state if state["is_final"] else None
         for kind in exchanges.gain.kinds:
             if kind.recipe is not None and kind.recipe.obstacle:
                 kind.due = 0  # its trial has seen wrong weights

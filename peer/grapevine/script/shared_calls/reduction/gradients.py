@@ -15,9 +15,9 @@ from contextlib import contextmanager, nullcontext
 from typing import Final, NamedTuple
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
-from grapevine.protocols.shared_calls.messages import GRADIENTS, Division
+from grapevine.protocols.shared_calls.messages import GRADIENTS, STREAMED_BYTES, Division
 from grapevine.script.devices.timing import Stopwatch
 from grapevine.script.devices.transfers import upload
 from grapevine.script.shared_calls.exchanges import Exchanges, Sum
@@ -27,6 +27,7 @@ from grapevine.script.shared_calls.reduction.compressing import Compressing
 from grapevine.script.shared_calls.reduction.gradient_layout import GRAD, Gradients, Layout
 from grapevine.script.shared_calls.reduction.group import Group
 from grapevine.script.shared_calls.reduction.network_group import TrustedNetwork
+from grapevine.script.shared_calls.reduction.placeholders import Placeholders
 from grapevine.script.shared_calls.reduction.streaming import Streaming
 from grapevine.script.shared_calls.tensors.digests import fingerprint, number_of
 from grapevine.system.torch_internals import storage_id, storage_use_count
@@ -50,13 +51,6 @@ def captured(parameters: Sequence[Tensor], gradients: Gradients) -> Iterator[Non
             if (gradient := GRAD.__get__(each)) is not None:
                 gradients[each] = gradient
             GRAD.__set__(each, old)
-
-
-def add_zeros(parameters: Sequence[Tensor]) -> None:
-    """Give the parameters gradients, so that a script which reads them can fast-forward."""
-    for each in parameters:
-        if GRAD.__get__(each) is None:
-            GRAD.__set__(each, torch.zeros_like(each))
 
 
 def _references(parameter: Tensor) -> tuple[int, int]:
@@ -91,7 +85,10 @@ class PendingGradients:
     """The backward passes since the last all-reduce. own: the gradients of this machine's shards in them.
     is_eager: whether each backward pass ends with an all-reduce."""
 
-    def __init__(self, exchanges: Exchanges, group: Group, network: TrustedNetwork | None) -> None:
+    def __init__(
+        self, exchanges: Exchanges, group: Group, network: TrustedNetwork | None, placeholders: Placeholders
+    ) -> None:
+        self.placeholders = placeholders
         self.own: Gradients = {}
         self.is_eager = False
         self.compressing = Compressing(exchanges)
@@ -111,7 +108,7 @@ class PendingGradients:
         self._passes.append(backward)
         self._has_streamed = False
         if len(self._passes) == 1:
-            nn.Parameter.grad = property(self._get, self._set, lambda each: self._set(each, None))  # type: ignore[assignment]
+            self.placeholders.observe(self._add_up_if_seen)
 
     def run(
         self, backward: Backward, compute: Callable[[], object], device: torch.device, *, may_stream: bool
@@ -121,15 +118,18 @@ class PendingGradients:
         may_stream: whether no other exchange follows in this pass, and each gradient is computed once."""
         exchanges, passes = self._exchanges, [*self._passes, backward]
         self._streaming.num_passes += bool(backward.parameters)
+        may_stream = may_stream and not exchanges.ratio and self._streaming.is_last_pass(device)
+        if not exchanges.is_exact:
+            if backward.parameters:
+                self.add(backward)
+                if may_stream and backward.kind.costs.trained_bytes > STREAMED_BYTES:
+                    self._skip_sum()
+            return 0.0
         with exchanges.inside():
             self._repair_own()
             opened = None
             # Other parameters could get gradients from another thread while their sum is added.
-            layout = (
-                _layout_of(passes)
-                if may_stream and not exchanges.ratio and backward.parameters and self._streaming.is_last_pass(device)
-                else None
-            )
+            layout = _layout_of(passes) if may_stream and backward.parameters else None
             if layout is not None and layout.is_streamed and len(layout.parameters) == len(backward.parameters):
                 opened = self._streaming.open(layout, self._sum(passes, layout, self._seconds + self._last_seconds))
             else:
@@ -175,13 +175,9 @@ class PendingGradients:
         self.add_up()
         self._streaming.step()
 
-    def _get(self, parameter: Tensor) -> Tensor | None:
-        self._add_up_if_seen()
-        return GRAD.__get__(parameter)  # type: ignore[no-any-return]
-
-    def _set(self, parameter: Tensor, gradient: Tensor | None) -> None:
-        self._add_up_if_seen()
-        GRAD.__set__(parameter, gradient)
+    def add_zeros(self, parameters: Sequence[Tensor]) -> None:
+        """Give the parameters placeholder gradients, so that a script which reads them can fast-forward."""
+        self.placeholders.assign(parameters, is_eager=self.is_eager)
 
     def _add_up_if_seen(self) -> None:
         if not torch.compiler.is_compiling() and self._exchanges.is_outside():
@@ -189,7 +185,7 @@ class PendingGradients:
 
     def after_backward(self) -> None:
         """Add up at once if a read of the gradients could pass unnoticed."""
-        if self._passes and (self.is_eager or _are_held(self._passes[-1].parameters)):
+        if self._passes and (self.is_eager or (self._exchanges.is_exact and _are_held(self._passes[-1].parameters))):
             self.add_up()
 
     def limit(self) -> None:
@@ -199,7 +195,7 @@ class PendingGradients:
 
     def discard(self) -> None:
         if self._passes:
-            del nn.Parameter.grad
+            self.placeholders.observe(None)
         self._passes, self.own, self._seconds, self._lacks_own = [], {}, 0.0, False
 
     def add_up(self) -> None:
@@ -207,6 +203,9 @@ class PendingGradients:
         if not self._passes:
             return
         exchanges = self._exchanges
+        if not exchanges.is_exact:
+            self._skip_sum()
+            return
         largest = max((one.kind.costs for one in self._passes), key=lambda costs: costs.trained_bytes)
         with (
             exchanges.gain.sheet.also_in(largest.laps.accounts),
@@ -219,7 +218,7 @@ class PendingGradients:
                 total = self._sum(self._passes, layout := _layout_of(self._passes), self._seconds)
                 if (codec := self.compressing.codec_for(layout)) is not None:
                     if not self.compressing.add_up(codec, total, layout, self.own, self._computing(self._passes)):
-                        add_zeros(layout.parameters)
+                        self.add_zeros(layout.parameters)
                     self._end(layout, num_bytes=4 * sum(codec.sizes))
                     return
                 opened = self._streaming.open(layout, total) if layout.is_streamed and not self._has_streamed else None
@@ -227,7 +226,7 @@ class PendingGradients:
                     self._end(layout)
                     return
                 if (vector := exchanges.add_up(total)) is None:
-                    add_zeros(layout.parameters)
+                    self.add_zeros(layout.parameters)
                 else:
                     flags = layout.flags(vector).tolist()
                     if layout.device is not None and not layout.is_streamed:
@@ -236,6 +235,17 @@ class PendingGradients:
                 self._end(layout)
             finally:
                 self.discard()
+
+    def _skip_sum(self) -> None:
+        """Assign placeholders instead of the sum. Later sums keep the positions that they have in the log."""
+        exchanges, passes = self._exchanges, self._passes
+        self.discard()
+        exchanges.next_sum()
+        codec = self.compressing.codec_for(_layout_of(passes)) if exchanges.ratio else None
+        if codec is not None and codec.sizes[0]:
+            exchanges.next_sum()
+        for one in passes:
+            self.add_zeros(one.parameters)
 
     def _upload(self, vector: Tensor, device: torch.device) -> Tensor:
         """Return a sum on the device. The copy ends while the script runs, so the gain gets its time with the next sum."""

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import copy
 import json
 import math
 from collections.abc import Collection, Sequence
+from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 import torch
@@ -21,6 +23,8 @@ OBJECT_BYTES: Final = 1 << 14
 CALL_BYTES: Final = 1 << 21
 #: A full log keeps the values of tensors with so few elements, such as a loss.
 FEW: Final = 16
+#: Headers repeat in each step. Those of at most so many bytes are parsed only once.
+CACHED_BYTES: Final = 1 << 12
 
 
 class Packed(NamedTuple):
@@ -86,27 +90,33 @@ def unpack(data: bytes) -> tuple[list[Packed], Any]:
     """Return the arguments of `pack`. Raises ValueError if the bytes are invalid."""
     try:
         header, *values = split(data)
-        rows, extra = json.loads(header)
+        described, extra = (_read_known_header if len(header) <= CACHED_BYTES else _read_header)(header)
         results, starts = [], [0, 0]
-        for name, shape, requires_grad, dim, weight, has_value in rows:
-            dtype, count, value = getattr(torch, name), math.prod(map(int, shape)), None
-            if not isinstance(dtype, torch.dtype) or min(shape, default=0) < 0 or not SAME <= dim < len(shape):
-                raise ValueError("invalid results")
-            if has_value and (part := int(count > FEW)) < len(values):
+        for each in described:
+            dtype, count, value = each.dtype, math.prod(each.shape), None
+            if each.travels and (part := int(count > FEW)) < len(values):
                 start, starts[part] = starts[part], starts[part] + count * dtype.itemsize
                 content = bytearray(values[part][start : starts[part]])
-                value = (torch.frombuffer(content, dtype=dtype) if count else torch.empty(0, dtype=dtype)).view(shape)
-            results.append(
-                Packed(
-                    dtype,
-                    tuple(shape),
-                    bool(requires_grad),
-                    int(dim),
-                    float(weight),
-                    bool(has_value),
-                    value,
+                value = (torch.frombuffer(content, dtype=dtype) if count else torch.empty(0, dtype=dtype)).view(
+                    each.shape
                 )
-            )
+            results.append(Packed(*each[:-1], value))
     except (TypeError, AttributeError, RuntimeError, RecursionError):
         raise ValueError("invalid results") from None
+    return results, copy.deepcopy(extra) if isinstance(extra, list) else extra
+
+
+def _read_header(header: bytes) -> tuple[list[Packed], Any]:
+    """Return (the results without their values, the further values)."""
+    (rows, extra), results = json.loads(header), []
+    for name, shape, requires_grad, dim, weight, travels in rows:
+        dtype = getattr(torch, name)
+        if not isinstance(dtype, torch.dtype) or min(shape, default=0) < 0 or not SAME <= dim < len(shape):
+            raise ValueError("invalid results")
+        results.append(
+            Packed(dtype, tuple(map(int, shape)), bool(requires_grad), int(dim), float(weight), bool(travels), None)
+        )
     return results, extra
+
+
+_read_known_header: Final = lru_cache(maxsize=64)(_read_header)

@@ -1,0 +1,47 @@
+"""The submodules and parameters of a model. A fast-forward reuses them, because listing them takes longer than the rest of its call."""
+
+from __future__ import annotations
+
+from itertools import chain, compress
+from operator import attrgetter, is_
+
+from torch import nn
+from torch.utils.hooks import RemovableHandle
+
+from grapevine.script.shared_calls.tensors.call_context import has_hooks
+from grapevine.system.torch_internals import own_children, own_parameters
+
+_requires_grad = attrgetter("requires_grad")
+
+
+class Inventory:
+    """What a module contains at present. It does not keep the module itself alive."""
+
+    def __init__(self, module: nn.Module) -> None:
+        layers, self.parameters = list(module.modules()), list(module.parameters())
+        self.submodules = layers[1:]
+        self.requires_grad: list[bool] = list(map(_requires_grad, self.parameters))
+        self.trained = list(compress(self.parameters, self.requires_grad))
+        self.has_hooks = has_hooks(layers, self.parameters)
+        self.is_functional = not all(isinstance(each, nn.Parameter) for each in self.parameters)  # `functional_call`
+
+
+class ReusableInventory(Inventory):
+    def __init__(self, module: nn.Module) -> None:
+        super().__init__(module)
+        layers = [module, *self.submodules]
+        tables = [*map(own_children, layers), *map(own_parameters, layers)]
+        self._empty, self._views = [each for each in tables if not each], [each.values() for each in tables if each]
+        self._values = list(chain.from_iterable(self._views))
+        self._num_hooks = RemovableHandle.next_id
+
+    def is_current(self) -> bool:
+        """Return whether the module is unchanged."""
+        values = list(chain.from_iterable(self._views))
+        return (
+            self._num_hooks == RemovableHandle.next_id
+            and not (self.has_hooks or any(self._empty))
+            and len(values) == len(self._values)
+            and all(map(is_, values, self._values))
+            and self.requires_grad == list(map(_requires_grad, self.parameters))
+        )
