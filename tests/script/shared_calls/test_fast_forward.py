@@ -127,6 +127,15 @@ class Loop:
         self.stateless()
         self.figures.append([each.grad is None for each in self.model.parameters()])
 
+    def keeps_a_graph(self) -> None:
+        if not self.number:
+            self.other = nn.Linear(3, 3)
+            self.kept = self.other(torch.randn(ROWS, 3))
+        self.stateless()
+        if self.number > SAVED:
+            self.kept.sum().backward()
+            self.figures += [each.grad for each in self.other.parameters()]
+
     def samples(self) -> None:
         torch.multinomial(self.model(torch.randn(ROWS, 3)).softmax(1), 1)
         self.stateless()
@@ -189,7 +198,9 @@ def test_a_skipped_step_touches_no_large_tensor(way: str, is_sharded: bool) -> N
 
 
 @pytest.mark.parametrize("is_sharded", [False, True])
-@pytest.mark.parametrize("way", ["changes_and_keeps_gradients", "differentiates", "changes_the_model", "samples"])
+@pytest.mark.parametrize(
+    "way", ["changes_and_keeps_gradients", "differentiates", "changes_the_model", "keeps_a_graph", "samples"]
+)
 def test_a_resumed_script_has_the_result_of_python(way: str, is_sharded: bool) -> None:
     torch.testing.assert_close(resume(way, is_sharded=is_sharded), train(way), rtol=1e-4, atol=1e-5)
 

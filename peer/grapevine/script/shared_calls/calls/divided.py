@@ -312,7 +312,8 @@ class _Call(torch.autograd.Function):
             gradients, num_edges = call.backward(inputs), len(context.needs_input_grad) - 2
         if len(gradients) > num_edges and call.exchanges.is_exact and backward_reaches_all_leaves():
             # The script has kept this graph until after its fast-forward.
-            backward(call.shards.trained[1:], gradients[num_edges:])
+            with torch.enable_grad():
+                backward(call.shards.trained[1:], gradients[num_edges:])
         return None, None, *gradients[:num_edges]
 
 
