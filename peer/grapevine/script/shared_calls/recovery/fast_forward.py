@@ -162,8 +162,8 @@ class FastForward:
                 if not exchanges.link.view.state:
                     break
             self._load_if_due(position)
-        exchanges.settings = settings_of(optimizer.param_groups)
         if exchanges.is_exact:
+            exchanges.settings = settings_of(optimizer.param_groups)
             exchanges.status = exchanges.status._replace(stepped=position)
             self._versions = _versions(self.optimizers.alive())
             self._held = (self.optimizers.alive(), self.modules.alive()) if exchanges.link.view.is_needed else None
