@@ -92,7 +92,7 @@ ReloadData = Annotated[
     bool | None,
     switch(
         "--reload-data",
-        "Load all batches during a fast-forward instead of skipping them, for a dataset with side effects",
+        "Each process loads every batch itself, also during a fast-forward. For datasets with side effects or hidden state",
         rich_help_panel=SHARING,
     ),
 ]

@@ -156,7 +156,7 @@ class Cluster:
         self._sharing.enter_context(seeded_numpy())
         self._sharing.enter_context(common_entropy(seed))
         self._sharing.enter_context(self._hooks.active())
-        host = HostBatches.open(self._folder, self._number, request.num_loops)
+        host = None if request.reloads_data else HostBatches.open(self._folder, self._number, request.num_loops)
         self._sharing.enter_context(Loaders(self._hooks.current_skipping, host).active())
         self._rewind_files(seed)
         if not self._number:

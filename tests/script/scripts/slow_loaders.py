@@ -141,6 +141,8 @@ def main() -> None:
         labels[step] = y.sum()
         brightness += x.mean().item() + random.random()
         print("step", step, flush=True)
+        if step >= float(os.environ.get("SLOW_FROM", "inf")):  # so that a late peer can catch up
+            time.sleep(0.2)
     print("result", labels.sum().item(), brightness, *model.weight.flatten().tolist())
 
 

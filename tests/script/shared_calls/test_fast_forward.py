@@ -45,7 +45,7 @@ class Logging(Imagined):
     def record(self, entry: Entry) -> None:
         self.log.setdefault(entry.position, entry)
 
-    def gather(self, *args: Any) -> Entry | None:  # type: ignore[override]
+    def gather(self, *args: Any) -> Entry | None:
         entry = super().gather(*args)
         assert entry is not None
         self.record(entry)

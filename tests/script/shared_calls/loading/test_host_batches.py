@@ -112,6 +112,7 @@ def take_over(folder: Path) -> None:
         for each, how in zip(datasets, ("fork", "spawn", "fork"), strict=True)
     ]
     iterators = []
+    vars(host_batches)["SEND_SECONDS"] = 100.0
     for number in (1, 0):
         (host := HostBatches(folder, number, 2)).listen()
         history = LoaderHistory("", "", 1, is_substituted=host.is_receiver)

@@ -19,7 +19,7 @@ from torch.nn import functional
 
 from grapevine.script.shared_calls.loading.dataset_state import DatasetState
 from grapevine.script.shared_calls.loading.outline import VALUE_BYTES, Outline, Unsupported, decode
-from grapevine.script.shared_calls.loading.placeholder import Placeholder, mark
+from grapevine.script.shared_calls.loading.placeholder import Placeholder, mark, tracked_constructors
 
 
 class Pair(NamedTuple):
@@ -69,7 +69,7 @@ def test_the_checksum_notices_flips_and_single_elements() -> None:
     images = torch.randn(4, 3, 32, 32)
     changed = images.clone()
     changed[1, 1, 1, 1] += 1
-    variants = [images, changed, *(images.flip(dim) for dim in range(4))]
+    variants = [images, changed, *(images.flip(dim) for dim in range(4)), "a", "b", [1], [2], *numpy.eye(2)]
     assert len({Outline(each).checksum() for each in variants}) == len(variants)
     assert Outline(images.contiguous(memory_format=torch.channels_last)).checksum() == Outline(images).checksum()
 
@@ -127,6 +127,8 @@ def x() -> Any:
         lambda x: x.to(torch.float64).sub_(1)[0],
         lambda x: torch.cat([torch.ones(1, 10_000), x]),
         lambda x: x.data.T,
+        lambda x: torch.as_tensor(x, dtype=torch.float64),
+        lambda x: torch.autograd.Variable(x),
         lambda x: next(iter(x)),
         lambda x: x.max(1).indices,
         lambda x: torch.ones(3)[x.long()],
@@ -134,7 +136,9 @@ def x() -> Any:
     ],
 )
 def test_what_is_computed_from_a_placeholder_is_one_too(x: Any, use: Callable[[Any], Any]) -> None:
-    assert type(use(x)) is Placeholder
+    with tracked_constructors():
+        assert type(use(x)) is Placeholder
+    assert type(use(torch.zeros(4, 10_000))) is Tensor
     assert x.skipped_batch.num_uses
 
 

@@ -100,8 +100,8 @@ def test_reload_data_skips_nothing(machine: Start, open_end: OpenEnd, loads: Pat
 def test_a_late_peer_skips_batches(machine: Start, open_end: OpenEnd, loads: Path) -> None:
     sources = "Augmented", "WithWorkers"
     words = "run", "--join", free_address(), SCRIPT, *sources
-    (first := machine(*words, PAUSE="0.005")).wait_for("^step 100$")
-    (late := machine(*words, PAUSE="0.005", LOADS=str(loads))).wait_for("has the weights of the others")
+    (first := machine(*words, SLOW_FROM="100")).wait_for("^step 100$")
+    (late := machine(*words, LOADS=str(loads))).wait_for("has the weights of the others")
     late.wait_for_more("^step", 10)
     open_end.end()
     first.finish()
@@ -110,9 +110,11 @@ def test_a_late_peer_skips_batches(machine: Start, open_end: OpenEnd, loads: Pat
     assert "again" not in late.output
 
 
-def test_local_processes_have_the_result_of_python(machine: Start, open_end: OpenEnd) -> None:
+def test_local_processes_share_their_batches(machine: Start, open_end: OpenEnd, loads: Path) -> None:
     sources = "WithWorkers", "OwnGenerator"
-    (run := machine("run", "--local", "2", SCRIPT, *sources, PAUSE="0.01")).wait_for("^step 45$")
+    (run := machine("run", "--local", "2", SCRIPT, *sources, PAUSE="0.01", LOADS=str(loads))).wait_for("^step 45$")
     open_end.end()
     assert_as_python(machine, run.finish(), *sources)
     assert "different" not in run.output
+    steps = run.output.count("\nstep ")
+    assert max(Counter(loads.read_text().split()).values()) < 1.8 * steps

@@ -123,6 +123,8 @@ def _count(container: Any, key: Any) -> object:
         value = container[key]
     except LookupError:
         return None
+    if isinstance(value, list | deque) and value and type(value[-1]) is int:  # such as the most recent indices
+        return len(value), value[-1]
     if isinstance(value, _CONTAINERS):
         return len(value)
     return value if isinstance(value, int | float | numpy.number) and value == value else None

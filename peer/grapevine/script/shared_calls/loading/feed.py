@@ -73,7 +73,7 @@ class Loaders:
         label = type(dataset).__name__
         size = None
         if not isinstance(dataset, IterableDataset):
-            with suppress(TypeError, NotImplementedError):
+            with suppress(Exception):  # with a sampler of its own, a dataset needs no length
                 size = len(dataset)
         name = f"{label} {size} {loader.batch_size} {type(loader.sampler).__name__}"
         if name not in self._histories:
@@ -147,8 +147,9 @@ class BatchFeed:
                 self._missed[0] = {STREAM: changes[STREAM]}
             return batch
         position = skipping.exchanges.position
+        is_described = logged is not None or (history.is_slow and skipping.has_log)
         try:
-            loaded = load(fetcher, Request(indices, self._missed.pop(0, {}), history.is_slow or logged is not None))
+            loaded = load(fetcher, Request(indices, self._missed.pop(0, {}), is_described))
         except StopIteration:
             if logged is not None:
                 skipping.see_difference(history)
@@ -169,7 +170,7 @@ class BatchFeed:
 
     def submit(self, number: int, indices: Any, worker: int, send: Callable[[tuple[int, Any]], object]) -> None:
         key = self._key(number, indices)
-        ticket = self._host and self._host.request(number_of(key, self._base_seed, worker))
+        ticket = None if self._host is None else self._host.request(number_of(key, self._base_seed, worker))
         self._tasks[number] = _Task(copy.copy(indices), key, worker, send, ticket)  # a sampler may reuse its list
         if not self._history.is_substituted:
             self._send_all()
@@ -234,10 +235,18 @@ class BatchFeed:
             self._send(number, task)
 
     def _send(self, number: int, task: _Task) -> None:
-        if task.send is not None:
-            destination = self._host and task.ticket and self._host.destination(task.ticket, self._num_prefetched)
-            task.send((number, Request(task.indices, self._missed.pop(task.worker, {}), True, destination)))
-            task.send = None
+        if task.send is None:
+            return
+        destination = None
+        if self._host is not None and task.ticket is not None:
+            destination = self._host.destination(task.ticket, self._num_prefetched)
+        is_described = destination is not None or self._is_described(self._skipping())
+        task.send((number, Request(task.indices, self._missed.pop(task.worker, {}), is_described, destination)))
+        task.send = None
+
+    def _is_described(self, skipping: Skipping | None) -> bool:
+        """Return whether a batch may be logged, or compared with the log."""
+        return skipping is not None and skipping.has_log and (self._history.num_slow > 0 or skipping.is_behind)
 
 
 def _plain(indices: Any) -> Any:

@@ -21,7 +21,7 @@ from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import IO, Any, Final, NamedTuple
 from weakref import WeakValueDictionary
 
 import torch
@@ -235,7 +235,7 @@ class _Writer(pickle.Pickler):
         self._used_bytes += value.nbytes
         return self._storages[key][0], storage.nbytes(), value.dtype, layout
 
-    def write(self, file: io.BufferedWriter) -> None:
+    def write(self, file: IO[bytes]) -> None:
         for offset, data in self._storages.values():
             file.seek(offset)
             file.write(data.numpy().data)
@@ -247,9 +247,13 @@ class _Writer(pickle.Pickler):
 class _Reader(pickle.Unpickler):
     def __init__(self, memory: mmap.mmap) -> None:
         self._memory = memory
+        self._storages: dict[int, torch.UntypedStorage] = {}
         super().__init__(io.BytesIO(memory[int.from_bytes(memory[-8:], "little") : -8]))
 
     def persistent_load(self, description: Any) -> Tensor:
         offset, num_bytes, dtype, layout = description
-        storage = torch.frombuffer(self._memory, dtype=torch.uint8, count=num_bytes, offset=offset).untyped_storage()
-        return torch.empty(0, dtype=dtype, device="cpu").set_(storage, *layout)
+        if offset not in self._storages:
+            data = torch.frombuffer(self._memory, dtype=torch.uint8, count=num_bytes, offset=offset)
+            # A script that keeps its labels must not keep the images in shared memory too.
+            self._storages[offset] = (data.clone() if 8 * num_bytes < len(self._memory) else data).untyped_storage()
+        return torch.empty(0, dtype=dtype, device="cpu").set_(self._storages[offset], *layout)

@@ -25,6 +25,7 @@ MAX_BYTES: Final = 1 << 16
 MAX_DEPTH: Final = 16
 #: The checksum of a large tensor is that of this many sums, which is several times faster. A prime keeps it sensitive to flips and shifts.
 NUM_SUMS: Final = 1021
+_TOO_LARGE: Final = "large values that are not tensors"
 _SEQUENCES: Final[dict[str, Any]] = {"list": list, "tuple": tuple, "Size": torch.Size}
 _MAPPINGS: Final[dict[str, Any]] = {"dict": dict, "OrderedDict": OrderedDict}
 
@@ -44,6 +45,8 @@ class Outline:
         self.classes: dict[str, type] = {}
         self._tensors: list[Tensor] = []
         self._blobs: list[bytes] = []
+        self._room = MAX_BYTES
+        self._checksum = 0  # of the values that are not tensors
         self._text = json.dumps(self._describe(value, 0), separators=(",", ":")).encode()
 
     def encode(self, value_bytes: float = math.inf) -> bytes:
@@ -55,12 +58,12 @@ class Outline:
                 values[number] = _bytes_of(tensor).tobytes()
         data = join([self._text, join(values), *self._blobs])
         if len(data) > MAX_BYTES:
-            raise Unsupported("large values that are not tensors")
+            raise Unsupported(_TOO_LARGE)
         return data
 
     def checksum(self) -> int:
-        """Return a checksum of all tensors. Strings don't count, because paths can differ between hosts."""
-        checksum = 0
+        """Return a checksum of all values."""
+        checksum = self._checksum
         for data in map(_bytes_of, self._tensors):
             end = len(data) - len(data) % (8 * NUM_SUMS)
             if end:
@@ -69,8 +72,13 @@ class Outline:
         return checksum
 
     def _describe(self, value: Any, depth: int) -> Any:
-        kind = type(value)
+        kind: Any = type(value)
+        self._room -= value.nbytes if kind is numpy.ndarray else len(value) if kind in (str, bytes) else 8
+        if self._room < 0:
+            raise Unsupported(_TOO_LARGE)
         if value is None or kind in (bool, int, float, str):
+            # The folder of a dataset can differ between hosts.
+            self._checksum = crc32(ascii(value).rpartition("/")[2].encode(), self._checksum)
             return value
         if depth > MAX_DEPTH:
             raise Unsupported("deeply nested objects")
@@ -95,6 +103,7 @@ class Outline:
 
     def _add_blob(self, data: bytes) -> int:
         self._blobs.append(data)
+        self._checksum = crc32(data, self._checksum)
         return len(self._blobs) - 1
 
 

@@ -2,17 +2,19 @@
 
 A fast-forward may compute with them, because the log corrects the numbers that the script reads, and the state that ends the
 fast-forward replaces weights and small tensors. Any other use could change the result. So each tensor that is computed from a placeholder
-is a placeholder too, except for scalars, and reports such a use."""
+is a placeholder too, and reports such a use. Scalars and the legacy constructors such as `torch.FloatTensor(x)` are not tracked."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from functools import wraps
 from typing import Any, Final, NoReturn, Protocol
 
 import torch
 from torch import Tensor
 
+from grapevine.script.patching import Method, patched
 from grapevine.script.shared_calls.recovery.reads import FUNCTIONS, METHODS
 from grapevine.script.shared_calls.recovery.variables import SMALL_BYTES
 
@@ -31,7 +33,7 @@ _INDEPENDENT: Final = frozenset(
         "data_ptr",
     }
     | {"is_floating_point", "is_complex", "is_contiguous", "is_pinned", "is_inference", "get_device", "__hash__"}
-    | {"new_zeros", "new_ones", "new_full", "new_empty", "new_tensor", "record_stream", "retain_grad", "register_hook"}
+    | {"new_zeros", "new_ones", "new_full", "new_empty", "record_stream", "retain_grad", "register_hook"}
     | {"zeros_like", "ones_like", "full_like", "empty_like", "rand_like", "randn_like", "__dir__"}
 )
 #: These use only the shape, dtype or device of their second argument.
@@ -112,6 +114,27 @@ def as_tensors(placeholders: Sequence[Any]) -> Iterator[None]:
     finally:
         for each in placeholders:
             each.__class__ = Placeholder
+
+
+@contextmanager
+def tracked_constructors() -> Iterator[None]:
+    """Inside a `with` block, also track the functions that take a tensor without calling its `__torch_function__`."""
+
+    def track(function: Method) -> Method:
+        @wraps(function)
+        def new(*args: Any, **kwargs: Any) -> Any:
+            if any(type(each) is Placeholder for each in (*args, *kwargs.values())):
+                return Placeholder.__torch_function__(function, (), args, kwargs)
+            return function(*args, **kwargs)
+
+        return new
+
+    with ExitStack() as patches:
+        for name in ("tensor", "as_tensor", "asarray"):
+            patches.enter_context(patched(torch, name, track))
+        patches.enter_context(patched(Tensor, "new_tensor", track))
+        patches.enter_context(patched(torch.autograd.Variable, "__new__", track))
+        yield
 
 
 def tensors_in(value: object) -> list[Tensor]:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, NamedTuple, NoReturn
@@ -15,11 +15,18 @@ from typing import Any, Final, NamedTuple, NoReturn
 from grapevine.channel.reloading import ALL_LOADERS, Reload
 from grapevine.options.request import ClusterRequest
 from grapevine.protocols.shared_calls.messages import Entry, Position, join, split
+from grapevine.script import stop_signals
 from grapevine.script.daemon_connection import ClusterError
 from grapevine.script.shared_calls.exchanges import Exchanges
 from grapevine.script.shared_calls.loading.fetching import Loaded
 from grapevine.script.shared_calls.loading.outline import Outline, decode
-from grapevine.script.shared_calls.loading.placeholder import Placeholder, as_tensors, mark, tensors_in
+from grapevine.script.shared_calls.loading.placeholder import (
+    Placeholder,
+    as_tensors,
+    mark,
+    tensors_in,
+    tracked_constructors,
+)
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice
 
@@ -70,6 +77,11 @@ class LoaderHistory:
     def is_slow(self) -> bool:
         return self.num_slow >= NUM_SLOW
 
+    @property
+    def margin(self) -> int:
+        """For how many training forward passes before the end of a fast-forward the batches are real."""
+        return 2 * max(self.max_age, 1)
+
     def add(self, seconds: float) -> None:
         self.seconds += seconds / max(self.num_workers, 1)
         if not self.is_slow:
@@ -104,6 +116,12 @@ class Skipping:
         self._logged: dict[int, list[Loaded]] | None = None
         self._skipped_after: Position | None = None  # where a state was loaded before the last skip
         self._rejection: ClusterError | None = None
+        self._has_started_late = False
+        self._patches = ExitStack()
+
+    @property
+    def has_log(self) -> bool:
+        return self._restart is not None
 
     @property
     def is_skipping(self) -> bool:
@@ -125,6 +143,10 @@ class Skipping:
         self._records = []
         self._room = MAX_ENTRY_BYTES
         self._logged = None
+        if self.exchanges.position[0] < 3:
+            self._has_started_late |= self.is_behind
+        if self.exchanges.is_exact:
+            self._patches.close()
 
     def find(self, history: LoaderHistory, key: int) -> Loaded | None:
         """Return the description of the next batch, if this script is far behind and the log has one."""
@@ -140,7 +162,7 @@ class Skipping:
 
     def see_loaded(self, history: LoaderHistory, key: int, loaded: Loaded, logged: Loaded | None) -> None:
         """Log a real batch, and compare it with the log."""
-        if history.is_slow and loaded.outline and self._restart is not None and self._room > 0:
+        if history.is_slow and loaded.outline and self.has_log and self._room > 0:
             self._records.append(join([_HEADER.pack(key, loaded.checksum), loaded.changes, loaded.outline]))
             self._room -= len(self._records[-1])
         if logged is None:
@@ -175,7 +197,7 @@ class Skipping:
     def _refusal(self, history: LoaderHistory) -> str:
         """Return why this process must load the batches of a loader, or an empty string."""
         request = self._request
-        if self._restart is None:
+        if not self.has_log:
             return "skipping them needs `grapevine run`"
         if request.reloads_data:
             return "--reload-data is set"
@@ -186,12 +208,17 @@ class Skipping:
         view = self.exchanges.link.view
         if history.classes is None or (self.exchanges.is_exact and not view.can_follow):
             return False
-        has_other_host = view.num_machines > self._request.num_loops
-        if self._is_first and not (self.is_skipping or has_other_host or view.can_resume):
-            return False  # a restart would lose the training
+        if not (self.is_skipping or self._can_restart()):
+            return False
         if not (self.is_skipping and history.num_skipped):
-            return self._distance() > max(MIN_DISTANCE, 2 * history.max_age)
-        return self._destination() is None or self._distance() > 2 * history.max_age
+            return self._distance() > max(MIN_DISTANCE, history.margin)
+        return self._destination() is None or self._distance() > history.margin
+
+    def _can_restart(self) -> bool:
+        """Return whether a failure of skipping would only cost time."""
+        if not self._is_first:  # it restarts only with the first process, which must therefore fast-forward too
+            return self._has_started_late and not self.exchanges.status.loaded
+        return self._request.checkpoint is not None or self.exchanges.link.view.num_machines > self._request.num_loops
 
     def skip(self, history: LoaderHistory, logged: Loaded) -> tuple[Any, dict[str, Any]] | None:
         """Return a placeholder batch and the changes that loading would make, or None if the batch must be loaded."""
@@ -204,12 +231,14 @@ class Skipping:
             batch = decode(logged.outline, history.classes or {}, partial(mark, origin=origin))
         except (ValueError, TypeError):
             return None
+        if not self.is_skipping:
+            self._patches.enter_context(tracked_constructors())
         exchanges.fall_behind()
         exchanges.has_zeros = True
         self._skipped_after = exchanges.status.loaded
         history.num_skipped += 1
         # The state must be far enough ahead that the last batches before it are real ones.
-        if (lead := 2 * history.max_age + 3) > exchanges.status.lead:
+        if (lead := history.margin + 3) > exchanges.status.lead:
             exchanges.status = exchanges.status._replace(lead=lead)
         return batch, changes
 
@@ -225,7 +254,8 @@ class Skipping:
 
     def blame(self, error: BaseException) -> BaseException:
         """Return the error to report for a failed script. If placeholders may have caused the failure, request a restart."""
-        if not isinstance(error, Exception):
+        has_failed = isinstance(error, Exception) or (isinstance(error, SystemExit) and bool(error.code))
+        if not has_failed or stop_signals.received:
             return error
         if self._rejection is not None or not self.is_skipping:
             return self._rejection or error
@@ -240,9 +270,12 @@ class Skipping:
     def _request_restart(self, reload: Reload, what: str) -> ClusterError:
         if self._rejection is None:
             assert self._restart is not None
-            self._rejection = ClusterError(f"can't skip {what}, because {reload.reason}", ExitCode.INCOMPLETE)
-            if self._is_first:
+            message = f"can't skip {what}, because {reload.reason}"
+            if self._is_first and self._can_restart():
                 self._restart(reload)
+            else:
+                message += "; use --reload-data with this script"
+            self._rejection = ClusterError(message, ExitCode.INCOMPLETE)
         self.exchanges.failure = self._rejection
         return self._rejection
 

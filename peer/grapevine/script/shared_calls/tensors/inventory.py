@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from itertools import chain, compress
 from operator import attrgetter, is_
+from typing import Any
 
 from torch import nn
 from torch.utils.hooks import RemovableHandle
@@ -30,7 +31,7 @@ class ReusableInventory(Inventory):
     def __init__(self, module: nn.Module) -> None:
         super().__init__(module)
         layers = [module, *self.submodules]
-        tables = [*map(own_children, layers), *map(own_parameters, layers)]
+        tables: list[dict[str, Any]] = [*map(own_children, layers), *map(own_parameters, layers)]
         self._empty, self._views = [each for each in tables if not each], [each.values() for each in tables if each]
         self._values = list(chain.from_iterable(self._views))
         self._num_hooks = RemovableHandle.next_id
